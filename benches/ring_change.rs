@@ -58,7 +58,7 @@ fn view(last: MemberState) -> Arc<View> {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: if number + 1 == NODES {
             last
@@ -111,7 +111,7 @@ fn settled_map(view: &View) -> PartitionMap {
     map.apply(&Record::Entries(EntryChanges { unix_us: 1, all }));
     let with_second_copy = |id| {
         let copies = view.home(id).take(2).map(|place| ProposedCopy {
-            holder: map.members[&view.members[place].id].holder,
+            incarnation: map.members[&view.members[place].id].incarnation,
             first: 0,
         });
         let is_of_last = view.home(id).next() == Some(NODES - 1);
@@ -130,7 +130,7 @@ fn settled_map(view: &View) -> PartitionMap {
 fn standing(router: &Router, map: &PartitionMap) -> Standing {
     Standing {
         map: Arc::new(map.clone()),
-        holder: Some(map.members[router.me()].holder),
+        incarnation: Some(map.members[router.me()].incarnation),
         lease_until: Duration::from_secs(3600),
         coordinator: Some(router.me().clone()),
         voters: vec![router.me().clone()],

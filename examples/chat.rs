@@ -60,16 +60,16 @@ impl Handler for Chat {
 
     async fn on_message(&self, session: &Session, message: Incoming) -> Verdict {
         if message.kind.is_change() {
-            return Verdict::refuse("messages of this chat do not change");
+            return Verdict::reject("messages of this chat do not change");
         }
         let Some(text) = message.body.text() else {
-            return Verdict::refuse("a message must be a text");
+            return Verdict::reject("a message must be a text");
         };
         let mut words = text.splitn(3, ' ');
         match (words.next(), words.next(), words.next()) {
             (Some("/msg"), Some(user), Some(text)) => match UserId::new(user) {
                 Ok(user) => Verdict::rewrite(&user, text),
-                Err(why) => Verdict::refuse(format!("invalid user name: {why}")),
+                Err(why) => Verdict::reject(format!("invalid user name: {why}")),
             },
             (Some("/who"), ..) => match session.handle().room(&self.lobby).members(None).await {
                 Ok(page) => {
@@ -77,7 +77,7 @@ impl Handler for Chat {
                     session.send(&self.host, users.join(", "));
                     Verdict::Taken
                 }
-                Err(code) => Verdict::Refuse(code.into()),
+                Err(code) => Verdict::Reject(code.into()),
             },
             _ => Verdict::Pass,
         }

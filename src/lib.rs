@@ -32,8 +32,8 @@ pub use {
     async_trait::async_trait,
     ringpost_base::config::{self, Config},
     ringpost_server::handler::{
-        self, Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal,
-        SendKind, Session, Verdict,
+        self, Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient,
+        Rejection, SendKind, Session, Verdict,
     },
     ringpost_server::{Node, Ready, StartError},
 };

@@ -203,7 +203,7 @@ fn a_restarted_node_gets_a_new_generation_and_rejoins_at_once() {
 }
 
 #[test]
-fn a_node_with_another_cluster_name_is_refused_and_the_log_says_why() {
+fn a_node_with_another_cluster_name_is_rejected_and_the_log_says_why() {
     let mut cluster = Cluster::reserve(3);
     for (node, name) in cluster.nodes.iter_mut().zip(["blue", "blue", "green"]) {
         node.args = vec!["--cluster".into(), name.into()];
@@ -419,10 +419,10 @@ fn a_node_becomes_ready_with_min_members_and_then_stays_ready() {
 }
 
 #[test]
-fn an_invalid_configuration_is_refused_at_start_with_a_reason() {
+fn an_invalid_configuration_is_rejected_at_start_with_a_reason() {
     let cluster = Cluster::reserve(1);
     let node = &cluster.nodes[0];
-    let refused = |command: &mut Command, naming: &[&str]| {
+    let rejected = |command: &mut Command, naming: &[&str]| {
         let output = command.output().expect("the program starts");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{command:?}");
@@ -432,15 +432,15 @@ fn an_invalid_configuration_is_refused_at_start_with_a_reason() {
         }
     };
     let mut secure = Command::new(support::node::BINARY);
-    refused(
+    rejected(
         secure.args(["serve", "--id", "n1", "--listen", "127.0.0.1:0"]),
         &["insecure-users"],
     );
-    refused(
+    rejected(
         node.command().args(["--advertise-url", "http://x"]),
         &["advertise-url"],
     );
-    refused(node.command().arg("--no-such-flag"), &["--no-such-flag"]);
+    rejected(node.command().arg("--no-such-flag"), &["--no-such-flag"]);
     let mut wildcard = Command::new(support::node::BINARY);
     wildcard.args(["serve", "--id", "n1", "--insecure-users"]);
     wildcard.args([
@@ -449,12 +449,12 @@ fn an_invalid_configuration_is_refused_at_start_with_a_reason() {
         "--admin-listen",
         "127.0.0.1:0",
     ]);
-    refused(wildcard.args(["--listen", "0.0.0.0:0"]), &["advertise-url"]);
+    rejected(wildcard.args(["--listen", "0.0.0.0:0"]), &["advertise-url"]);
 
     let file = cluster.directory.join("config.toml");
     let mut config = std::fs::File::create(&file).expect("a writable file");
     writeln!(config, "no_such_key = 1").expect("a writable file");
-    refused(node.command().arg("--config").arg(&file), &["no_such_key"]);
+    rejected(node.command().arg("--config").arg(&file), &["no_such_key"]);
     let check = node.command().arg("--check").output();
     let check = check.expect("the program starts");
     assert!(check.status.success(), "{check:?}");

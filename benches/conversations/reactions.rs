@@ -14,7 +14,7 @@ const SENTENCE: &str = "The new version is out. ";
 /// What the members have got.
 #[derive(Default)]
 struct Received {
-    refusals: usize,
+    rejections: usize,
     texts: usize,
     bytes: usize,
 }
@@ -47,7 +47,7 @@ pub fn measure(scale: Scale) -> bool {
         sent = start.elapsed();
         for client in &mut clients {
             let receipt = received.read_until(client, r#""type":"receipt""#);
-            received.refusals += usize::from(!receipt.contains(r#""status":"accepted""#));
+            received.rejections += usize::from(!receipt.contains(r#""status":"accepted""#));
         }
         // This message follows all reactions, however many of them were accepted.
         backend::send(node, &[backend::message("ann", "all", "the-end", "")]);
@@ -61,16 +61,16 @@ pub fn measure(scale: Scale) -> bool {
     let count = |name: &&str| Value::as_u64(&page["messages"][0]["reactions"][name]["count"]);
     let stored: u64 = NAMES.iter().filter_map(count).sum();
     let Received {
-        refusals,
+        rejections,
         texts,
         bytes,
     } = received;
-    assert_eq!(stored + refusals as u64, u64::from(members));
+    assert_eq!(stored + rejections as u64, u64::from(members));
     println!(
         "{members} members have reacted in {sent:.2?}, and have read all events after {read:.2?}"
     );
     println!(
-        "refused: {refusals} (none may be); frames with the message's text: {texts} (none may have it)"
+        "refused: {rejections} (none may be); frames with the message's text: {texts} (none may have it)"
     );
     println!(
         "for each reaction and reader: {} bytes (the text has {}), and {:.2?} of CPU time",
@@ -78,7 +78,7 @@ pub fn measure(scale: Scale) -> bool {
         text.len(),
         cpu_time / members.pow(2)
     );
-    refusals == 0 && texts == 0
+    rejections == 0 && texts == 0
 }
 
 impl Received {

@@ -20,7 +20,7 @@ const QUIET_RATE: f64 = 1.0;
 /// Counters of all nodes together.
 struct Counts {
     accepted: f64,
-    refused: f64,
+    rejected: f64,
     shed: f64,
     unknown: f64,
     suspicions: f64,
@@ -32,7 +32,7 @@ impl Counts {
         let sum = |name| all.iter().map(|metrics| metrics.sum(name)).sum();
         Self {
             accepted: sum("ringpost_accepted_total"),
-            refused: sum("ringpost_refusals_total"),
+            rejected: sum("ringpost_refusals_total"),
             shed: sum("ringpost_requests_shed_total"),
             unknown: sum("ringpost_unknown_total"),
             suspicions: sum("ringpost_suspicions_total"),
@@ -42,7 +42,7 @@ impl Counts {
     fn since(&self, before: &Self) -> Self {
         Self {
             accepted: self.accepted - before.accepted,
-            refused: self.refused - before.refused,
+            rejected: self.rejected - before.rejected,
             shed: self.shed - before.shed,
             unknown: self.unknown - before.unknown,
             suspicions: self.suspicions - before.suspicions,
@@ -88,11 +88,11 @@ pub fn measure(settings: &Settings, report: &mut Report) {
         format!(
             "{:.1} times the capacity to the clients; the nodes answer {:.1} times the capacity; {cpu}",
             of_capacity(sends.sends as f64),
-            of_capacity(during.accepted + during.refused),
+            of_capacity(during.accepted + during.rejected),
         ),
     );
-    let refused = format!("{:.0}, and {:.0} were shed", during.refused, during.shed);
-    report.note("requests that the nodes refuse", refused);
+    let rejected = format!("{:.0}, and {:.0} were shed", during.rejected, during.shed);
+    report.note("requests that the nodes refuse", rejected);
     report.note("greedy sends that are not accepted", sends.failures());
     let accepted = (flood.accepted_in(&overload) + quiet.ledger.accepted_in(&overload)) as f64;
     let percent = 100.0 * of_capacity(accepted);
@@ -128,8 +128,8 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let after = flood.summary(&(recovered..end));
     report.check_no_failures("failed sends from 10 s after the end", &after);
     report.check_receipts("receipts from then on", &after);
-    let refused = at_end.since(&at_recovery).refused;
-    report.check("refusals from then on", refused, "none", refused < 1.0);
+    let rejected = at_end.since(&at_recovery).rejected;
+    report.check("refusals from then on", rejected, "none", rejected < 1.0);
     let timed = (
         "Time until a quiet user's message is accepted, ms",
         &*quiet.ledger,

@@ -30,7 +30,7 @@ impl Watcher {
         let (running, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
             let read = || Some(Metrics::at(admin)?.sum("ringpost_refusals_total"));
-            let (mut refusals, mut last) = (Vec::new(), read().unwrap_or(0.0));
+            let (mut rejections, mut last) = (Vec::new(), read().unwrap_or(0.0));
             let mut next = Instant::now() + SECOND;
             // Readings keep to the seconds of the plot, so that none of these gets two of them or none.
             while stopped.recv_timeout(next.saturating_duration_since(Instant::now()))
@@ -39,12 +39,12 @@ impl Watcher {
                 if let Some(total) = read() {
                     // The counter of a node that was restarted begins again.
                     let new = if total < last { total } else { total - last };
-                    refusals.push((next.checked_sub(SECOND / 2).unwrap_or(next), new));
+                    rejections.push((next.checked_sub(SECOND / 2).unwrap_or(next), new));
                     last = total;
                 }
                 next += SECOND;
             }
-            refusals
+            rejections
         });
         Self { running, thread }
     }
@@ -108,7 +108,7 @@ impl Timeline {
             let alike = answers.iter().filter(move |answer| answer.1 == is_good);
             alike.map(|(at, _)| (*at, 1.0))
         };
-        let mut refusals = self.watchers.into_iter().flat_map(Watcher::finish);
+        let mut rejections = self.watchers.into_iter().flat_map(Watcher::finish);
         let (title, ledger) = observed;
         let summaries: Vec<_> = seconds
             .iter()
@@ -130,7 +130,7 @@ impl Timeline {
             ),
             (
                 "Refusals by the nodes in a second, also of requests that the clients then repeat",
-                vec![rate("", &mut refusals)],
+                vec![rate("", &mut rejections)],
             ),
             (title, vec![times("50 %", 50), times("99 %", 99)]),
         ];

@@ -131,7 +131,7 @@ impl MessageState {
 
 /// The refusal of a request, for its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Rejection {
     /// The code, which also tells whether to retry ([`ErrorCode::retry`]).
     pub code: ErrorCode,
     /// Description for people.
@@ -142,7 +142,7 @@ pub struct Refusal {
     pub state: Option<MessageState>,
 }
 
-impl Refusal {
+impl Rejection {
     /// Creates a refusal.
     pub fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
@@ -164,7 +164,7 @@ impl Refusal {
     }
 }
 
-impl From<ErrorCode> for Refusal {
+impl From<ErrorCode> for Rejection {
     fn from(code: ErrorCode) -> Self {
         Self::new(code, code.message())
     }
@@ -224,7 +224,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns true if a repeat would be refused, too: a change does not fit its target, or the sender has no right.
-    pub fn is_lasting_refusal(self) -> bool {
+    pub fn is_lasting_rejection(self) -> bool {
         matches!(
             self,
             Self::NotFound

@@ -150,7 +150,7 @@ impl ArchivePage {
             // An offset before all that the stream has may be one of an earlier cluster, whatever
             // its epoch says.
             let is_inside =
-                at.offset > copy.floor(key) && copy.last_message(key, at.offset).is_some();
+                at.offset > copy.low_watermark(key) && copy.last_message(key, at.offset).is_some();
             if is_inside || next.is_some_and(|entry| entry.offset == at.offset) {
                 return;
             }

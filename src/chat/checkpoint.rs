@@ -11,7 +11,7 @@ use ringpost_cluster::ring::PartitionId;
 use super::feed::FeedOffsets;
 use super::journal::{CopyChange, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
-use super::log::{PartitionLog, floors};
+use super::log::{PartitionLog, low_watermarks};
 use super::snapshot::{Chunk, SnapshotMeta};
 
 /// Size at which a part ends, in bytes. The message that reaches it is still included.
@@ -76,7 +76,7 @@ impl PartitionLog {
         let empty = Chunk {
             meta: Some(SnapshotMeta {
                 streams: Vec::new(),
-                floors: Vec::new(),
+                low_watermarks: Vec::new(),
                 horizon: self.horizon,
                 clock: self.clock,
                 forgotten: self.forgotten,
@@ -113,9 +113,9 @@ impl PartitionLog {
         }
         // Floors and ids come from hash maps, but all have the same size. So their order does not
         // change the number of parts.
-        for (hash, floor) in &self.floors {
+        for (hash, low_watermark) in &self.low_watermarks {
             let meta = builder.part_for(0).meta.get_or_insert_default();
-            meta.floors.push((*hash, *floor));
+            meta.low_watermarks.push((*hash, *low_watermark));
         }
         for (key, accepted) in &self.ids {
             builder.part_for(0).ids.push((*key, accepted.at));
@@ -131,10 +131,12 @@ impl PartitionLog {
         };
         (self.horizon, self.clock) = (meta.horizon, meta.clock);
         (self.forgotten, self.timeline) = (meta.forgotten, meta.timeline);
-        let before = self.floors.len();
-        self.floors.extend(meta.floors);
-        self.budget
-            .replace(floors(before), floors(self.floors.len()));
+        let before = self.low_watermarks.len();
+        self.low_watermarks.extend(meta.low_watermarks);
+        self.budget.replace(
+            low_watermarks(before),
+            low_watermarks(self.low_watermarks.len()),
+        );
     }
 }
 

@@ -19,7 +19,7 @@ use ringpost_cluster::ring::PartitionId;
 
 use super::budget::{Account, Shortage, WORTHWHILE};
 use super::history::{Offset, Position};
-use super::limits::{ENTRY_BYTES, FLOOR_BYTES, Millis, STREAM_BYTES};
+use super::limits::{ENTRY_BYTES, LOW_WATERMARK_BYTES, Millis, STREAM_BYTES};
 use super::log::PartitionLog;
 use super::operation::Operation;
 use super::stream::{Entry, Stream};
@@ -176,7 +176,7 @@ impl Survey {
     fn gain(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
         let Account::User(user) = self.shortage.account else {
             // When a stream loses its last message, only its floor stays in memory.
-            let stream = usize::from(is_last) * (STREAM_BYTES - FLOOR_BYTES);
+            let stream = usize::from(is_last) * (STREAM_BYTES - LOW_WATERMARK_BYTES);
             return Some(stream + ENTRY_BYTES + entry.size());
         };
         let (author, bytes) = entry.message.charge();

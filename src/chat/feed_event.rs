@@ -8,7 +8,7 @@ use ringpost_base::id::{StreamKey, UserId};
 use super::history::{Offset, Position};
 use super::keyed::{Key, MessageName};
 use super::limits::{Author, EVENT_BYTES, INLINE_NAME_BYTES, Millis, NAME_BYTES};
-use super::member::Rights;
+use super::member::Permissions;
 use super::message::Message;
 use super::reactions::Reactions;
 use super::version::Version;
@@ -194,7 +194,7 @@ pub enum EventKind {
     /// A membership has begun or changed. Without rights it has ended.
     Member {
         user: UserId,
-        rights: Option<Rights>,
+        permissions: Option<Permissions>,
         version: Version,
     },
     /// A member has moved its read position.
@@ -226,7 +226,7 @@ impl UnreadCount {
 /// The account in which an event counts when the feed is full, or its consumer is slow. It has a
 /// hash with a random key, so it means nothing on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Payer {
+pub enum FeedAccount {
     /// The clients of a user, or the anonymous clients of an address.
     Client(Author),
     /// Backends that send in this user's name. A backend may pass on what a user has written, so
@@ -277,14 +277,16 @@ impl FeedEvent {
 
     /// Returns the account of whoever has caused the event. An event about a message counts for the
     /// message's sender, who has chosen its size, unless a reaction has caused it.
-    pub fn payer(&self) -> Payer {
+    pub fn account(&self) -> FeedAccount {
         match (self.record().map(MessageRecord::paid_by), &self.kind) {
             (Some(message), _) if message.is_of_backend() => {
-                Payer::BackendAs(Author::user(message.from()))
+                FeedAccount::BackendAs(Author::user(message.from()))
             }
-            (Some(message), _) => Payer::Client(message.author),
-            (None, EventKind::Read { user, .. }) => Payer::Client(Author::user(user.as_str())),
-            (None, _) => Payer::Backend,
+            (Some(message), _) => FeedAccount::Client(message.author),
+            (None, EventKind::Read { user, .. }) => {
+                FeedAccount::Client(Author::user(user.as_str()))
+            }
+            (None, _) => FeedAccount::Backend,
         }
     }
 
@@ -362,7 +364,7 @@ impl FeedEvent {
             | EventKind::Unread { .. }
             | EventKind::Read { .. } => true,
             EventKind::Changed(record) => !record.message.is_deleted(),
-            EventKind::Member { rights, .. } => rights.is_some(),
+            EventKind::Member { permissions, .. } => permissions.is_some(),
             EventKind::Removed { .. } | EventKind::Gap(_) => false,
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ringpost_base::id::StreamKey;
 use ringpost_cluster::ring::PartitionId;
 
-use super::feed_event::{Consumer, EventKind, FeedEvent, Gap, Payer};
+use super::feed_event::{Consumer, EventKind, FeedAccount, FeedEvent, Gap};
 use super::history::{Offset, Position};
 use super::keyed::MessageName;
 use super::log::PartitionLog;
@@ -63,7 +63,7 @@ impl DropClass {
 /// An event that may be dropped.
 #[derive(Debug)]
 struct Candidate {
-    payer: Payer,
+    account: FeedAccount,
     class: DropClass,
     at: Version,
     partition: PartitionId,
@@ -88,7 +88,7 @@ impl Candidate {
     }
 }
 
-/// Chooses the events to drop from all copies of a node. The next one is always from the [`Payer`]
+/// Chooses the events to drop from all copies of a node. The next one is always from the [`FeedAccount`]
 /// who has the most bytes left.
 #[derive(Debug, Default)]
 pub struct FeedSurvey {
@@ -107,7 +107,7 @@ impl FeedSurvey {
                     let bytes = event.size();
                     backlog += bytes;
                     self.candidates.push(Candidate {
-                        payer: event.payer(),
+                        account: event.account(),
                         class: DropClass::of(consumer, event),
                         at: event.at,
                         partition,
@@ -171,13 +171,13 @@ impl FeedSurvey {
         // stay after it.
         all.sort_unstable_by_key(|event| {
             (
-                event.payer,
+                event.account,
                 event.class,
                 Reverse(event.backlog),
                 event.age(),
             )
         });
-        for own in all.chunk_by_mut(|one, next| one.payer == next.payer) {
+        for own in all.chunk_by_mut(|one, next| one.account == next.account) {
             let mut left = 0;
             for event in own.iter_mut().rev() {
                 left += event.bytes;
@@ -188,7 +188,7 @@ impl FeedSurvey {
         // Anonymous clients are also weighed together, so that many addresses give no larger share.
         let mut anonymous = 0;
         for event in all.iter_mut().rev() {
-            if matches!(event.payer, Payer::Client(author) if author.is_anonymous()) {
+            if matches!(event.account, FeedAccount::Client(author) if author.is_anonymous()) {
                 anonymous += event.bytes;
                 event.weight = event.weight.max(anonymous / ANONYMOUS_USERS);
             }

@@ -117,7 +117,7 @@ impl CopyChange {
                 | Operation::Recount { .. }
                 | Operation::RememberId(..)
                 | Operation::ForgetIds(_)
-                | Operation::ForgetFloors(_)
+                | Operation::ForgetLowWatermarks(_)
                 | Operation::ForgetEpochs(_)
                 | Operation::Age { .. }
                 | Operation::Reported(_)
@@ -279,7 +279,7 @@ impl Journal {
     }
 
     /// Returns true if no message can be accepted, because the disk has failed.
-    pub fn refuses(&self) -> bool {
+    pub fn rejects(&self) -> bool {
         self.has_failed() && (self.is_strict || self.is_disk_required.load(Ordering::Acquire))
     }
 
@@ -301,7 +301,7 @@ impl Journal {
 
     /// Returns true if a replica may acknowledge only what is written.
     pub fn delays_acks(&self) -> bool {
-        self.is_strict || self.refuses() || self.bytes.load(Ordering::Relaxed) >= ACKS_WAIT_BYTES
+        self.is_strict || self.rejects() || self.bytes.load(Ordering::Relaxed) >= ACKS_WAIT_BYTES
     }
 
     /// Returns true if a replica has to ignore the operations of its owner, and catch up later.
@@ -390,7 +390,7 @@ impl Journal {
         self.written.fetch_max(count, Ordering::AcqRel);
     }
 
-    /// Records whether the disk has failed; see [`Self::refuses`].
+    /// Records whether the disk has failed; see [`Self::rejects`].
     pub fn set_failed(&self, has_failed: bool) {
         self.has_failed.store(has_failed, Ordering::Release);
     }

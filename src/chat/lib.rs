@@ -99,7 +99,8 @@ pub use self::eviction::Eviction;
 pub use self::eviction::Evictor;
 pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
 pub use self::feed_event::{
-    Consumer, EventKind, FeedEvent, FeedFilter, Gap, MessageRecord, Payer, SortKey, UnreadCount,
+    Consumer, EventKind, FeedAccount, FeedEvent, FeedFilter, Gap, MessageRecord, SortKey,
+    UnreadCount,
 };
 pub use self::feed_trim::FeedTrim;
 pub use self::feed_trim::{DroppedEvents, FeedSurvey};
@@ -111,7 +112,7 @@ pub use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
 pub use self::member::{
-    Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Rights,
+    Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Permissions,
     SendCondition, Summary,
 };
 pub use self::members::{membership, record};

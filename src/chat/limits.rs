@@ -40,7 +40,7 @@ pub const NAME_BYTES: usize = 24;
 /// its share of a B-tree node. That share is up to 190 bytes, if the event is alone in its stream.
 pub const EVENT_BYTES: usize = 320;
 /// Memory of the floor of an empty inbox or room, in bytes.
-pub const FLOOR_BYTES: usize = 28;
+pub const LOW_WATERMARK_BYTES: usize = 28;
 
 /// Number of messages that one user may always have waiting in an inbox, however small the user's
 /// share is.
@@ -137,7 +137,8 @@ impl Amount {
 pub enum WhenFull {
     /// The sender gets `inbox_full`.
     #[default]
-    Refuse,
+    #[serde(rename = "refuse")]
+    Reject,
     /// The oldest unread messages are dropped.
     DropOldest,
 }

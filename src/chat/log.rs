@@ -15,7 +15,7 @@ use super::journal::{CopyChange, Recorder};
 use super::kept::{KeptOperation, KeptOperations};
 use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
-use super::limits::{Author, DETAILS_BYTES, FLOOR_BYTES, ID_BYTES, Millis, shrink};
+use super::limits::{Author, DETAILS_BYTES, ID_BYTES, LOW_WATERMARK_BYTES, Millis, shrink};
 use super::message::{Message, MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
 use super::reactions::Reactions;
@@ -29,8 +29,8 @@ use super::version::Version;
 const ID: Usage = Usage::promised(ID_BYTES);
 
 /// Returns the memory of the floors of empty streams.
-pub(super) const fn floors(count: usize) -> Usage {
-    Usage::promised(count * FLOOR_BYTES)
+pub(super) const fn low_watermarks(count: usize) -> Usage {
+    Usage::promised(count * LOW_WATERMARK_BYTES)
 }
 
 /// Takes messages out of the accounts of their authors. See [`Stream::history_end`].
@@ -99,7 +99,7 @@ pub struct PartitionLog {
     /// Those of them with open messages, or with changes that are not folded.
     pub(super) changing: BTreeSet<StreamKey>,
     /// Floors of empty streams, by the hash of the stream's name.
-    pub(super) floors: HashMap<StreamHash, Offset>,
+    pub(super) low_watermarks: HashMap<StreamHash, Offset>,
     /// The *common floor:* the floor of all streams that are neither in `streams` nor in `floors`.
     pub(super) horizon: Offset,
     /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because
@@ -132,7 +132,7 @@ impl PartitionLog {
             kept: KeptOperations::default(),
             streams: Streams::default(),
             changing: BTreeSet::new(),
-            floors: HashMap::new(),
+            low_watermarks: HashMap::new(),
             horizon: 0,
             ids: HashMap::default(),
             keyed: KeyedEntries::default(),
@@ -340,33 +340,37 @@ impl PartitionLog {
     /// Returns the last dropped message of this stream, or 0 if the copy remembers none.
     pub fn last_dropped(&self, key: &StreamKey) -> Offset {
         match self.streams.get(key) {
-            Some(stream) if stream.has_dropped => stream.floor,
+            Some(stream) if stream.has_dropped => stream.low_watermark,
             Some(_) => 0,
-            None => self.floors.get(&stream_hash(key)).copied().unwrap_or(0),
+            None => self
+                .low_watermarks
+                .get(&stream_hash(key))
+                .copied()
+                .unwrap_or(0),
         }
     }
 
     /// Returns the floor of a stream. Clients with an earlier position may have missed messages.
-    pub fn floor(&self, key: &StreamKey) -> Offset {
-        let stream = self.streams.get(key).map(|stream| stream.floor);
-        let floor = stream.or_else(|| self.floors.get(&stream_hash(key)).copied());
-        floor.unwrap_or(self.horizon)
+    pub fn low_watermark(&self, key: &StreamKey) -> Offset {
+        let stream = self.streams.get(key).map(|stream| stream.low_watermark);
+        let low_watermark = stream.or_else(|| self.low_watermarks.get(&stream_hash(key)).copied());
+        low_watermark.unwrap_or(self.horizon)
     }
 
     /// Returns the offset up to which the floors of empty streams have to be forgotten, if there
     /// are more than `max`. About half of `max` are left then.
-    pub(super) fn surplus_floors(&self, max: usize) -> Option<Offset> {
-        (self.floors.len() > max).then(|| {
-            let mut floors: Vec<Offset> = self.floors.values().copied().collect();
-            let last = floors.len() - max / 2 - 1;
-            *floors.select_nth_unstable(last).1
+    pub(super) fn surplus_low_watermarks(&self, max: usize) -> Option<Offset> {
+        (self.low_watermarks.len() > max).then(|| {
+            let mut low_watermarks: Vec<Offset> = self.low_watermarks.values().copied().collect();
+            let last = low_watermarks.len() - max / 2 - 1;
+            *low_watermarks.select_nth_unstable(last).1
         })
     }
 
     /// Returns true if nothing is lost when this copy is deleted.
     pub fn is_empty(&self) -> bool {
         self.streams().len() == 0
-            && self.floors.is_empty()
+            && self.low_watermarks.is_empty()
             && self.ids.is_empty()
             && self.keyed.is_empty()
             && self.feed.is_empty()
@@ -612,12 +616,15 @@ impl PartitionLog {
                 let recent = streams.filter_map(|(_, stream)| stream.recent.as_mut());
                 recent.for_each(|recent| recent.next_period());
             }
-            Operation::ForgetFloors(through) => {
-                let before = self.floors.len();
-                self.floors.retain(|_, floor| *floor > *through);
-                self.budget
-                    .replace(floors(before), floors(self.floors.len()));
-                shrink(&mut self.floors);
+            Operation::ForgetLowWatermarks(through) => {
+                let before = self.low_watermarks.len();
+                self.low_watermarks
+                    .retain(|_, low_watermark| *low_watermark > *through);
+                self.budget.replace(
+                    low_watermarks(before),
+                    low_watermarks(self.low_watermarks.len()),
+                );
+                shrink(&mut self.low_watermarks);
                 self.horizon = self.horizon.max(*through);
             }
             Operation::ForgetMarks(through) => {
@@ -635,7 +642,7 @@ impl PartitionLog {
             } => {
                 self.feed.remove(*consumer, stream, offsets);
                 if let (Consumer::Readers, Some(last)) = (consumer, offsets.last()) {
-                    self.raise_floor(stream, at, *last);
+                    self.raise_low_watermark(stream, at, *last);
                 }
             }
             Operation::Notified(inbox) => self.change(inbox, at, |stream, _| stream.notice = at),
@@ -659,19 +666,21 @@ impl PartitionLog {
     }
 
     /// Records by the operation `at` that readers before `floor` have missed something.
-    fn raise_floor(&mut self, key: &StreamKey, at: Offset, floor: Offset) {
-        let floor = floor.max(self.floor(key));
+    fn raise_low_watermark(&mut self, key: &StreamKey, at: Offset, low_watermark: Offset) {
+        let low_watermark = low_watermark.max(self.low_watermark(key));
         match self.streams.get_mut(key) {
-            Some(stream) => (stream.floor, stream.last, stream.has_dropped) = (floor, at, true),
-            None => self.set_floor(stream_hash(key), floor),
+            Some(stream) => {
+                (stream.low_watermark, stream.last, stream.has_dropped) = (low_watermark, at, true)
+            }
+            None => self.set_low_watermark(stream_hash(key), low_watermark),
         }
     }
 
     fn append(&mut self, key: &StreamKey, entry: Entry) {
         self.clock = self.clock.max(entry.version);
         if self.streams.get(key).is_none() {
-            let floor = self.take_floor(key);
-            self.insert(key.clone(), Stream::new(floor, self.horizon));
+            let low_watermark = self.take_low_watermark(key);
+            self.insert(key.clone(), Stream::new(low_watermark, self.horizon));
         }
         self.change(key, entry.offset, |stream, budget| {
             charge(budget, [&entry], stream.history_end(key));
@@ -828,13 +837,13 @@ impl PartitionLog {
     }
 
     /// Removes and returns the floor of an empty stream, which is about to get messages.
-    fn take_floor(&mut self, key: &StreamKey) -> Option<Offset> {
-        if self.floors.is_empty() {
+    fn take_low_watermark(&mut self, key: &StreamKey) -> Option<Offset> {
+        if self.low_watermarks.is_empty() {
             return None;
         }
-        let floor = self.floors.remove(&stream_hash(key))?;
-        self.budget.replace(floors(1), Usage::NONE);
-        Some(floor)
+        let low_watermark = self.low_watermarks.remove(&stream_hash(key))?;
+        self.budget.replace(low_watermarks(1), Usage::NONE);
+        Some(low_watermark)
     }
 
     /// Changes a stream and updates the node's memory count; `change` updates the accounts of
@@ -903,7 +912,7 @@ impl PartitionLog {
         if let Some(stream) = self.streams.remove(key) {
             self.release(key, &stream);
             self.changing.remove(key);
-            self.set_floor(stream_hash(key), stream.floor);
+            self.set_low_watermark(stream_hash(key), stream.low_watermark);
         }
     }
 
@@ -914,9 +923,10 @@ impl PartitionLog {
         refund(&self.budget, &stream.entries, stream.history_end(key));
     }
 
-    fn set_floor(&mut self, hash: StreamHash, floor: Offset) {
-        if floor > self.horizon && self.floors.insert(hash, floor).is_none() {
-            self.budget.replace(Usage::NONE, floors(1));
+    fn set_low_watermark(&mut self, hash: StreamHash, low_watermark: Offset) {
+        if low_watermark > self.horizon && self.low_watermarks.insert(hash, low_watermark).is_none()
+        {
+            self.budget.replace(Usage::NONE, low_watermarks(1));
         }
     }
 
@@ -969,8 +979,8 @@ impl PartitionLog {
             key: key.clone(),
             now_ms: now,
             read: stream.map_or(0, |stream| stream.read),
-            floor: self.floor(key),
-            whole_after: stream.map_or(self.floor(key), |stream| stream.whole_after),
+            low_watermark: self.low_watermark(key),
+            whole_after: stream.map_or(self.low_watermark(key), |stream| stream.whole_after),
             last: stream.map_or(self.end(), |stream| stream.last),
             has_dropped: stream.is_none_or(|stream| stream.has_dropped),
             notice: stream.map_or(0, |stream| stream.notice),
@@ -1000,10 +1010,13 @@ impl PartitionLog {
 
     /// Returns everything except streams, keyed entries, events and ids.
     pub fn snapshot_meta(&self) -> SnapshotMeta {
-        let floors = self.floors.iter().map(|(hash, floor)| (*hash, *floor));
+        let low_watermarks = self
+            .low_watermarks
+            .iter()
+            .map(|(hash, low_watermark)| (*hash, *low_watermark));
         let mut meta = SnapshotMeta {
             streams: self.streams().map(|(key, _)| stream_hash(key)).collect(),
-            floors: floors.collect(),
+            low_watermarks: low_watermarks.collect(),
             horizon: self.horizon,
             clock: self.clock,
             forgotten: self.forgotten,
@@ -1011,7 +1024,7 @@ impl PartitionLog {
             feed: self.feed.offsets(),
         };
         meta.streams.sort_unstable();
-        meta.floors.sort_unstable();
+        meta.low_watermarks.sort_unstable();
         meta
     }
 
@@ -1044,12 +1057,14 @@ impl PartitionLog {
         for key in &gone {
             self.take_out(key);
         }
-        let before = self.floors.len();
+        let before = self.low_watermarks.len();
         // Streams that are still to come keep the floor that they had here.
-        self.floors.retain(|hash, _| there.contains(hash));
-        self.floors.extend(meta.floors);
-        self.budget
-            .replace(floors(before), floors(self.floors.len()));
+        self.low_watermarks.retain(|hash, _| there.contains(hash));
+        self.low_watermarks.extend(meta.low_watermarks);
+        self.budget.replace(
+            low_watermarks(before),
+            low_watermarks(self.low_watermarks.len()),
+        );
         self.horizon = meta.horizon;
         self.feed.retain(&meta.feed);
         self.clock = self.clock.max(meta.clock);
@@ -1086,7 +1101,7 @@ impl PartitionLog {
     /// part of a stream makes all of it equal.
     fn add_stream_state(&mut self, now: Millis, mut state: StreamState) {
         let key = &state.key;
-        self.take_floor(key);
+        self.take_low_watermark(key);
         if self.streams.get(key).is_none() {
             self.insert(key.clone(), Stream::default());
         }
@@ -1114,7 +1129,7 @@ impl PartitionLog {
             charge(budget, &state.entries, history_end);
             let replaced = stream.replace(state.after, state.through, state.entries);
             refund(budget, &replaced, history_end);
-            (stream.floor, stream.has_dropped) = (state.floor, state.has_dropped);
+            (stream.low_watermark, stream.has_dropped) = (state.low_watermark, state.has_dropped);
             (stream.whole_after, stream.notice) = (state.whole_after, state.notice);
         });
     }
@@ -1155,7 +1170,8 @@ impl Drop for PartitionLog {
     fn drop(&mut self) {
         self.streams()
             .for_each(|(key, stream)| self.release(key, stream));
-        self.budget.replace(floors(self.floors.len()), Usage::NONE);
+        self.budget
+            .replace(low_watermarks(self.low_watermarks.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
         for stream in self.keyed.streams() {
             for (key, state, _) in self.keyed.of(stream, None) {

@@ -15,7 +15,7 @@ use super::version::Version;
 
 /// What a member may do in its room.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rights {
+pub enum Permissions {
     /// Gets the messages, the history and the presence.
     Read,
     /// Also sends.
@@ -30,9 +30,9 @@ pub enum SendCondition {
     /// No change of a membership ends the right.
     #[default]
     Always,
-    /// The sender is no member with [`Rights::Read`].
+    /// The sender is no member with [`Permissions::Read`].
     NotReader,
-    /// The sender is a member with [`Rights::ReadWrite`]. The owner refuses only a sender that it knows to be
+    /// The sender is a member with [`Permissions::ReadWrite`]. The owner refuses only a sender that it knows to be
     /// none, so this does not prove a membership.
     Writer,
 }
@@ -42,7 +42,7 @@ pub enum SendCondition {
 pub struct Membership {
     /// The version of the last call by which a backend added or changed the membership.
     pub version: Version,
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The version at which it began.
     pub since: Version,
     /// The member does not see messages with a version before `since`.
@@ -65,7 +65,7 @@ impl Membership {
 /// A membership as it is stored. Fields that [`Membership`] has, too, mean the same.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MembershipRecord {
-    pub rights: Rights,
+    pub permissions: Permissions,
     pub hides_history: bool,
     pub since: Version,
     pub read: Offset,
@@ -157,7 +157,7 @@ impl Details {
 /// its value, and a new one gets `rw`, all history or no data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grant {
-    pub rights: Option<Rights>,
+    pub permissions: Option<Permissions>,
     pub hides_history: Option<bool>,
     pub data: Option<Data>,
 }
@@ -175,7 +175,7 @@ pub struct IndexChange {
 /// What a list of conversations shows of one room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// Number of messages that the member has not read; see `counting`.
     pub unread: u64,
     /// Number of those that mention the member.

@@ -12,7 +12,7 @@ use super::keyed::{Key, Value, Versioned};
 use super::limits::StreamLimits;
 use super::log::PartitionLog;
 use super::member::{
-    Details, Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition,
+    Details, Grant, IndexChange, Membership, MembershipRecord, Permissions, SendCondition,
 };
 use super::message::Message;
 use super::operation::Operation;
@@ -39,7 +39,7 @@ impl MembershipRecord {
     fn shown(&self, version: Version) -> Membership {
         Membership {
             version,
-            rights: self.rights,
+            permissions: self.permissions,
             since: self.since,
             hides_history: self.hides_history,
             read: self.read,
@@ -116,7 +116,7 @@ impl PartitionLog {
         }
         let (state, erased) = (self.keyed(room, &Key::Member(sender())), self.erased(room));
         match membership(state, erased) {
-            Some(member) => member.rights == Rights::ReadWrite,
+            Some(member) => member.permissions == Permissions::ReadWrite,
             None => condition == SendCondition::NotReader || state.is_none() && erased.is_none(),
         }
     }
@@ -419,7 +419,7 @@ impl PartitionLog {
     ) -> Operation {
         let key = Key::Member(user.clone());
         let new = || MembershipRecord {
-            rights: Rights::default(),
+            permissions: Permissions::default(),
             hides_history: false,
             since: version,
             read: self.last_offset(room),
@@ -433,7 +433,7 @@ impl PartitionLog {
             .member_record(room, &key)
             .map_or_else(new, |(record, _)| record.clone());
         let record = MembershipRecord {
-            rights: grant.rights.unwrap_or(before.rights),
+            permissions: grant.permissions.unwrap_or(before.permissions),
             hides_history: grant.hides_history.unwrap_or(before.hides_history),
             is_pending: true,
             details: match &grant.data {

@@ -81,7 +81,7 @@ pub enum Operation {
     /// is recognised only if its message is still stored.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
-    ForgetFloors(Offset),
+    ForgetLowWatermarks(Offset),
     /// Forgets the marks of removal that were set up to this offset.
     ForgetMarks(Offset),
     /// Forgets the epochs that ended up to this offset.

@@ -66,7 +66,7 @@ impl Served<'_> {
                 .amendments
                 .and_then(|lane| lane.range(..=self.committed).next_back());
             let changed = amended.map_or(changed, |(offset, _)| changed.max(*offset));
-            Some(last.offset.max(changed).max(stream.floor))
+            Some(last.offset.max(changed).max(stream.low_watermark))
         });
         last.map_or(self.committed, |last| last.min(self.committed))
     }

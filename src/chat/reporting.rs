@@ -98,9 +98,9 @@ impl PartitionLog {
         state: &Versioned,
     ) -> Option<EventKind> {
         let old = self.keyed(room, &Key::Member(user.clone()));
-        let changed = |rights| EventKind::Member {
+        let changed = |permissions| EventKind::Member {
             user: user.clone(),
-            rights,
+            permissions,
             version: state.version,
         };
         let Some(after) = membership(Some(state), self.erased(room)) else {
@@ -110,13 +110,15 @@ impl PartitionLog {
         };
         let data = |state| record(state, None).map(|(member, _)| &member.details.data);
         match membership(old, self.erased(room)) {
-            Some(before) if before.rights == after.rights && data(old) == data(Some(state)) => {
+            Some(before)
+                if before.permissions == after.permissions && data(old) == data(Some(state)) =>
+            {
                 (after.read > before.read).then(|| EventKind::Read {
                     user: user.clone(),
                     position: self.history().position(after.read),
                 })
             }
-            _ => Some(changed(Some(after.rights))),
+            _ => Some(changed(Some(after.permissions))),
         }
     }
 

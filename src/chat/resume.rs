@@ -91,15 +91,15 @@ impl PartitionLog {
                 // The common floor rises when any stream of the partition is forgotten. It must not
                 // report a gap to a client that asks for a new room from its start, or to one that
                 // has been subscribed all along.
-                let floor = if is_reader || position == Position::START {
+                let low_watermark = if is_reader || position == Position::START {
                     self.last_dropped(key)
                 } else {
-                    self.floor(key)
+                    self.low_watermark(key)
                 };
                 // `Position::START` is valid in every cluster, also in the one that a backup came
                 // from. A restored stream may lack messages from before and after the backup.
                 let is_restored = || self.messages(key).any(Entry::is_restored);
-                let has_gap = floor > position.offset
+                let has_gap = low_watermark > position.offset
                     || history.has_loss_after(position)
                     || (position == Position::START && !is_reader && is_restored());
                 (position.offset, Some(!has_gap))

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ringpost_base::id::StreamKey;
 
 use super::history::Offset;
-use super::limits::{FLOOR_BYTES, Millis, StreamLimits};
+use super::limits::{LOW_WATERMARK_BYTES, Millis, StreamLimits};
 use super::log::PartitionLog;
 use super::operation::Operation;
 
@@ -22,7 +22,7 @@ const AGE_MIN_MS: Millis = 250;
 /// Once half of a node's memory is used, floors of empty streams may take 1/8 of it, spread evenly
 /// over all partitions. Each evicted stream leaves a floor, so without a limit the floors would
 /// fill the memory that eviction frees.
-const FLOORS_FRACTION: usize = 8;
+const LOW_WATERMARKS_FRACTION: usize = 8;
 
 /// How long a node remembers what is not a message. The age of messages is a limit of each stream.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +30,7 @@ pub struct RetentionPolicy {
     /// Time for which repeats of a message are recognised.
     pub ids_ms: Millis,
     /// Time for which an empty stream has a floor of its own.
-    pub floors_ms: Millis,
+    pub low_watermarks_ms: Millis,
     /// Time for which a mark of removal is kept.
     pub marks_ms: Millis,
     /// Time after which the messages of every stream have expired. Epochs are kept for so long.
@@ -100,7 +100,9 @@ impl Retention {
                 || copy.keyed.with_deletes(*through).next().is_some()
         });
         operations.extend(ids.map(Operation::ForgetIds));
-        operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
+        operations.extend(
+            old_low_watermarks(copy, committed, policy).map(Operation::ForgetLowWatermarks),
+        );
         let marks = old_marks(copy, policy).filter(|_| may_forget_marks);
         operations.extend(marks.map(Operation::ForgetMarks));
         operations
@@ -115,7 +117,8 @@ impl Retention {
 
     /// Returns the operation that records the time since the last one, if it is due.
     fn age(&mut self, now: Millis, policy: &RetentionPolicy) -> Option<Operation> {
-        let interval = (policy.floors_ms.min(policy.marks_ms) / 4).clamp(AGE_MIN_MS, AGE_MAX_MS);
+        let interval =
+            (policy.low_watermarks_ms.min(policy.marks_ms) / 4).clamp(AGE_MIN_MS, AGE_MAX_MS);
         let by_ms = now.saturating_sub(*self.aged.get_or_insert(now));
         (by_ms >= interval).then(|| {
             self.aged = Some(now);
@@ -126,15 +129,21 @@ impl Retention {
 }
 
 /// Returns the last floor of an empty stream to forget, because floors are too old or too many.
-fn old_floors(copy: &PartitionLog, committed: Offset, policy: &RetentionPolicy) -> Option<Offset> {
-    let through = copy.timeline.older_than(policy.floors_ms);
-    let floors = copy.floors.values().copied();
-    let old = floors.filter(|floor| Some(*floor) <= through).max();
+fn old_low_watermarks(
+    copy: &PartitionLog,
+    committed: Offset,
+    policy: &RetentionPolicy,
+) -> Option<Offset> {
+    let through = copy.timeline.older_than(policy.low_watermarks_ms);
+    let low_watermarks = copy.low_watermarks.values().copied();
+    let old = low_watermarks
+        .filter(|low_watermark| Some(*low_watermark) <= through)
+        .max();
     if copy.budget.usage().total() <= policy.node_bytes_max / 2 {
         return old;
     }
-    let floors_max = policy.node_bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
-    let surplus = copy.surplus_floors(floors_max / policy.partitions);
+    let low_watermarks_max = policy.node_bytes_max / LOW_WATERMARKS_FRACTION / LOW_WATERMARK_BYTES;
+    let surplus = copy.surplus_low_watermarks(low_watermarks_max / policy.partitions);
     old.max(surplus.map(|through| through.min(committed)))
 }
 
@@ -160,7 +169,7 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
         let is_kept = stream.entries.len() <= 1 + usize::from(last.message.is_silent())
             && last.offset <= through
             && copy.is_conversation(key);
-        (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
+        (!is_kept).then(|| stream.low_watermark.min(first).saturating_sub(1))
     });
     before
         .chain([through])

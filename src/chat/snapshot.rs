@@ -19,7 +19,7 @@ pub struct StreamState {
     /// Time of the sender's clock, to which the times of the messages belong.
     pub now_ms: Millis,
     pub read: Offset,
-    pub floor: Offset,
+    pub low_watermark: Offset,
     pub whole_after: Offset,
     pub last: Offset,
     pub has_dropped: bool,
@@ -74,7 +74,7 @@ pub struct SnapshotMeta {
     /// All streams that have messages, sorted. The receiver removes its others.
     pub streams: Vec<StreamHash>,
     /// Floors of empty streams, sorted.
-    pub floors: Vec<(StreamHash, Offset)>,
+    pub low_watermarks: Vec<(StreamHash, Offset)>,
     /// Floor of all other streams.
     pub horizon: Offset,
     /// The highest version that the copy has seen.
@@ -105,7 +105,7 @@ impl Chunk {
     pub fn size(&self) -> usize {
         let meta = self.meta.as_ref().map_or(0, |meta| {
             let events: usize = meta.feed.iter().map(Vec::len).sum();
-            8 * (meta.streams.len() + events) + 16 * meta.floors.len()
+            8 * (meta.streams.len() + events) + 16 * meta.low_watermarks.len()
         });
         let streams = self.streams.iter().map(StreamState::size);
         meta + Self::ID_BYTES * self.ids.len()

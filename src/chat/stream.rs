@@ -134,7 +134,7 @@ pub struct Stream {
     /// messages.
     pub read: Offset,
     /// Last message or change that was dropped. If none is known, the common floor of all streams.
-    pub(super) floor: Offset,
+    pub(super) low_watermark: Offset,
     /// No message after this offset was dropped. It is below the floor if that is a change of an old message.
     pub(super) whole_after: Offset,
     /// Last operation that changed this stream.
@@ -161,11 +161,11 @@ pub struct Stream {
 impl Stream {
     /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon`
     /// the common floor.
-    pub(super) fn new(floor: Option<Offset>, horizon: Offset) -> Self {
+    pub(super) fn new(low_watermark: Option<Offset>, horizon: Offset) -> Self {
         Self {
-            floor: floor.unwrap_or(horizon),
-            whole_after: floor.unwrap_or(horizon),
-            has_dropped: floor.is_some(),
+            low_watermark: low_watermark.unwrap_or(horizon),
+            whole_after: low_watermark.unwrap_or(horizon),
+            has_dropped: low_watermark.is_some(),
             ..Self::default()
         }
     }
@@ -375,7 +375,7 @@ impl Stream {
             let is_own = |entry: &Entry| entry.message.author == message.author;
             fit(&of_user, self.recent(Some(message.author)), &is_own)
         };
-        let refusal = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
+        let rejection = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
         if limits.take(all, ids, bytes).is_err() {
             let backend_ids = self.recent(Some(Author::BACKEND));
             let ids = if message.is_of_backend() {
@@ -384,10 +384,11 @@ impl Stream {
                 ids - backend_ids
             };
             let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
-            fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
+            fit(limits, ids, &is_alike)
+                .map_err(|of_room| rejection(of_room, Outcome::InboxFull))?;
         }
         // If both limits are exceeded, the sender has got the error of the full stream above.
-        own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
+        own.map_err(|of_room| rejection(of_room, Outcome::OverInboxShare))?;
         Ok(displaced)
     }
 
@@ -426,7 +427,7 @@ impl Stream {
                         <= limits.waiting_bytes_max
                     || waits().sum::<usize>() + growth <= limits.waiting_bytes_max)
         };
-        let refusal = |of_inbox| {
+        let rejection = |of_inbox| {
             if key.is_room() {
                 Outcome::RateLimited
             } else {
@@ -444,14 +445,14 @@ impl Stream {
         if !fits(limits, ids, &|author| {
             (author == Author::BACKEND) == stays_backends
         }) {
-            return Err(refusal(Outcome::InboxFull));
+            return Err(rejection(Outcome::InboxFull));
         }
         let (of_user, ids) = (
             limits.of_one_user(shares.user_of_inbox),
             self.recent(Some(change.author)),
         );
         if !is_of_backend && !fits(&of_user, ids, &|author| author == change.author) {
-            return Err(refusal(Outcome::OverInboxShare));
+            return Err(rejection(Outcome::OverInboxShare));
         }
         Ok(())
     }
@@ -674,7 +675,7 @@ impl Stream {
         for entry in &removed {
             self.uncount(entry);
             // A reader before the last change has missed that.
-            self.floor = self.floor.max(entry.last_change());
+            self.low_watermark = self.low_watermark.max(entry.last_change());
             self.whole_after = self.whole_after.max(entry.offset);
             self.has_dropped = true;
         }

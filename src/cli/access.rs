@@ -10,7 +10,7 @@ use ringpost_messaging::auth::login::{SessionClaims, user_of};
 
 use super::args::{AccessAction, AccessArgs};
 use super::outcome::Failure;
-use super::outcome::{CommandResult, refused};
+use super::outcome::{CommandResult, rejected};
 use super::output::print;
 
 /// Prints the decision. Exits with 0 if the action is allowed, else with 1.
@@ -26,20 +26,22 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
         access.rules = rules(file)?;
     }
     let claims = parse_object(args.claims.as_deref().unwrap_or("{}").as_bytes())
-        .map_err(|error| refused(format!("--claims must be a JSON object: {error}")))?;
+        .map_err(|error| rejected(format!("--claims must be a JSON object: {error}")))?;
     let user =
-        user_of(&claims).map_err(|error| refused(format!("\"sub\" is no user id: {error}")))?;
+        user_of(&claims).map_err(|error| rejected(format!("\"sub\" is no user id: {error}")))?;
     let user = user.or_else(|| {
         UserId::new(ANONYMOUS_PREFIX)
             .ok()
             .filter(|_| args.anonymous)
     });
-    let user = user.ok_or_else(|| refused("--claims needs the user as \"sub\""))?;
+    let user = user.ok_or_else(|| rejected("--claims needs the user as \"sub\""))?;
     let session_claims = SessionClaims::new(&claims);
     let decide = |action| access.decide(&Subject::new(&user, Some(&session_claims)), action);
     let decision = match (args.action, &args.room, &args.to) {
-        (AccessAction::Join, None, _) => return Err(refused("only rooms can be joined")),
-        (AccessAction::History, None, _) => return Err(refused("users read only their own inbox")),
+        (AccessAction::Join, None, _) => return Err(rejected("only rooms can be joined")),
+        (AccessAction::History, None, _) => {
+            return Err(rejected("users read only their own inbox"));
+        }
         (AccessAction::Presence, None, Some(to)) => decide(Action::UserPresence(to)),
         (AccessAction::Send, None, Some(to)) => decide(Action::SendToUser(to)),
         (action, Some(room), _) => {
@@ -79,7 +81,7 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
                 _ => other,
             }
         }
-        (_, None, None) => return Err(refused("a room or --to is required")),
+        (_, None, None) => return Err(rejected("a room or --to is required")),
     };
     Ok((
         decision.verdict == AccessVerdict::Allowed,
@@ -92,5 +94,5 @@ pub fn rules(path: &Path) -> Result<Rules, Failure> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| format!("it cannot be read ({error})"));
     let rules = text.and_then(|text| Rules::parse(&text).map_err(|error| error.to_string()));
-    rules.map_err(|reason| refused(format!("--rules = {}: {reason}", path.display())))
+    rules.map_err(|reason| rejected(format!("--rules = {}: {reason}", path.display())))
 }

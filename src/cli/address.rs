@@ -1,14 +1,14 @@
 //! The flags that name a node, which several commands share, and the advice when that node cannot be asked.
 
-use super::outcome::{Failure, refused};
+use super::outcome::{Failure, rejected};
 use clap::Args;
 use ringpost::client::{Error, RootCertificates, Target, Token};
 
 /// Reads the file of `--ca`.
 pub fn root_certificates(path: &str) -> Result<RootCertificates, Failure> {
     let pem =
-        std::fs::read(path).map_err(|error| refused(format!("it cannot be read ({error})")))?;
-    RootCertificates::from_pem(&pem).map_err(refused)
+        std::fs::read(path).map_err(|error| rejected(format!("it cannot be read ({error})")))?;
+    RootCertificates::from_pem(&pem).map_err(rejected)
 }
 
 /// The address of a node for operators, and how to trust it.
@@ -56,8 +56,8 @@ pub fn explain(error: &Error, has_credential: bool) -> String {
     const CREDENTIAL: &str = "answered 401 Unauthorized: give the user's token by --token or RINGPOST_TOKEN, or at an \
                               admin address a key of its --api-keys-file by --api-key-file";
     match error {
-        Error::Refused { node, status, .. } if *status == 404 => format!("{node} {ADDRESS}"),
-        Error::Refused { node, status, .. } if *status == 401 && !has_credential => {
+        Error::Rejected { node, status, .. } if *status == 404 => format!("{node} {ADDRESS}"),
+        Error::Rejected { node, status, .. } if *status == 401 && !has_credential => {
             format!("{node} {CREDENTIAL}")
         }
         _ => error.to_string(),

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::address::explain;
 use super::args::{AdminQuery, HealthArgs, LocateArgs, SendArgs};
 use super::outcome::Failure;
-use super::outcome::{CommandResult, refused};
+use super::outcome::{CommandResult, rejected};
 use super::output::{complain, print, table};
 
 /// Sends a GET request and returns the body of the answer.
@@ -122,7 +122,7 @@ pub async fn attempt(
     let reason = explain(&error, query.api_key_file.is_some());
     match error {
         Error::Connect { .. } => Ok(Attempt::NoNode(reason)),
-        Error::Refused { status, .. } if status < 503 => Err(reason.into()),
+        Error::Rejected { status, .. } if status < 503 => Err(reason.into()),
         _ => Ok(Attempt::Later(reason)),
     }
 }
@@ -160,7 +160,7 @@ pub fn text(field: &Value) -> String {
 pub async fn send(args: SendArgs) -> CommandResult {
     if args.everyone && args.qos == Some(1) {
         let reason = "--everyone goes with --qos 0 only: what goes to everyone is not kept";
-        return Err(refused(reason));
+        return Err(rejected(reason));
     }
     let body = if args.json_body {
         serde_json::from_str(&args.text)
@@ -169,7 +169,7 @@ pub async fn send(args: SendArgs) -> CommandResult {
     };
     let body = body.map_err(|error| {
         let advice = "leave out --json-body for a string";
-        refused(format!("TEXT is not JSON ({error}); {advice}"))
+        rejected(format!("TEXT is not JSON ({error}); {advice}"))
     })?;
     let limit = args.timeout;
     let sent = timeout(limit, deliver(args, &body)).await;

@@ -50,18 +50,18 @@ pub fn completions(args: &CompletionsArgs, mut command: Command) -> ExitCode {
 
 /// `ringpost man`: writes a manual page for the command and for each subcommand.
 pub fn pages(args: &ManArgs, command: Command) -> CommandResult {
-    let refuse = |error: io::Error| format!("{} cannot be written: {error}", args.out.display());
-    std::fs::create_dir_all(&args.out).map_err(refuse)?;
+    let reject = |error: io::Error| format!("{} cannot be written: {error}", args.out.display());
+    std::fs::create_dir_all(&args.out).map_err(reject)?;
     let mut command = command.disable_help_subcommand(true);
     command.build();
     for command in command.get_subcommands().cloned().chain([command.clone()]) {
         let page = Man::new(command).manual("Ringpost");
         let path = args.out.join(page.get_filename());
         let mut text = Vec::new();
-        page.render(&mut text).map_err(refuse)?;
+        page.render(&mut text).map_err(reject)?;
         // The text after the help has examples: it gets a section of its own, and keeps its lines.
         let text = String::from_utf8_lossy(&text).replace("\n.SH EXTRA\n", "\n.SH NOTES\n.nf\n");
-        std::fs::write(&path, text).map_err(refuse)?;
+        std::fs::write(&path, text).map_err(reject)?;
         print(&path.display().to_string());
     }
     Ok(ExitCode::SUCCESS)

@@ -21,7 +21,7 @@ impl From<String> for Failure {
 }
 
 /// Returns the failure for an invalid command line or configuration, with exit code 2.
-pub fn refused(reason: impl Display) -> Failure {
+pub fn rejected(reason: impl Display) -> Failure {
     let sentence = reason.to_string();
     Failure { code: 2, sentence }
 }

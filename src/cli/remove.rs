@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::args::RemoveArgs;
 use super::ask::{Attempt, ask_admin, attempt, parsed};
-use super::outcome::{CommandResult, Failure, refused};
+use super::outcome::{CommandResult, Failure, rejected};
 use super::output::print;
 
 /// Pause between two questions about the members.
@@ -55,7 +55,7 @@ struct Pending<'a> {
 /// Removes the members, and returns when they are gone.
 pub async fn run(args: RemoveArgs) -> CommandResult {
     if args.members.len() > 1 && (args.and_higher || !accepts_loss(&args)) {
-        return Err(refused(
+        return Err(rejected(
             "only --force and --accept-loss take several members at once, and not with --and-higher",
         ));
     }
@@ -91,7 +91,7 @@ fn split_number(id: &str) -> Option<(&str, u64)> {
 /// Returns the nodes in an answer of `/v1/cluster` that are numbered like `first` and not lower, the highest first.
 fn numbered_from(first: &NodeId, cluster: &Value) -> Result<Vec<NodeId>, Failure> {
     let (prefix, lowest) = split_number(first.as_str())
-        .ok_or_else(|| refused("--and-higher needs a NAME that ends with a number"))?;
+        .ok_or_else(|| rejected("--and-higher needs a NAME that ends with a number"))?;
     let list = |field: &str| cluster[field].as_array().into_iter().flatten();
     let ids = list("members")
         .map(|member| &member["id"])

@@ -17,7 +17,7 @@ use super::access;
 use super::args::ServeArgs;
 use super::controls::Controls;
 use super::open_files::raise_open_files;
-use super::outcome::{CommandResult, refused};
+use super::outcome::{CommandResult, rejected};
 use super::output::{complain_as, flush_log, log_filter, print, print_in_background, start_log};
 use super::settings::{Settings, misspelt};
 use super::signals::{reload_signals, signals};
@@ -29,20 +29,20 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     let hangup = terminal::hangup();
     let reloads = reload_signals();
     let config = args.node;
-    let refusal =
-        |error: ConfigError| refused(settings.refusal(error.key, &error.value, &error.reason));
-    Node::check(&config).map_err(refusal)?;
+    let rejection =
+        |error: ConfigError| rejected(settings.rejection(error.key, &error.value, &error.reason));
+    Node::check(&config).map_err(rejection)?;
     let misspelt = misspelt(std::env::vars_os().map(|(name, _)| name));
     if args.check {
-        Node::check_environment(&config).map_err(refusal)?;
-        log_filter(LevelFilter::INFO).map_err(refused)?;
+        Node::check_environment(&config).map_err(rejection)?;
+        log_filter(LevelFilter::INFO).map_err(rejected)?;
         let rules = config
             .access
             .rules
             .iter()
             .filter_map(|file| access::rules(file).ok());
         let of_rules = rules.flat_map(|rules| rules.warnings(config.users.anonymous));
-        let of_urls = Node::check_key_urls(&config).await.map_err(refusal)?;
+        let of_urls = Node::check_key_urls(&config).await.map_err(rejection)?;
         let warnings = config.warnings().into_iter().chain(misspelt).chain(of_urls);
         for warning in warnings.chain(of_rules).chain(foreign_addresses(&config)) {
             // Like the output on standard output, this is TOML.
@@ -52,7 +52,7 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
         print(&format!("# ok: {id} can start with this\n{toml}"));
         return Ok(ExitCode::SUCCESS);
     }
-    let log = start_log(LevelFilter::INFO, args.log_format).map_err(refused)?;
+    let log = start_log(LevelFilter::INFO, args.log_format).map_err(rejected)?;
     let connections = config.limits.connections_max;
     let files = raise_open_files(connections);
     // A node on a developer's machine never needs the default of --max-connections.

@@ -7,7 +7,7 @@ use std::error::Error as _;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use super::outcome::{Failure, refused};
+use super::outcome::{Failure, rejected};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, FromArgMatches as _};
 use ringpost::config::{memory, parts};
@@ -50,10 +50,10 @@ impl Settings {
             settings.serve = serve.clone();
             if !serve.contains_id("id") {
                 let wanted = "it is required; give the node a name of its own, such as n1";
-                return Err(refused(settings.refusal("id", "", wanted)));
+                return Err(rejected(settings.rejection("id", "", wanted)));
             }
         }
-        let command = Cli::from_arg_matches(&matches).map_err(refused)?;
+        let command = Cli::from_arg_matches(&matches).map_err(rejected)?;
         Ok((command, settings))
     }
 
@@ -67,8 +67,8 @@ impl Settings {
             Ok(matches) => return Ok(matches),
             Err(error) => error,
         };
-        if let Some((flag, value, reason)) = refused_value(&error) {
-            return Err(refused(self.refusal(&flag, &value, &reason)));
+        if let Some((flag, value, reason)) = rejected_value(&error) {
+            return Err(rejected(self.rejection(&flag, &value, &reason)));
         }
         // A closed terminal is no reason to fail differently.
         let _ = error.print();
@@ -82,14 +82,15 @@ impl Settings {
 
     /// Adds the settings of the file that have neither a flag nor a variable.
     fn add_file(&mut self) -> Result<(), Failure> {
-        let refuse =
-            |reason: String| refused(self.refusal("config", &self.file.to_string_lossy(), &reason));
+        let reject = |reason: String| {
+            rejected(self.rejection("config", &self.file.to_string_lossy(), &reason))
+        };
         let toml = std::fs::read_to_string(&self.file)
-            .map_err(|error| refuse(format!("it cannot be read ({error}); give a TOML file")))?;
+            .map_err(|error| reject(format!("it cannot be read ({error}); give a TOML file")))?;
         let table: toml::Table = toml::from_str(&toml).map_err(|error| {
             let place = error.to_string();
             let place = place.lines().next().unwrap_or_default();
-            refuse(format!("{place}: {}", error.message()))
+            reject(format!("{place}: {}", error.message()))
         })?;
         let known = settings();
         let known: Vec<_> = known.iter().map(|arg| arg.get_id().to_string()).collect();
@@ -98,7 +99,7 @@ impl Settings {
                 let meant = nearest(key, &known).map(|meant| format!("; did you mean {meant}?"));
                 let advice = "there is no such key, see `ringpost serve --help-all`";
                 let (file, meant) = (self.file.display(), meant.unwrap_or_default());
-                return Err(refused(format!(
+                return Err(rejected(format!(
                     "{key} = {value} ({file}): {advice}{meant}"
                 )));
             }
@@ -107,7 +108,7 @@ impl Settings {
                 let flag = key.replace('_', "-");
                 let Some(text) = text(value) else {
                     const WANTED: &str = "it must be a string, a number, a boolean, or for a list an array of strings";
-                    return Err(refused(self.refusal(&flag, &value.to_string(), WANTED)));
+                    return Err(rejected(self.rejection(&flag, &value.to_string(), WANTED)));
                 };
                 self.words.push(format!("--{flag}={text}").into());
             }
@@ -145,7 +146,7 @@ impl Settings {
     }
 
     /// Names a flag, its value, its source, the problem and the solution in one sentence.
-    pub fn refusal(&self, flag: &str, value: &str, reason: &str) -> String {
+    pub fn rejection(&self, flag: &str, value: &str, reason: &str) -> String {
         let source = self.source(&flag.replace('-', "_"));
         let source = source.filter(|source| source != "flag");
         let source = source.map_or_else(String::new, |source| format!(" ({source})"));
@@ -257,7 +258,7 @@ fn nearest<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
 }
 
 /// The flag, the value and the reason if clap refuses the value of a flag.
-fn refused_value(error: &clap::Error) -> Option<(String, String, String)> {
+fn rejected_value(error: &clap::Error) -> Option<(String, String, String)> {
     let text = |kind| error.get(kind).map(ToString::to_string);
     let reason = match (error.kind(), text(ContextKind::ValidValue)) {
         (ErrorKind::ValueValidation, _) => error.source()?.to_string(),

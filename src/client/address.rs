@@ -147,8 +147,8 @@ mod tests {
         for text in [
             "", "ftp://a", "http://", "a:x", "a:", "a:70000", "u@a", "a/b", "a", "7001",
         ] {
-            let refused = text.parse::<Target>().unwrap_err();
-            assert!(refused.to_string().contains("host:port"), "{text}");
+            let rejected = text.parse::<Target>().unwrap_err();
+            assert!(rejected.to_string().contains("host:port"), "{text}");
         }
         for (text, without) in [
             ("wss://chat.example/n1", "wss://chat.example"),
@@ -156,9 +156,9 @@ mod tests {
             ("ws://a:7001/ws?user=b", "ws://a:7001"),
             ("a:7001/b", "a:7001"),
         ] {
-            let refused = text.parse::<Target>().unwrap_err().to_string();
+            let rejected = text.parse::<Target>().unwrap_err().to_string();
             let advice = format!("it must be {without}, without a path");
-            assert!(refused.starts_with(&advice), "{text}: {refused}");
+            assert!(rejected.starts_with(&advice), "{text}: {rejected}");
         }
     }
 

@@ -28,7 +28,8 @@ pub struct Conversation {
     /// The room's name.
     pub room: String,
     /// What the member may do.
-    pub rights: Rights,
+    #[serde(rename = "rights")]
+    pub permissions: Permissions,
     /// Number of others' messages after `read`. One that grows counts from its end.
     pub unread: u64,
     /// Number of those that mention the member.
@@ -73,7 +74,8 @@ pub struct Member {
     /// The user's id.
     pub user: String,
     /// What the member may do.
-    pub rights: Rights,
+    #[serde(rename = "rights")]
+    pub permissions: Permissions,
     /// The member's read position.
     pub read: Position,
     /// What the backend keeps about the member: a JSON object as text.
@@ -129,7 +131,7 @@ fn no_data() -> String {
 
 /// What a member may do in its room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
-pub enum Rights {
+pub enum Permissions {
     /// `r`: the member gets the messages, the history and the presence.
     #[serde(rename = "r")]
     Read,

@@ -37,7 +37,7 @@ pub enum Error {
     },
     /// The node answered the handshake with an error status.
     #[error("{node} answered {answer}")]
-    Refused {
+    Rejected {
         node: Target,
         status: u16,
         /// The status and the message in the body, in one line.
@@ -78,7 +78,7 @@ impl Error {
     /// Returns whether a node has rejected the client, so that a retry would end in the same way.
     pub(super) fn is_final(&self) -> bool {
         match self {
-            Self::Refused { status, .. } => matches!(status, 400 | 401 | 403),
+            Self::Rejected { status, .. } => matches!(status, 400 | 401 | 403),
             Self::Closed { code, .. } => !close_means_reconnect(*code),
             _ => false,
         }

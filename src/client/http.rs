@@ -33,7 +33,7 @@ const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Sends a GET request, with an `Authorization` header if one is given. Returns the body of the answer, at most 16 MiB.
 ///
 /// # Errors
-/// [`Error::Connect`], [`Error::Refused`] for a status of failure, [`Error::Strange`] if it is too large or no HTTP.
+/// [`Error::Connect`], [`Error::Rejected`] for a status of failure, [`Error::Strange`] if it is too large or no HTTP.
 pub async fn get(
     target: &Target,
     path: &str,
@@ -59,7 +59,7 @@ pub async fn send(
     let (head, body) = response.into_parts();
     let body = read(target, body, bytes_max).await?;
     if !head.status.is_success() {
-        return Err(refused(target, &head, &body));
+        return Err(rejected(target, &head, &body));
     }
     Ok(body)
 }
@@ -86,7 +86,7 @@ impl Streamed {
         let (head, body) = response.into_parts();
         if !head.status.is_success() {
             let body = read(target, body, BODY_BYTES_MAX).await?;
-            return Err(refused(target, &head, &body));
+            return Err(rejected(target, &head, &body));
         }
         Ok(Self {
             body,
@@ -149,9 +149,9 @@ async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Strin
 /// Describes a failed handshake. A status that would end the client counts as a rejection only if
 /// a node has marked it as its own.
 fn handshake_error(target: &Target, head: &Head, body: &[u8]) -> Error {
-    let error = refused(target, head, body);
+    let error = rejected(target, head, body);
     match &error {
-        Error::Refused { answer, .. }
+        Error::Rejected { answer, .. }
             if error.is_final() && !head.headers.contains_key(CLOSE_CODE_HEADER) =>
         {
             Error::strange(target, format!("answered {answer} (not from a node)"))
@@ -161,7 +161,7 @@ fn handshake_error(target: &Target, head: &Head, body: &[u8]) -> Error {
 }
 
 /// Describes an unexpected answer in one line: its status and the message in its body.
-fn refused(target: &Target, head: &Head, body: &[u8]) -> Error {
+fn rejected(target: &Target, head: &Head, body: &[u8]) -> Error {
     let status = head.status;
     let retry_after = head.headers.get(header::RETRY_AFTER);
     let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
@@ -172,7 +172,7 @@ fn refused(target: &Target, head: &Head, body: &[u8]) -> Error {
     let detail = message.and_then(Value::as_str).unwrap_or(text.trim());
     let detail: String = detail.chars().take(200).collect();
     let answer = format!("{status}: {detail}");
-    Error::Refused {
+    Error::Rejected {
         node: target.clone(),
         status: status.as_u16(),
         answer: answer.trim_end_matches(": ").to_owned(),
@@ -272,12 +272,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_has_the_seconds_of_its_retry_after() {
+    fn a_rejection_has_the_seconds_of_its_retry_after() {
         let wait_of = |value: &str| {
             let response = Response::builder().status(503).header("retry-after", value);
             let (head, ()) = response.body(()).unwrap().into_parts();
-            match refused(&"a:1".parse().unwrap(), &head, b"") {
-                Error::Refused { retry_after, .. } => retry_after,
+            match rejected(&"a:1".parse().unwrap(), &head, b"") {
+                Error::Rejected { retry_after, .. } => retry_after,
                 other => panic!("{other:?}"),
             }
         };

@@ -51,7 +51,7 @@ mod websocket;
 pub use address::encoded;
 pub use address::{InvalidTarget, Target};
 pub use conversations::{
-    Alerts, Conversation, Conversations, Member, Members, Prefs, PrefsPatch, Rights,
+    Alerts, Conversation, Conversations, Member, Members, Permissions, Prefs, PrefsPatch,
 };
 pub use error::{Error, Failure, SendError};
 pub use handle::{Client, PendingReceipt};

@@ -8,7 +8,7 @@ use ringpost_cluster::map::{Entry, PartitionMap};
 use ringpost_cluster::ring::view::View;
 
 use super::placement::Placement;
-use super::step::HolderStatus;
+use super::step::IncarnationStatus;
 
 /// Numbers of partitions.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl Availability {
     /// Counts the partitions. `placement` must be that of this view and this map.
     pub fn new(view: &View, placement: &Placement, map: &PartitionMap) -> Self {
         let mut counts = Self::default();
-        let members = &placement.holders;
+        let members = &placement.incarnations;
         for partition in view.partitions.all() {
             let entry = map.entries.of(partition);
             counts.total += 1;
@@ -42,7 +42,8 @@ impl Availability {
             let wanted = placement.preference(view, partition);
             for process in wanted.iter().take(placement.replicas) {
                 let member = members.iter().find(|member| member.process == *process);
-                if let Some(member) = member.filter(|member| !entry.is_in_sync(member.holder)) {
+                if let Some(member) = member.filter(|member| !entry.is_in_sync(member.incarnation))
+                {
                     *counts.copying.entry(member.node.clone()).or_default() += 1;
                 }
             }
@@ -52,10 +53,11 @@ impl Availability {
 }
 
 /// Returns true if a partition has a live owner that is in sync.
-fn is_served(entry: &Entry, members: &[HolderStatus]) -> bool {
+fn is_served(entry: &Entry, members: &[IncarnationStatus]) -> bool {
     entry.owner.is_some_and(|owner| {
-        let is_owner = |member: &HolderStatus| member.is_live && member.process == owner.process;
-        entry.is_in_sync(owner.holder) && members.iter().any(is_owner)
+        let is_owner =
+            |member: &IncarnationStatus| member.is_live && member.process == owner.process;
+        entry.is_in_sync(owner.incarnation) && members.iter().any(is_owner)
     })
 }
 
@@ -63,12 +65,12 @@ fn is_served(entry: &Entry, members: &[HolderStatus]) -> bool {
 /// an election.
 fn awaited<'a>(
     entry: &Entry,
-    members: &'a [HolderStatus],
+    members: &'a [IncarnationStatus],
     map: &'a PartitionMap,
 ) -> BTreeSet<&'a NodeId> {
     if members
         .iter()
-        .any(|member| member.is_live && entry.is_in_sync(member.holder))
+        .any(|member| member.is_live && entry.is_in_sync(member.incarnation))
     {
         return BTreeSet::new();
     }

@@ -13,7 +13,7 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 
 use super::placement::{Owners, Placement};
-use super::step::{HolderStatus, LocalDisk};
+use super::step::{IncarnationStatus, LocalDisk};
 
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
@@ -114,22 +114,23 @@ impl<'a> Context<'a> {
     /// node has lost its majority, if the in-sync copies are absent, or if they are gone and a
     /// member or a directory that may have a copy is absent.
     pub fn is_waiting(&self, partition: PartitionId) -> bool {
-        let (entry, holders) = (self.map.entries.of(partition), &self.placement.holders);
+        let (entry, incarnations) = (self.map.entries.of(partition), &self.placement.incarnations);
         let in_sync = || {
-            holders
+            incarnations
                 .iter()
-                .filter(|member| entry.is_in_sync(member.holder))
+                .filter(|member| entry.is_in_sync(member.incarnation))
         };
-        let is_dead = |member: &HolderStatus| {
+        let is_dead = |member: &IncarnationStatus| {
             self.view
                 .member(&member.node)
                 .is_none_or(|seen| seen.state == MemberState::Down)
         };
-        let is_awaited = |member: &HolderStatus| entry.mentions(&member.node) && is_dead(member);
+        let is_awaited =
+            |member: &IncarnationStatus| entry.mentions(&member.node) && is_dead(member);
         let mut missing = self.placement.missing.iter();
         let awaits_directory = missing.any(|missing| entry.refers_to(*missing));
         self.is_cut_off
-            || (in_sync().all(is_dead) && (awaits_directory || holders.iter().any(is_awaited)))
+            || (in_sync().all(is_dead) && (awaits_directory || incarnations.iter().any(is_awaited)))
     }
 
     /// Returns the limits of a stream: those of the configuration, unless a rule gives it others.
@@ -189,7 +190,7 @@ impl<'a> Context<'a> {
             longest_ms: config
                 .age_max_ms(self.rules)
                 .max(conversation_ms.unwrap_or(0)),
-            floors_ms: self.position_ms(),
+            low_watermarks_ms: self.position_ms(),
             node_bytes_max: config.node_bytes_max,
             partitions: self.view.partitions.count().into(),
         }

@@ -171,7 +171,7 @@ impl Conversation<'_> {
             viewer: Viewer::default(),
         };
         Some(Summary {
-            rights: record.rights,
+            permissions: record.permissions,
             unread,
             mentions,
             data: self.data(),

@@ -1,7 +1,7 @@
 //! A replica as its owner knows it: how far it is, and whether it still answers.
 
 use ringpost_chat::{KeptOperation, Millis, Offset, Process};
-use ringpost_cluster::map::Holder;
+use ringpost_cluster::map::Incarnation;
 
 use super::message::{Attempt, ReplicaMessage};
 use super::snapshot::OutgoingSnapshot;
@@ -32,7 +32,7 @@ pub(super) enum Progress {
 /// A node that the owner has told to follow.
 #[derive(Debug)]
 pub(super) struct Follower {
-    pub(super) holder: Holder,
+    pub(super) incarnation: Incarnation,
     pub(super) process: Process,
     pub(super) attempt: Attempt,
     pub(super) progress: Progress,
@@ -55,9 +55,9 @@ pub(super) struct Follower {
 
 impl Follower {
     /// Returns a follower that still has to get its `Follow`.
-    pub(super) fn new(now: Millis, holder: Holder, process: Process) -> Self {
+    pub(super) fn new(now: Millis, incarnation: Incarnation, process: Process) -> Self {
         Self {
-            holder,
+            incarnation,
             process,
             attempt: 0,
             progress: Progress::Broken,

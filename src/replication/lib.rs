@@ -61,5 +61,5 @@ pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
 pub use self::set::removal::MarkScope;
 pub use self::set::targets::Lookup;
 pub use self::set::{Effect, PartitionSet, Registered, Shortfall};
-pub use self::step::{HolderStatus, LocalDisk, Members, Output, Step};
+pub use self::step::{IncarnationStatus, LocalDisk, Members, Output, Step};
 pub use self::transfers::{ChunkPriority, ChunkRequest, Transfers};

@@ -181,14 +181,14 @@ impl<T> Partition<T> {
         let live = self
             .entry
             .in_sync()
-            .filter(|copy| members.is_holder_live(copy.holder));
+            .filter(|copy| members.is_incarnation_live(copy.incarnation));
         !self.has_owner(members) || (self.is_owner() && live.count() < members.wanted().len())
     }
 
     /// Returns true if the map gives an owner that lives and is in sync.
     pub fn has_owner(&self, members: &Members<'_>) -> bool {
         self.entry.owner.is_some_and(|owner| {
-            members.is_live(owner.process) && self.entry.is_in_sync(owner.holder)
+            members.is_live(owner.process) && self.entry.is_in_sync(owner.incarnation)
         })
     }
 
@@ -227,7 +227,7 @@ impl<T> Partition<T> {
         } else {
             self.replica.is_put_off() || !members.wanted().contains(&self.me)
         };
-        has_done_its_part && self.has_owner(members) && self.entry.stand_ins().next().is_some()
+        has_done_its_part && self.has_owner(members) && self.entry.temp_replicas().next().is_some()
     }
 
     /// Returns true if this node cannot stop yet: it owns the partition, or has a copy that others
@@ -346,7 +346,7 @@ impl<T> Partition<T> {
         let last = outcomes.iter().map(|(offset, _)| *offset).max();
         let is_final = outcomes
             .iter()
-            .any(|(_, outcome)| outcome.is_lasting_refusal());
+            .any(|(_, outcome)| outcome.is_lasting_rejection());
         let mut waiter = Waiter {
             last: last.unwrap_or_default(),
             question: u64::from(is_final),
@@ -454,14 +454,14 @@ impl<T> Partition<T> {
         let is_me = |owner: &ringpost_cluster::map::Owner| {
             owner.process == self.me && self.orders.is_latest(entry.epoch)
         };
-        let Some(me) = entry.owner.filter(is_me).map(|owner| owner.holder) else {
+        let Some(me) = entry.owner.filter(is_me).map(|owner| owner.incarnation) else {
             self.stop_owning(step);
             return self.tick(step);
         };
         match self.role {
             // The node was removed and has joined again as a new holder. The entry names its old
             // holder.
-            _ if step.me.is_some_and(|holder| holder != me) => self.stop_owning(step),
+            _ if step.me.is_some_and(|incarnation| incarnation != me) => self.stop_owning(step),
             // A process takes no role before it has joined the map (rule 5).
             Role::Replica | Role::Rebuilding(_) if step.me.is_none() => {}
             Role::Replica | Role::Rebuilding(_) if entry.is_in_sync(me) => {
@@ -626,13 +626,13 @@ impl<T> Partition<T> {
                     .replica
                     .append(step, (from, attempt), (before, committed), &operations)
                 {
-                    step.send(from, ReplicaMessage::Refused { attempt });
+                    step.send(from, ReplicaMessage::Rejected { attempt });
                 }
             }
             ReplicaMessage::Confirm { attempt, question } => {
                 let answer = match self.replica.followed(from, attempt) {
                     Some(_) => ReplicaMessage::Confirmed { attempt, question },
-                    None => ReplicaMessage::Refused { attempt },
+                    None => ReplicaMessage::Rejected { attempt },
                 };
                 step.send(from, answer);
             }
@@ -675,7 +675,7 @@ impl<T> Partition<T> {
             answer @ (ReplicaMessage::Acked { .. }
             | ReplicaMessage::Confirmed { .. }
             | ReplicaMessage::Flushed { .. }
-            | ReplicaMessage::Refused { .. }
+            | ReplicaMessage::Rejected { .. }
             | ReplicaMessage::Report(_)
             | ReplicaMessage::Leftover) => self.receive_answer(step, from, answer),
         }
@@ -706,8 +706,8 @@ impl<T> Partition<T> {
                     .flushed((from != self.me).then_some(from), attempt, offset);
                 return owner.commit(step);
             }
-            (Role::Owner(owner), ReplicaMessage::Refused { attempt }) => {
-                owner.handle_refusal(from, attempt);
+            (Role::Owner(owner), ReplicaMessage::Rejected { attempt }) => {
+                owner.handle_rejection(from, attempt);
             }
             (Role::Owner(owner), ReplicaMessage::Leftover) => {
                 return owner.release(step, &self.entry, &mut self.orders, from);
@@ -735,7 +735,7 @@ impl<T> Partition<T> {
             self.replica.stop_following();
         } else {
             let attempt = order.attempt;
-            step.send(from, ReplicaMessage::Refused { attempt });
+            step.send(from, ReplicaMessage::Rejected { attempt });
         }
         obeys
     }

@@ -32,7 +32,7 @@ pub enum MemberChangeKind {
     /// The user was no member before.
     Added(Membership),
     /// The member has other rights, or sees other messages.
-    Rights(Membership),
+    Permissions(Membership),
     /// The membership has ended at this version.
     Removed(Version),
     /// A request or a restore has moved the read position to this offset.
@@ -208,8 +208,10 @@ impl MemberLog {
             (None, Some(after)) => add(user, MemberChangeKind::Added(after)),
             (Some(_), None) => add(user, removed),
             (Some(before), Some(after)) => {
-                if (before.rights, before.visible_from()) != (after.rights, after.visible_from()) {
-                    add(user, MemberChangeKind::Rights(after));
+                if (before.permissions, before.visible_from())
+                    != (after.permissions, after.visible_from())
+                {
+                    add(user, MemberChangeKind::Permissions(after));
                 }
                 if after.read > before.read {
                     add(user, MemberChangeKind::Read(after.read));

@@ -25,7 +25,7 @@ pub struct Order {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IfBehind {
     /// It must not change the copy, because the owner awaits it (rule 6). It answers with a report.
-    Refuse,
+    Reject,
     /// It may leave a gap in the copy, and fetch what has changed.
     Fill,
     /// It begins a new copy, and keeps the old one whole (rule 8). The old copy may have all that
@@ -97,7 +97,7 @@ pub enum ReplicaMessage {
     Flushed { attempt: Attempt, offset: Offset },
     /// Says that the sender does not obey this order, or cannot apply a request under it. The owner
     /// gives a new order after a pause.
-    Refused { attempt: Attempt },
+    Rejected { attempt: Attempt },
     /// Requests the next chunk of what a replica's copy lacks.
     Fetch {
         attempt: Attempt,

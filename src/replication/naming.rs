@@ -2,7 +2,7 @@
 //! function.
 
 use ringpost_chat::{Offset, Process};
-use ringpost_cluster::map::{Entry, Holder, ProposedCopy};
+use ringpost_cluster::map::{Entry, Incarnation, ProposedCopy};
 
 use super::follower::Follower;
 use super::step::Members;
@@ -10,7 +10,7 @@ use super::step::Members;
 /// What an owner knows when it chooses the named copies.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NamingInputs<'a> {
-    pub me: Holder,
+    pub me: Incarnation,
     pub entry: &'a Entry,
     pub followers: &'a [Follower],
     /// The nodes that should hold the partition, with replacements for those that do not answer.
@@ -37,12 +37,15 @@ pub(super) fn next_named(
         return None;
     }
     let working = followers.iter().filter(|follower| {
-        !follower.is_failing(members) && !members.intent_of(follower.holder).yields_to_stand_ins()
+        !follower.is_failing(members)
+            && !members
+                .intent_of(follower.incarnation)
+                .yields_to_temp_replicas()
     });
     let is_home = |follower: &&Follower| home.contains(&follower.process);
     let has_all = |follower: &&Follower| follower.acked() >= Some(committed);
     let is_whole = |follower: &&Follower| has_all(follower) && follower.tail() == Some(0);
-    let copy = |holder, first| ProposedCopy { holder, first };
+    let copy = |incarnation, first| ProposedCopy { incarnation, first };
 
     // A copy that the ring no longer wants stays until all wanted ones are in sync.
     let is_replaced = members.are_wanted_in_sync(entry)
@@ -54,37 +57,47 @@ pub(super) fn next_named(
     // The owner, the in-sync copies that stay, and the copies that have become whole are in sync.
     let mut named = vec![copy(me, 0)];
     for follower in working.clone() {
-        let stays = entry.is_in_sync(follower.holder) && (is_home(&follower) || !is_replaced);
-        let is_useful = is_home(&follower) || (entry.names(follower.holder) && !is_replaced);
+        let stays = entry.is_in_sync(follower.incarnation) && (is_home(&follower) || !is_replaced);
+        let is_useful = is_home(&follower) || (entry.names(follower.incarnation) && !is_replaced);
         if stays || (is_whole(&follower) && is_useful) {
-            named.push(copy(follower.holder, 0));
+            named.push(copy(follower.incarnation, 0));
         }
     }
 
     // Stand-ins fill the remaining places. Those that are named already come first.
-    let is_working = |holder| working.clone().any(|follower| follower.holder == holder);
-    let old = entry.stand_ins().filter(|copy| is_working(copy.holder));
-    let old = old.map(|stand_in| copy(stand_in.holder, stand_in.first));
+    let is_working = |incarnation| {
+        working
+            .clone()
+            .any(|follower| follower.incarnation == incarnation)
+    };
+    let old = entry
+        .temp_replicas()
+        .filter(|copy| is_working(copy.incarnation));
+    let old = old.map(|temp_replica| copy(temp_replica.incarnation, temp_replica.first));
     let new = working.clone().filter(is_home).filter(has_all);
-    let new = new.filter_map(|follower| Some(copy(follower.holder, follower.tail()?)));
-    for stand_in in old.chain(new) {
-        if named.len() < target && !named.iter().any(|copy| copy.holder == stand_in.holder) {
-            named.push(stand_in);
+    let new = new.filter_map(|follower| Some(copy(follower.incarnation, follower.tail()?)));
+    for temp_replica in old.chain(new) {
+        if named.len() < target
+            && !named
+                .iter()
+                .any(|copy| copy.incarnation == temp_replica.incarnation)
+        {
+            named.push(temp_replica);
         }
     }
 
-    let is_kept = |holder| named.iter().any(|copy| copy.holder == holder);
-    let removes = !entry.named.iter().all(|copy| is_kept(copy.holder));
+    let is_kept = |incarnation| named.iter().any(|copy| copy.incarnation == incarnation);
+    let removes = !entry.named.iter().all(|copy| is_kept(copy.incarnation));
     let has_more_soon = working
         .filter(is_home)
-        .any(|follower| !is_kept(follower.holder));
+        .any(|follower| !is_kept(follower.incarnation));
     // Do not remove a copy if too few would be left: with one named copy, the death of that node
     // would stop the partition. Also wait if a replacement is about to be ready.
     let is_too_few =
         named.len() < members.min_copies.min(2) || (named.len() < target && has_more_soon);
     let is_known = |new: &ProposedCopy| {
         let mut old = entry.named.iter();
-        old.any(|old| (old.holder, old.first) == (new.holder, new.first))
+        old.any(|old| (old.incarnation, old.first) == (new.incarnation, new.first))
     };
     let is_change = if removes {
         !is_too_few

@@ -7,7 +7,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_chat::{
     EpochId, KeptOperation, Millis, Offset, Operation, PartitionLog, Position, Process,
 };
-use ringpost_cluster::map::{Entry, EntryChangeKind, Holder};
+use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 use ringpost_cluster::ring::view::Intent;
 
 use super::flush::Flushes;
@@ -54,7 +54,7 @@ struct StrictDisk {
 /// The state of an owner, for one epoch.
 #[derive(Debug)]
 pub(super) struct Owner<T> {
-    me: Holder,
+    me: Incarnation,
     epoch: EpochId,
     pub(super) copy: Box<PartitionLog>,
     /// Last operation that readers may see. `None` until the owner has *opened* the partition,
@@ -62,10 +62,10 @@ pub(super) struct Owner<T> {
     pub(super) committed: Option<Offset>,
     followers: Vec<Follower>,
     /// The other copies that the entry names.
-    named: Vec<Holder>,
+    named: Vec<Incarnation>,
     /// The named copies, and those in the open proposal. No operation is committed without all of
     /// them.
-    awaited: Vec<Holder>,
+    awaited: Vec<Incarnation>,
     /// Nodes that have failed as replicas, each with the time from which it is tried again.
     passed_over: Vec<(Process, Millis)>,
     /// Time since which an awaited copy fails, or this node has no majority. Meanwhile the owner
@@ -99,7 +99,7 @@ pub(super) struct Owner<T> {
 impl<T> Owner<T> {
     /// Begins the epoch of an entry. [`Self::await_copies`] and [`Self::advance`] have to follow.
     pub(super) fn new(
-        me: Holder,
+        me: Incarnation,
         entry: &Entry,
         mut copy: Box<PartitionLog>,
         is_strict: bool,
@@ -147,28 +147,30 @@ impl<T> Owner<T> {
     /// Sets the copies without which nothing is committed: those of the entry, and those of the
     /// open proposal.
     pub(super) fn await_copies(&mut self, entry: &Entry, proposal: Option<&EntryChangeKind>) {
-        let named = entry.named.iter().map(|copy| copy.holder);
-        self.named = named.filter(|holder| *holder != self.me).collect();
+        let named = entry.named.iter().map(|copy| copy.incarnation);
+        self.named = named
+            .filter(|incarnation| *incarnation != self.me)
+            .collect();
         self.awaited.clone_from(&self.named);
         if let Some(EntryChangeKind::Name(proposed)) = proposal {
-            let proposed = proposed.iter().map(|copy| copy.holder);
+            let proposed = proposed.iter().map(|copy| copy.incarnation);
             self.awaited
-                .extend(proposed.filter(|holder| !entry.names(*holder)));
+                .extend(proposed.filter(|incarnation| !entry.names(*incarnation)));
         }
     }
 
     // ---- state -----------------------------------------------------------------------------------
 
-    fn follower(&self, holder: Holder) -> Option<&Follower> {
+    fn follower(&self, incarnation: Incarnation) -> Option<&Follower> {
         self.followers
             .iter()
-            .find(|follower| follower.holder == holder)
+            .find(|follower| follower.incarnation == incarnation)
     }
 
     fn named_followers(&self) -> impl Iterator<Item = &Follower> {
         self.followers
             .iter()
-            .filter(|follower| self.named.contains(&follower.holder))
+            .filter(|follower| self.named.contains(&follower.incarnation))
     }
 
     /// Returns true if the owner has opened, and can expect its copies to answer.
@@ -193,7 +195,7 @@ impl<T> Owner<T> {
     pub(super) fn are_replicas_complete(&self) -> bool {
         // An awaited copy that is absent has no follower. It is not reset when it returns, so it
         // may still need the marks.
-        let is_present = |holder: &Holder| self.follower(*holder).is_some();
+        let is_present = |incarnation: &Incarnation| self.follower(*incarnation).is_some();
         let is_whole = |follower: &Follower| follower.tail() == Some(0);
         self.awaited.iter().all(is_present) && self.followers.iter().all(is_whole)
     }
@@ -345,7 +347,11 @@ impl<T> Owner<T> {
         } else if members.now < *self.short_since.get_or_insert(members.now) + SHORT_MS {
             return None;
         }
-        let follows = |holder: &Holder| self.follower(*holder).and_then(Follower::acked).is_some();
+        let follows = |incarnation: &Incarnation| {
+            self.follower(*incarnation)
+                .and_then(Follower::acked)
+                .is_some()
+        };
         if !members.has_majority || !self.awaited.iter().all(follows) {
             return None;
         }
@@ -385,7 +391,7 @@ impl<T> Owner<T> {
         let awaited = self
             .awaited
             .iter()
-            .filter_map(|holder| self.follower(*holder));
+            .filter_map(|incarnation| self.follower(*incarnation));
         // A question counts as confirmed only when all awaited copies have answered it (rule 7).
         let confirmed = awaited.map(|follower| follower.confirmed).min();
         let confirmed = confirmed.unwrap_or(self.question);
@@ -402,10 +408,10 @@ impl<T> Owner<T> {
             if let Some(oldest) = offsets.filter(|offset| *offset > 0).min() {
                 self.demand_copies(step, oldest);
             }
-            let holders = |offset| self.holders(offset);
+            let incarnations = |offset| self.holders(offset);
             let positions = waiter.positions(&self.copy);
             step.out
-                .push(waiter.settle(step.min_copies, step.replicas, holders, positions));
+                .push(waiter.settle(step.min_copies, step.replicas, incarnations, positions));
         }
         if self.waiters.is_empty() {
             // Free the capacity: a node has thousands of idle partitions.
@@ -468,10 +474,10 @@ impl<T> Owner<T> {
         follower.progress = Progress::Acked { offset, tail };
         follower.confirmed = follower.confirmed.max(follower.asked_before);
         (follower.heard_ms, follower.is_reported) = (now, false);
-        let holder = follower.holder;
+        let incarnation = follower.incarnation;
         is_steady
             && is_as_before
-            && (self.named.contains(&holder) || self.named.len() >= self.wanted)
+            && (self.named.contains(&incarnation) || self.named.len() >= self.wanted)
     }
 
     /// Handles [`ReplicaMessage::Confirmed`].
@@ -493,7 +499,7 @@ impl<T> Owner<T> {
     }
 
     /// Handles [`ReplicaMessage::Refused`].
-    pub(super) fn handle_refusal(&mut self, from: Process, attempt: Attempt) {
+    pub(super) fn handle_rejection(&mut self, from: Process, attempt: Attempt) {
         if let Some(follower) = self.answering(from, attempt) {
             follower.progress = Progress::Broken;
         }
@@ -521,10 +527,10 @@ impl<T> Owner<T> {
         now: Millis,
         from: Process,
         report: &Report,
-    ) -> Option<Holder> {
+    ) -> Option<Incarnation> {
         let follower = self.answering(from, report.attempt)?;
         follower.progress = Progress::Unfit;
-        let (holder, end) = (follower.holder, self.copy.end());
+        let (incarnation, end) = (follower.incarnation, self.copy.end());
         let other = report.copy.as_ref().filter(|_| self.committed.is_none())?;
         if other.history.end() <= end || !self.copy.history().is_prefix_of(&other.history) {
             return None;
@@ -538,7 +544,7 @@ impl<T> Owner<T> {
             // The other copy no longer keeps the operations that this one lacks, so they were
             // committed. This node's directory must be an old one that was restored without being
             // declared.
-            return (!other.has_gap()).then_some(holder);
+            return (!other.has_gap()).then_some(incarnation);
         }
         self.member_log = MemberLog::new(self.copy.end());
         // The owner's history has changed, so all replicas need a new `Follow`.
@@ -583,7 +589,7 @@ impl<T> Owner<T> {
         node: Process,
     ) {
         let member = step.others().find(|member| member.process == node);
-        let is_needed = member.is_none_or(|member| self.awaited.contains(&member.holder));
+        let is_needed = member.is_none_or(|member| self.awaited.contains(&member.incarnation));
         if !is_needed && step.are_wanted_in_sync(entry) && !step.wanted().contains(&node) {
             self.followers.retain(|follower| follower.process != node);
             self.flushes.forget(node);
@@ -615,11 +621,12 @@ impl<T> Owner<T> {
         let home = step.wanted_without(&out);
         self.wanted = home.len().saturating_sub(1);
         for member in step.others() {
-            let is_needed = home.contains(&member.process) || self.awaited.contains(&member.holder);
-            if is_needed && self.follower(member.holder).is_none() {
+            let is_needed =
+                home.contains(&member.process) || self.awaited.contains(&member.incarnation);
+            if is_needed && self.follower(member.incarnation).is_none() {
                 self.followers.reserve_exact(1);
                 self.followers
-                    .push(Follower::new(step.now, member.holder, member.process));
+                    .push(Follower::new(step.now, member.incarnation, member.process));
             }
         }
         let all: Vec<Process> = self
@@ -652,7 +659,7 @@ impl<T> Owner<T> {
             // If it is restarting, its stand-ins may never be filled.
             let mut candidates = step.eligible_owners(entry);
             let candidate = candidates.find(|candidate| !out.contains(&candidate.process));
-            candidate.map(|candidate| candidate.holder)
+            candidate.map(|candidate| candidate.incarnation)
         };
         // Only one proposal can be open, and a change of the named copies goes first.
         let successor = successor.filter(|_| named.is_none() && self.is_answering());
@@ -679,14 +686,17 @@ impl<T> Owner<T> {
         self.followers.retain_mut(|follower| {
             let mut others = step.others();
             if !others.any(|member| {
-                (member.holder, member.process) == (follower.holder, follower.process)
+                (member.incarnation, member.process) == (follower.incarnation, follower.process)
             }) {
                 return false;
             }
             follower.reset_timeout_if_idle(now, end, self.question);
-            let is_awaited = self.awaited.contains(&follower.holder);
+            let is_awaited = self.awaited.contains(&follower.incarnation);
             if !follower.is_failing(step) {
-                return is_awaited || !step.intent_of(follower.holder).yields_to_stand_ins();
+                return is_awaited
+                    || !step
+                        .intent_of(follower.incarnation)
+                        .yields_to_temp_replicas();
             }
             if !std::mem::replace(&mut follower.is_reported, true) {
                 step.out.push(Output::Silent(follower.process));
@@ -744,9 +754,9 @@ impl<T> Owner<T> {
         let follower = &mut self.followers[index];
         let member = step
             .others()
-            .find(|member| member.holder == follower.holder);
-        let if_behind = if self.awaited.contains(&follower.holder) {
-            IfBehind::Refuse
+            .find(|member| member.incarnation == follower.incarnation);
+        let if_behind = if self.awaited.contains(&follower.incarnation) {
+            IfBehind::Reject
         } else if member.is_some_and(|member| entry.has_former(&member.node)) {
             IfBehind::KeepFormer
         } else {
@@ -781,8 +791,8 @@ impl<T> Owner<T> {
     /// Tracks whether commits are possible. After [`STALLED_MS`] without that, all waiters get an
     /// unknown outcome, so that they cannot pile up.
     fn note_stall(&mut self, step: &mut Step<'_, T>) {
-        let works = |holder: &Holder| {
-            self.follower(*holder)
+        let works = |incarnation: &Incarnation| {
+            self.follower(*incarnation)
                 .is_some_and(|follower| !follower.is_failing(step))
         };
         if step.has_majority && self.awaited.iter().all(works) {
@@ -794,7 +804,7 @@ impl<T> Owner<T> {
 
     /// Prepares the hand-over to `to`, if there is one. After [`SETTLED_MS`] the owner stops
     /// accepting messages. Returns `to` once all operations are committed.
-    fn hand_over(&mut self, now: Millis, to: Option<Holder>) -> Option<Holder> {
+    fn hand_over(&mut self, now: Millis, to: Option<Incarnation>) -> Option<Incarnation> {
         if to.is_none()
             || self
                 .ready_since

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringpost_base::config::MinCopies;
 use ringpost_base::id::ZoneName;
 use ringpost_chat::Process;
-use ringpost_cluster::map::{DirectoryId, Holder, Standing};
+use ringpost_cluster::map::{DirectoryId, Incarnation, Standing};
 use ringpost_cluster::ring::view::{Intent, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions};
 
 use super::owner_table::OwnerTable;
-use super::step::HolderStatus;
+use super::step::IncarnationStatus;
 
 /// The owners of all partitions, as this node knows them. Every message reads the table without a
 /// lock.
@@ -63,9 +63,9 @@ pub struct Placement {
     /// The owners from a peer's map, while that is newer than this node's. Routing follows them.
     pub newer_owners: Option<Arc<OwnerTable>>,
     /// This node's holder, once it has joined.
-    pub(super) me: Option<Holder>,
+    pub(super) me: Option<Incarnation>,
     /// The members of the map.
-    pub(super) holders: Vec<HolderStatus>,
+    pub(super) incarnations: Vec<IncarnationStatus>,
     pub(super) missing: Vec<DirectoryId>,
     /// This process. Gossip raises its generation if the clock was set back since the last start.
     pub(super) process: Option<Process>,
@@ -103,7 +103,7 @@ impl Placement {
         let mut all = Self {
             replicas: 1,
             map: map.stamp.map.name,
-            me: standing.holder,
+            me: standing.incarnation,
             missing: map
                 .missing
                 .iter()
@@ -125,7 +125,7 @@ impl Placement {
         let steady = map.members.iter().filter(|(node, joined)| {
             view.member(node).is_some_and(|member| {
                 let has_joined = joined.has_joined && member.generation == joined.process;
-                has_joined && member.takes_copies() && member.unsteady.is_none()
+                has_joined && member.takes_copies() && member.unstable.is_none()
             })
         });
         let steady = steady.count();
@@ -141,9 +141,9 @@ impl Placement {
             let member = live(node)
                 .filter(|member| joined.has_joined && member.generation == joined.process);
             all.absent += usize::from(live(node).is_none());
-            all.holders.push(HolderStatus {
+            all.incarnations.push(IncarnationStatus {
                 node: node.clone(),
-                holder: joined.holder,
+                incarnation: joined.incarnation,
                 process: Process::new(node, joined.process),
                 is_live: member.is_some(),
                 intent: member.map_or(Intent::Stay, intent_of),
@@ -154,7 +154,7 @@ impl Placement {
         for (place, member) in view.members.iter().enumerate() {
             let process = Process::from(member);
             let has_joined = all
-                .holders
+                .incarnations
                 .iter()
                 .any(|joined| joined.is_live && joined.process == process);
             all.processes.push(process);
@@ -168,7 +168,7 @@ impl Placement {
             // The nodes differ in `--replicas` during a rolling change of it. The highest value
             // counts.
             all.replicas = all.replicas.max(member.replicas.into());
-            if member.refuses_copies() {
+            if member.rejects_copies() {
                 continue;
             }
             all.others_storing += usize::from(member.id != view.me);

@@ -12,12 +12,12 @@
 use std::collections::BTreeMap;
 
 use ringpost_chat::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
-use ringpost_cluster::map::{Entry, EntryChangeKind, Holder};
+use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 
 use super::message::{Attempt, ReplicaMessage, Report};
 use super::orders::Orders;
 use super::replica::Replica;
-use super::step::{HolderStatus, Members, Output, Step};
+use super::step::{IncarnationStatus, Members, Output, Step};
 
 /// Interval at which a member is asked again. A new connection triggers it at once.
 const REPEAT_MS: Millis = 1000;
@@ -48,7 +48,7 @@ impl QueryState {
 /// A copy that a member has reported.
 #[derive(Debug, Clone, Copy)]
 struct ReportedCopy<'a> {
-    at: &'a HolderStatus,
+    at: &'a IncarnationStatus,
     extent: &'a CopyExtent,
     is_former: bool,
 }
@@ -58,7 +58,7 @@ struct ReportedCopy<'a> {
 enum Decision {
     Wait,
     /// This member has a better copy than this node.
-    HandOver(Holder),
+    HandOver(Incarnation),
     /// This node goes on, from its present copy or from its former one.
     GoOn {
         from_former: bool,
@@ -137,7 +137,7 @@ impl Rebuild {
         };
         // Without a loss only a stand-in's operations may be taken. Those of another copy could
         // contradict them.
-        let is_source = |holder| is_loss || entry.names(holder);
+        let is_source = |incarnation| is_loss || entry.names(incarnation);
         if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
             // The present copy will be replaced by the former one, so the former one takes its
             // operations first.
@@ -154,7 +154,7 @@ impl Rebuild {
             }
         }
         self.extends_former = from_former && is_loss;
-        let sources = step.others().filter(|member| is_source(member.holder));
+        let sources = step.others().filter(|member| is_source(member.incarnation));
         let sources: Vec<Process> = sources.map(|member| member.process).collect();
         if let Some(copy) = self.chosen(replica)
             && !self.take_operations(step.now, copy, &sources)
@@ -241,12 +241,12 @@ impl Rebuild {
 
     /// Decides from the reports so far. `own` describes the copies of this node.
     fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
-        let report_of = |member: &HolderStatus| match self.queries.get(&member.process) {
-            _ if Some(member.holder) == members.me => Some(own),
+        let report_of = |member: &IncarnationStatus| match self.queries.get(&member.process) {
+            _ if Some(member.incarnation) == members.me => Some(own),
             query => query?.report.as_ref(),
         };
         let reports = members
-            .holders
+            .incarnations
             .iter()
             .filter_map(|member| Some((member, report_of(member)?)));
         let found = reports.clone().flat_map(|(at, report)| {
@@ -260,9 +260,9 @@ impl Rebuild {
                 })
             })
         });
-        let is_own = |found: &ReportedCopy<'_>| Some(found.at.holder) == members.me;
+        let is_own = |found: &ReportedCopy<'_>| Some(found.at.incarnation) == members.me;
         let decision = |best: Option<ReportedCopy<'_>>, is_loss| match best {
-            Some(found) if !is_own(&found) => Decision::HandOver(found.at.holder),
+            Some(found) if !is_own(&found) => Decision::HandOver(found.at.incarnation),
             _ => Decision::GoOn {
                 from_former: best.is_some_and(|found| found.is_former),
                 is_loss,
@@ -270,16 +270,19 @@ impl Rebuild {
         };
 
         // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
-        let stand_ins = reports.filter(|(member, _)| entry.names(member.holder));
+        let temp_replicas = reports.filter(|(member, _)| entry.names(member.incarnation));
         let is_enough = |found: &ReportedCopy<'_>| {
             // A node that goes on from its former copy gives up its present one. If that is a
             // stand-in, the former copy must reach up to this very stand-in, so that none of its
             // operations is lost.
-            let is_witness = |member: &HolderStatus| {
-                !entry.names(found.at.holder) || member.holder == found.at.holder
+            let is_witness = |member: &IncarnationStatus| {
+                !entry.names(found.at.incarnation) || member.incarnation == found.at.incarnation
             };
-            let mut stand_ins = stand_ins.clone().filter(|(member, _)| is_witness(member));
-            !found.extent.has_gap() && stand_ins.any(|(_, report)| reaches(found.extent, report))
+            let mut temp_replicas = temp_replicas
+                .clone()
+                .filter(|(member, _)| is_witness(member));
+            !found.extent.has_gap()
+                && temp_replicas.any(|(_, report)| reaches(found.extent, report))
         };
         let whole = found.clone().filter(is_enough);
         if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
@@ -288,14 +291,14 @@ impl Rebuild {
 
         // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
         // more.
-        let is_awaited = |member: &HolderStatus| match self.queries.get(&member.process) {
+        let is_awaited = |member: &IncarnationStatus| match self.queries.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
             Some(query) => !members.is_silent(member.process, query.since, PATIENCE_MS),
             None => false,
         };
         let may_return =
-            |member: &HolderStatus| entry.is_in_sync(member.holder) || is_awaited(member);
+            |member: &IncarnationStatus| entry.is_in_sync(member.incarnation) || is_awaited(member);
         let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
         let is_loss = entry.has_past || best.is_some();
         let awaits_directory = members
@@ -303,7 +306,7 @@ impl Rebuild {
             .iter()
             .any(|missing| entry.refers_to(*missing));
         if awaits_directory
-            || members.holders.iter().any(may_return)
+            || members.incarnations.iter().any(may_return)
             || (is_loss && members.awaits_leases)
         {
             return Decision::Wait;
@@ -314,7 +317,7 @@ impl Rebuild {
 
 /// Returns false for a member that is known to have no copy of a partition. This lets a new cluster
 /// begin without any queries.
-fn may_have_copy(entry: &Entry, member: &HolderStatus) -> bool {
+fn may_have_copy(entry: &Entry, member: &IncarnationStatus) -> bool {
     entry.has_past || member.had_copies
 }
 

@@ -8,7 +8,7 @@ use ringpost_chat::{Millis, PartitionLog};
 use ringpost_cluster::map::{Entry, NamedCopy};
 use ringpost_cluster::ring::view::Intent;
 
-use super::step::{HolderStatus, Members};
+use super::step::{IncarnationStatus, Members};
 
 /// The default of `--repair-after` for a node with a data directory: the restart of a process or a
 /// pod.
@@ -44,7 +44,7 @@ impl RepairDelay {
             Self::Since(since) => since,
             Self::Over => return true,
         };
-        let delay_of = |member: &HolderStatus| {
+        let delay_of = |member: &IncarnationStatus| {
             let default = if member.has_disk {
                 WITH_DISK_MS
             } else {
@@ -68,13 +68,13 @@ impl RepairDelay {
 
 /// Returns the absent members whose return would make this node's copy unnecessary. If there are
 /// none, the copy should fetch its old data now.
-fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a HolderStatus> {
-    let Some(me) = members.me.and_then(|me| members.of_holder(me)) else {
+fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a IncarnationStatus> {
+    let Some(me) = members.me.and_then(|me| members.of_incarnation(me)) else {
         return Vec::new();
     };
     // Fetch at once if a drain waits for this copy: it replaces the copy of a node that leaves for
     // good, or no node that stays has a whole copy.
-    let leaves = |copy: &NamedCopy| members.intent_of(copy.holder) == Intent::Leave;
+    let leaves = |copy: &NamedCopy| members.intent_of(copy.incarnation) == Intent::Leave;
     let is_awaited =
         entry.named.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
     // Also fetch at once if this node is itself one that has come back, because it lacks little.
@@ -84,12 +84,12 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a HolderStat
     // If the ring does not want this node, it stands in for a live node that is too slow or still
     // catches up. That node is expected back, too.
     let is_wanted = members.wanted().contains(&me.process);
-    let is_away = |member: &&HolderStatus| {
+    let is_away = |member: &&IncarnationStatus| {
         let is_off_ring = member.intent.is_restart() || member.intent == Intent::StandAside;
         !member.is_live || is_off_ring || !is_wanted
     };
-    let holders = members.holders.iter();
-    let mentioned =
-        holders.filter(|member| member.holder != me.holder && entry.mentions(&member.node));
+    let incarnations = members.incarnations.iter();
+    let mentioned = incarnations
+        .filter(|member| member.incarnation != me.incarnation && entry.mentions(&member.node));
     mentioned.filter(is_away).collect()
 }

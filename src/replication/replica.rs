@@ -174,7 +174,7 @@ impl Replica {
         if copy.history().position(0).epoch != follow.order.epoch {
             // The order lacks some operations of earlier epochs. A correct owner never sends such
             // an order.
-            return step.send(owner, ReplicaMessage::Refused { attempt });
+            return step.send(owner, ReplicaMessage::Rejected { attempt });
         }
         self.following = Some(Following { owner, attempt });
         self.may_recall = self.former.as_ref().is_some_and(|former| {
@@ -198,7 +198,7 @@ impl Replica {
         });
         let must_stay_whole =
             |copy: &PartitionLog| *if_behind == IfBehind::KeepFormer && copy.is_complete();
-        if is_behind && *if_behind == IfBehind::Refuse {
+        if is_behind && *if_behind == IfBehind::Reject {
             return None;
         }
         if usable.is_none_or(|copy| is_behind && must_stay_whole(copy)) {
@@ -322,7 +322,7 @@ impl Replica {
         }
         let copies = entry
             .in_sync()
-            .filter(|copy| step.is_holder_live(copy.holder))
+            .filter(|copy| step.is_incarnation_live(copy.incarnation))
             .count();
         // A transfer is under way. Only its priority may have changed.
         if let Some(transfer) = &mut self.transfer {
@@ -336,9 +336,11 @@ impl Replica {
         if let Some((former, copy)) = self.continuable() {
             // Ask the stand-in with the longest list of operations. Rule 9 can use the former copy
             // only if it reaches up to that list.
-            let stand_in = entry.stand_ins().min_by_key(|stand_in| stand_in.first);
-            let me = step.me.and_then(|me| step.of_holder(me));
-            if stand_in.is_none() && me.is_some_and(|me| entry.mentions(&me.node)) {
+            let temp_replica = entry
+                .temp_replicas()
+                .min_by_key(|temp_replica| temp_replica.first);
+            let me = step.me.and_then(|me| step.of_incarnation(me));
+            if temp_replica.is_none() && me.is_some_and(|me| entry.mentions(&me.node)) {
                 // The owner has told this node to keep its former copy, so its map has a stand-in.
                 // Wait until this node's map has it, too.
                 return;
@@ -346,13 +348,14 @@ impl Replica {
             // No stand-in is needed if the present copy keeps all operations that the former one
             // lacks. If there is none to ask, the former copy goes on with a gap.
             if former.end() >= copy.kept_from()
-                || (stand_in.is_none() && copy.keeps_all_after_gap())
+                || (temp_replica.is_none() && copy.keeps_all_after_gap())
             {
                 return self.go_on_from_former(step);
             }
-            let live = step
-                .others()
-                .find(|member| stand_in.is_some_and(|stand_in| stand_in.holder == member.holder));
+            let live = step.others().find(|member| {
+                temp_replica
+                    .is_some_and(|temp_replica| temp_replica.incarnation == member.incarnation)
+            });
             from = live.map_or(owner, |member| member.process);
         }
         let has_begun = false;
@@ -523,6 +526,6 @@ fn is_usable(copy: &PartitionLog, follow: &Follow) -> bool {
         .rev()
         .take_while(|epoch| epoch.id != known);
     let is_before_loss = unknown.any(|epoch| epoch.lossy && whole + 1 < epoch.first);
-    let is_awaited = follow.if_behind == IfBehind::Refuse;
+    let is_awaited = follow.if_behind == IfBehind::Reject;
     copy.history().is_prefix_of(&follow.history) && (is_awaited || !(is_outdated || is_before_loss))
 }

@@ -211,7 +211,7 @@ pub struct PartitionSet<T> {
     /// waits for the readers of other nodes. Until it has them all, it cannot tell that a user is
     /// offline.
     unready: BTreeMap<PartitionId, Millis>,
-    /// No partition is ready before this time; see [`Self::note_refused_reader`].
+    /// No partition is ready before this time; see [`Self::note_rejected_reader`].
     readers_due_ms: Millis,
     journal: Option<Arc<Journal>>,
     /// Actions that wait for the disk, each with the number of changes that must be written first.
@@ -417,7 +417,7 @@ impl<T> PartitionSet<T> {
         partition: PartitionId,
         mut messages: Vec<ReplicaMessage>,
     ) {
-        use ReplicaMessage::{Acked, Append, Refused, Report, Snapshot};
+        use ReplicaMessage::{Acked, Append, Rejected, Report, Snapshot};
         if self.journal.iter().any(|journal| journal.is_full()) {
             // The disk is too far behind, so drop the operations. The owner finds this replica
             // silent, or gets a refusal for the next operation. Either way it sends a new `Follow`.
@@ -426,7 +426,7 @@ impl<T> PartitionSet<T> {
         let is_answer = |message: &ReplicaMessage| {
             matches!(
                 message,
-                Report(_) | Snapshot(_) | Refused { .. } | Acked { .. }
+                Report(_) | Snapshot(_) | Rejected { .. } | Acked { .. }
             )
         };
         let is_answer = messages.iter().any(is_answer);
@@ -560,7 +560,7 @@ impl<T> PartitionSet<T> {
     /// Records that this node has refused a reader, because its map has another owner. The reader's
     /// node may have a newer map, and may report all its readers as registered although it still
     /// has to repeat this one. So no partition becomes ready until that repeat is due.
-    pub fn note_refused_reader(&mut self, ctx: &Context<'_>) {
+    pub fn note_rejected_reader(&mut self, ctx: &Context<'_>) {
         self.readers_due_ms = millis(ctx.now) + REPEAT_REGISTER_MS;
     }
 
@@ -711,7 +711,7 @@ fn members<'a>(
         clock: ctx.clock(),
         map: ctx.placement.map,
         me: ctx.placement.me,
-        holders: &ctx.placement.holders,
+        incarnations: &ctx.placement.incarnations,
         missing: &ctx.placement.missing,
         has_majority: ctx.has_majority,
         awaits_leases: ctx.placement.awaits_leases,
@@ -749,17 +749,17 @@ fn writable<'a, T>(
     let serving = machine.served().zip(machine.accepting());
     let (served, (_, copies)) = serving
         .filter(|_| ctx.has_majority)
-        .ok_or_else(|| refusal(ctx, partition))?;
+        .ok_or_else(|| rejection(ctx, partition))?;
     check_copies(ctx, copies).map(|()| served)
 }
 
 /// Checks whether an owner with so many named copies may take a new operation. The outcome is
 /// `Unreachable` if too few nodes can store it at all, and `Busy` if a repeat may succeed soon.
 fn check_copies(ctx: &Context<'_>, named: usize) -> Result<(), Outcome> {
-    let refuses = ctx.disk == LocalDisk::Refusing;
-    if usize::from(!refuses) + ctx.placement.others_storing < ctx.min_copies() {
+    let rejects = ctx.disk == LocalDisk::Rejecting;
+    if usize::from(!rejects) + ctx.placement.others_storing < ctx.min_copies() {
         Err(Outcome::Unreachable)
-    } else if refuses || named < ctx.min_copies() {
+    } else if rejects || named < ctx.min_copies() {
         // Another member is about to become a replica, or the owner.
         Err(Outcome::Busy)
     } else {
@@ -768,7 +768,7 @@ fn check_copies(ctx: &Context<'_>, named: usize) -> Result<(), Outcome> {
 }
 
 /// Returns the outcome of a request that this node does not serve now.
-fn refusal(ctx: &Context<'_>, partition: PartitionId) -> Outcome {
+fn rejection(ctx: &Context<'_>, partition: PartitionId) -> Outcome {
     match ctx.owner_elsewhere(partition) {
         Some(_) => Outcome::NotOwner,
         None if ctx.is_waiting(partition) => Outcome::Unreachable,

@@ -3,7 +3,7 @@
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey, ZoneName};
 use ringpost_chat::{FeedFilter, Millis, Offset, Position, Process, Version};
-use ringpost_cluster::map::{DirectoryId, Entry, EntryChange, Holder};
+use ringpost_cluster::map::{DirectoryId, Entry, EntryChange, Incarnation};
 use ringpost_cluster::ring::view::Intent;
 use ringpost_cluster::ring::zones::spread;
 
@@ -21,14 +21,14 @@ pub enum LocalDisk {
     #[default]
     Usual,
     /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
-    Refusing,
+    Rejecting,
 }
 
 /// A member of the partition map, with what gossip says about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HolderStatus {
+pub struct IncarnationStatus {
     pub node: NodeId,
-    pub holder: Holder,
+    pub incarnation: Incarnation,
     /// The last process that has joined.
     pub process: Process,
     /// That process lives, and has joined this generation of the map.
@@ -50,9 +50,9 @@ pub struct Members<'a> {
     /// The name of the generation of this node's map.
     pub map: u64,
     /// This node's holder, once it has joined that generation.
-    pub me: Option<Holder>,
+    pub me: Option<Incarnation>,
     /// All members of the map, this node included.
-    pub holders: &'a [HolderStatus],
+    pub incarnations: &'a [IncarnationStatus],
     /// The data directories that may return; see [`ringpost_cluster::map::PartitionMap::missing`].
     pub missing: &'a [DirectoryId],
     /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
@@ -80,15 +80,15 @@ pub struct Members<'a> {
 
 impl<'a> Members<'a> {
     /// Returns the live members of the map, without this node.
-    pub(super) fn others(&self) -> impl Iterator<Item = &'a HolderStatus> + use<'a> {
+    pub(super) fn others(&self) -> impl Iterator<Item = &'a IncarnationStatus> + use<'a> {
         let me = self.me;
-        self.holders
+        self.incarnations
             .iter()
-            .filter(move |member| member.is_live && Some(member.holder) != me)
+            .filter(move |member| member.is_live && Some(member.incarnation) != me)
     }
 
-    fn live(&self, process: Process) -> Option<&'a HolderStatus> {
-        self.holders
+    fn live(&self, process: Process) -> Option<&'a IncarnationStatus> {
+        self.incarnations
             .iter()
             .find(|member| member.process == process && member.is_live)
     }
@@ -99,20 +99,22 @@ impl<'a> Members<'a> {
     }
 
     /// Like [`Self::is_live`], for the process of a holder.
-    pub(super) fn is_holder_live(&self, holder: Holder) -> bool {
-        self.holders
+    pub(super) fn is_incarnation_live(&self, incarnation: Incarnation) -> bool {
+        self.incarnations
             .iter()
-            .any(|member| member.holder == holder && member.is_live)
+            .any(|member| member.incarnation == incarnation && member.is_live)
     }
 
     /// Returns the member that has this holder, unless the holder is gone.
-    pub(super) fn of_holder(&self, holder: Holder) -> Option<&'a HolderStatus> {
-        self.holders.iter().find(|member| member.holder == holder)
+    pub(super) fn of_incarnation(&self, incarnation: Incarnation) -> Option<&'a IncarnationStatus> {
+        self.incarnations
+            .iter()
+            .find(|member| member.incarnation == incarnation)
     }
 
     /// Returns what the node of a holder is about to do.
-    pub(super) fn intent_of(&self, holder: Holder) -> Intent {
-        self.of_holder(holder)
+    pub(super) fn intent_of(&self, incarnation: Incarnation) -> Intent {
+        self.of_incarnation(incarnation)
             .map_or(Intent::Stay, |member| member.intent)
     }
 
@@ -123,21 +125,25 @@ impl<'a> Members<'a> {
 
     /// Returns the members that could take over as the owner, in the ring's order: they live, are
     /// not about to stop, and are in sync.
-    pub(super) fn eligible_owners(&self, entry: &Entry) -> impl Iterator<Item = &'a HolderStatus> {
+    pub(super) fn eligible_owners(
+        &self,
+        entry: &Entry,
+    ) -> impl Iterator<Item = &'a IncarnationStatus> {
         let members = self.preference.iter().filter_map(|node| self.live(*node));
-        members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
+        members
+            .filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.incarnation))
     }
 
     /// Returns the holder that should own the partition.
-    pub(super) fn first(&self) -> Option<Holder> {
-        Some(self.live(*self.preference.first()?)?.holder)
+    pub(super) fn first(&self) -> Option<Incarnation> {
+        Some(self.live(*self.preference.first()?)?.incarnation)
     }
 
     /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
     pub(super) fn are_wanted_in_sync(&self, entry: &Entry) -> bool {
         let is_in_sync = |node: &Process| {
             self.live(*node)
-                .is_some_and(|member| entry.is_in_sync(member.holder))
+                .is_some_and(|member| entry.is_in_sync(member.incarnation))
         };
         !self.preference.is_empty() && self.wanted().iter().all(is_in_sync)
     }

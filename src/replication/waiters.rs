@@ -26,7 +26,7 @@ impl<T> Waiter<T> {
     /// that needed a confirmation becomes `Busy`.
     pub(super) fn abandon(mut self) -> Output<T> {
         for (offset, outcome) in &mut self.outcomes {
-            let is_answer = *outcome == Outcome::Done || outcome.is_lasting_refusal();
+            let is_answer = *outcome == Outcome::Done || outcome.is_lasting_rejection();
             if self.question > 0 && *offset == 0 && is_answer {
                 *outcome = Outcome::Busy;
             }
@@ -41,13 +41,13 @@ impl<T> Waiter<T> {
         self,
         min: usize,
         max: usize,
-        holders: impl Fn(Offset) -> usize,
+        incarnations: impl Fn(Offset) -> usize,
         positions: Vec<Position>,
     ) -> Output<T> {
         let mut copies = max;
         let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
             if offset > 0 {
-                let held = holders(offset);
+                let held = incarnations(offset);
                 if held < min {
                     return Outcome::Unknown;
                 }
@@ -101,23 +101,24 @@ mod tests {
     #[test]
     fn each_message_of_a_group_has_its_own_outcome() {
         // A stand-in has the operations from 8 on.
-        let holders = |offset| 1 + usize::from(offset >= 8);
-        let settled = |outcomes, min| told(waiter(0, outcomes).settle(min, 2, holders, Vec::new()));
-        let (new, old, refused) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
+        let incarnations = |offset| 1 + usize::from(offset >= 8);
+        let settled =
+            |outcomes, min| told(waiter(0, outcomes).settle(min, 2, incarnations, Vec::new()));
+        let (new, old, rejected) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
         let (copied, with_gap) = (
-            [(8, old), (0, refused), (9, new)],
-            [(5, old), (0, refused), (9, new)],
+            [(8, old), (0, rejected), (9, new)],
+            [(5, old), (0, rejected), (9, new)],
         );
-        assert_eq!(settled(&copied, 2), (2, vec![old, refused, new]));
-        assert_eq!(settled(&with_gap, 1), (1, vec![old, refused, new]));
+        assert_eq!(settled(&copied, 2), (2, vec![old, rejected, new]));
+        assert_eq!(settled(&with_gap, 1), (1, vec![old, rejected, new]));
         assert_eq!(
             settled(&with_gap, 2),
-            (2, vec![Outcome::Unknown, refused, new])
+            (2, vec![Outcome::Unknown, rejected, new])
         );
     }
 
     #[test]
-    fn a_final_refusal_is_not_given_without_its_confirmation() {
+    fn a_final_rejection_is_not_given_without_its_confirmation() {
         let outcomes = [
             (0, Outcome::NotFound),
             (0, Outcome::InboxFull),

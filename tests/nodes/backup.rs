@@ -551,7 +551,7 @@ fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
 }
 
 #[test]
-fn a_block_is_refused_if_a_body_is_not_json_or_the_node_has_no_majority() {
+fn a_block_is_rejected_if_a_body_is_not_json_or_the_node_has_no_majority() {
     let mut cluster = Cluster::of(2, &[]);
     let bob = UserId::new("bob").expect("a valid name");
     let block = |body| {

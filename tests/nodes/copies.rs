@@ -354,7 +354,7 @@ fn nodes_that_start_without_a_third_one_are_ready_although_they_put_off_its_repa
 
 /// Returns a cluster whose last node has stopped for a restart. The others stand in for it, and would put off its repair for longer
 /// than any test waits. No drain ends by its time-out.
-fn cluster_with_stand_ins(nodes: usize) -> Cluster {
+fn cluster_with_temp_replicas(nodes: usize) -> Cluster {
     let flags = ["--repair-after", "10m", "--drain-timeout", "10m"];
     let cluster = Cluster::reserve(nodes).with(&PATIENT).with(&flags);
     let mut cluster = cluster.with_disks("100ms").started();
@@ -368,8 +368,8 @@ fn cluster_with_stand_ins(nodes: usize) -> Cluster {
 }
 
 #[test]
-fn the_restart_of_a_stand_in_does_not_wait_for_a_repair_that_is_put_off() {
-    let mut cluster = cluster_with_stand_ins(3);
+fn the_restart_of_a_temp_replica_does_not_wait_for_a_repair_that_is_put_off() {
+    let mut cluster = cluster_with_temp_replicas(3);
     cluster.nodes[1].signal(Signal::Terminate);
     assert!(cluster.nodes[1].wait_exit(settling()).success());
     cluster.start_in_order(&[1]);
@@ -378,8 +378,8 @@ fn the_restart_of_a_stand_in_does_not_wait_for_a_repair_that_is_put_off() {
 }
 
 #[test]
-fn a_stand_in_that_leaves_for_good_is_replaced_at_once() {
-    let mut cluster = cluster_with_stand_ins(4);
+fn a_temp_replica_that_leaves_for_good_is_replaced_at_once() {
+    let mut cluster = cluster_with_temp_replicas(4);
     let target = ("DELETE", "/v1/cluster/members/n3");
     let answer = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
     assert!([200, 202].contains(&answer.status), "{}", answer.text());

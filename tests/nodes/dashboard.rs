@@ -57,7 +57,7 @@ fn the_page_needs_no_key_but_its_data_does() {
 }
 
 #[test]
-fn a_node_on_loopback_refuses_the_host_name_of_a_web_site() {
+fn a_node_on_loopback_rejects_the_host_name_of_a_web_site() {
     let cluster = Cluster::of(1, &[]);
     for (host, status) in [("evil.example", 403), ("localhost:80", 200)] {
         let head = format!("GET /v1/cluster HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");

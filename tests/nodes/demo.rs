@@ -280,7 +280,7 @@ fn the_conversations_are_created_again_when_all_nodes_have_lost_them() {
 }
 
 #[test]
-fn a_ninth_node_is_refused() {
+fn a_ninth_node_is_rejected() {
     let demo = Demo::start(8);
     let answer = demo.add();
     assert_eq!(answer.status, 409, "{answer:?}");
@@ -350,7 +350,7 @@ fn other_sites_cannot_control_the_nodes() {
     let demo = Demo::start(1);
     let host = demo.page.to_string();
     let own = format!("http://{host}");
-    let refused: &[&[(&str, &str)]] = &[
+    let rejected: &[&[(&str, &str)]] = &[
         &[("Host", &host), ("Origin", "http://evil.example")],
         &[("Host", &host), ("Origin", "null")],
         &[("Host", &host)],
@@ -358,7 +358,7 @@ fn other_sites_cannot_control_the_nodes() {
         &[("Host", "evil.example"), ("Origin", "http://evil.example")],
         &[("Host", "evil.example"), ("Origin", &own)],
     ];
-    for headers in refused {
+    for headers in rejected {
         for path in ["/api/nodes/n1/kill", "/api/nodes"] {
             let answer = demo.post(path, headers);
             assert_eq!(answer.status, 403, "{path} {headers:?}: {answer:?}");

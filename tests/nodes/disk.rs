@@ -91,11 +91,11 @@ fn a_node_has_its_messages_and_read_positions_after_a_crash() {
 }
 
 #[test]
-fn the_directory_of_another_node_is_refused() {
+fn the_directory_of_another_node_is_rejected() {
     let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
     let args = node.args.clone();
-    let refusal = |id: &str| {
+    let rejection = |id: &str| {
         let ip = Ipv4Addr::LOCALHOST.into();
         let mut other = Node::new(id, free_addresses(ip), &directory);
         other.args.clone_from(&args);
@@ -103,10 +103,10 @@ fn the_directory_of_another_node_is_refused() {
         assert!(!output.status.success());
         String::from_utf8(output.stderr).expect("UTF-8")
     };
-    let used = refusal("n1");
+    let used = rejection("n1");
     assert!(used.contains("another process uses it"), "{used}");
     node.signal(Signal::Kill);
-    let strange = refusal("n2");
+    let strange = rejection("n2");
     assert!(strange.contains("it belongs to the node n1"), "{strange}");
 }
 
@@ -243,7 +243,7 @@ fn the_directory_and_its_files_are_private_also_if_they_were_not() {
 }
 
 #[test]
-fn the_check_refuses_a_directory_that_the_node_cannot_use() {
+fn the_check_rejects_a_directory_that_the_node_cannot_use() {
     let mut cluster = Cluster::reserve(1);
     let directory = cluster.directory.join("new/data");
     let check = |id: &str, directory: &Path| {
@@ -262,7 +262,7 @@ fn the_check_refuses_a_directory_that_the_node_cannot_use() {
             String::from_utf8_lossy(&output.stderr).into_owned(),
         )
     };
-    let assert_refused = |id: &str, directory: &Path, words: &str| {
+    let assert_rejected = |id: &str, directory: &Path, words: &str| {
         let (code, error) = check(id, directory);
         assert_eq!(code, Some(2), "{error}");
         assert!(
@@ -282,13 +282,13 @@ fn the_check_refuses_a_directory_that_the_node_cannot_use() {
         "beside the running node"
     );
     node.signal(Signal::Kill);
-    assert_refused("n2", &directory, "belongs to the node n1");
+    assert_rejected("n2", &directory, "belongs to the node n1");
     assert_eq!(check("n1", &directory).0, Some(0));
     let file = directory.join("manifest");
-    assert_refused("n1", &file, "cannot be written");
+    assert_rejected("n1", &file, "cannot be written");
     // Not even root can write there.
     #[cfg(target_os = "linux")]
-    assert_refused("n1", Path::new("/proc/ringpost"), "cannot be written");
+    assert_rejected("n1", Path::new("/proc/ringpost"), "cannot be written");
     node.args.extend(["--cluster", "other"].map(String::from));
     let start = node.command().output().expect("the program starts");
     let error = String::from_utf8_lossy(&start.stderr);

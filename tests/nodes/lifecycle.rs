@@ -36,8 +36,8 @@ fn a_node_whose_output_is_not_read_serves_and_stops() {
     let (mut process, _reader) = start_with_full_output(node);
     // The network thread logs this refusal.
     let origin = [("Origin", "https://other.example")];
-    let refused = http::get_with(node.listen, "/locate?user=bob", &origin);
-    assert_eq!(refused.unwrap().status, 403);
+    let rejected = http::get_with(node.listen, "/locate?user=bob", &origin);
+    assert_eq!(rejected.unwrap().status, 403);
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
     alice.store_accepted("bob", "1", "1");
     drop(alice);
@@ -110,7 +110,7 @@ fn sighup_does_not_end_a_node_that_starts() {
 }
 
 #[test]
-fn a_node_refuses_connections_while_it_reads_its_disk() {
+fn a_node_rejects_connections_while_it_reads_its_disk() {
     let cluster = Cluster::reserve(1).with_disks("100ms");
     let (node, directory) = (&cluster.nodes[0], cluster.directory.join("n1"));
     fs::create_dir_all(&directory).unwrap();

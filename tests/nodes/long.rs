@@ -34,6 +34,6 @@ mod support;
 mod terminal;
 mod tls;
 mod tokens;
-mod unsteady;
+mod unstable;
 mod webhooks;
 mod zones;

@@ -52,7 +52,7 @@ fn survives_firewall(mut rig: Rig, node: usize, fault: Fault, way: impl Fn(usize
 fn writes_continue_when_the_coordinator_is_blocked_inbound() {
     let rig = Rig::new(3).serving(ALL);
     let node = rig.coordinator();
-    survives_firewall(rig, node, Fault::Refuse, |peer| (peer, node));
+    survives_firewall(rig, node, Fault::Reject, |peer| (peer, node));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn writes_continue_when_a_follower_is_blocked_inbound() {
 fn writes_continue_when_a_follower_is_blocked_outbound() {
     let rig = Rig::new(3).serving(ALL);
     let node = (rig.coordinator() + 1) % 3;
-    survives_firewall(rig, node, Fault::Refuse, |peer| (node, peer));
+    survives_firewall(rig, node, Fault::Reject, |peer| (node, peer));
 }
 
 #[test]

@@ -86,7 +86,7 @@ impl Run {
             ("100ms", Signal::Terminate)
         };
         let repair = pick(&mut random, &["0s", "1m"]);
-        let firewall = pick(&mut random, &[network::Fault::Refuse, network::Fault::Drop]);
+        let firewall = pick(&mut random, &[network::Fault::Reject, network::Fault::Drop]);
         println!("{count} nodes, --sync {sync}, --repair-after {repair}, firewall: {firewall:?}");
         let members: Vec<_> = (0..count).collect();
         let rig = Rig::new(count + 1)

@@ -28,7 +28,8 @@ impl World {
             let machine = machine_of(&named.node);
             let is_there = map.members.get(&named.node).is_some_and(|member| {
                 let mut tokens = self.disks[machine].tokens.iter();
-                member.holder == named.holder && tokens.any(|own| own.token == member.token)
+                member.incarnation == named.incarnation
+                    && tokens.any(|own| own.token == member.token)
             });
             let Some(node) = self.cluster.nodes[machine].as_ref().filter(|_| is_there) else {
                 continue;
@@ -76,16 +77,18 @@ impl World {
         let new = map.entries.of(partition);
         self.log(|| format!("{partition:?} ENTRY {new:?}"));
         let missing = || map.missing.iter().map(|(_, member)| member);
-        let is_gone = |holder| {
+        let is_gone = |incarnation| {
             map.members
                 .values()
                 .chain(missing())
-                .all(|member| member.holder != holder)
+                .all(|member| member.incarnation != incarnation)
         };
-        let was_rebuilding = old.owner.is_some_and(|owner| !old.is_in_sync(owner.holder));
+        let was_rebuilding = old
+            .owner
+            .is_some_and(|owner| !old.is_in_sync(owner.incarnation));
         if new.loss != old.loss {
             assert!(
-                old.in_sync().all(|copy| is_gone(copy.holder)),
+                old.in_sync().all(|copy| is_gone(copy.incarnation)),
                 "a loss although an in-sync copy may return: {partition:?} {old:?}"
             );
             self.ledgers[partition.get()].lose(map.stamp);
@@ -100,7 +103,7 @@ impl World {
             self.count("refused changes");
         } else if was_rebuilding && old.has_past {
             self.count("rebuilt without a loss");
-        } else if new.stand_ins().next().is_some() {
+        } else if new.temp_replicas().next().is_some() {
             self.count("entries with a stand-in");
         }
     }
@@ -186,7 +189,7 @@ impl World {
                 );
             }
             let entry = self.agreed.map().entries.of(partition);
-            let named: BTreeSet<_> = entry.named.iter().map(|copy| copy.holder).collect();
+            let named: BTreeSet<_> = entry.named.iter().map(|copy| copy.incarnation).collect();
             assert!(
                 named.len() == copies.len() && entry.former.is_empty(),
                 "leftovers in {entry:?}"

@@ -31,7 +31,7 @@ pub enum Request {
     /// A page or a list, which has to be up to date.
     Confirm,
     /// A change whose target the owner does not find.
-    Refuse,
+    Reject,
     /// Sets or removes the register, and waits for the disks.
     Set(Value),
     /// Removes the messages of a stream by a mark, and waits for the disks.
@@ -162,7 +162,7 @@ impl World {
         let stream = self.rng.index(STREAMS);
         let request = match self.rng.below(24) {
             0..4 => Request::Confirm,
-            4..7 => Request::Refuse,
+            4..7 => Request::Reject,
             7 | 8 => Request::Set(Value::Number(self.tickets)),
             9 => Request::Set(Value::Removed),
             10 => Request::Remove(stream),
@@ -258,7 +258,7 @@ impl World {
                     state.confirm(step, current(0));
                 });
             }
-            Request::Refuse => {
+            Request::Reject => {
                 let asker = current(copy.end());
                 return self.wait(machine, partition, asker, 0, Outcome::NotFound);
             }
@@ -363,7 +363,7 @@ impl World {
             read_bytes_max: usize::MAX,
             age_max_ms: MESSAGE_MS,
             ids_max: usize::MAX,
-            when_full: WhenFull::Refuse,
+            when_full: WhenFull::Reject,
         };
         let now = self.cluster.now;
         let slot = &mut self.cluster.node_mut(machine).slots[partition.get()];
@@ -401,7 +401,8 @@ impl World {
                     is_before_loss || ledger.keys.contains(&key),
                     "a receipt without a commit"
                 );
-                let allowed = node.placement.min_copies..=self.holders(machine, partition, key);
+                let allowed =
+                    node.placement.min_copies..=self.incarnations(machine, partition, key);
                 assert!(
                     allowed.contains(&answer.copies),
                     "{answer:?} instead of {allowed:?} copies"
@@ -437,14 +438,14 @@ impl World {
     }
 
     /// Returns the number of an owner's named copies that may have had a message when they last acknowledged.
-    fn holders(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
+    fn incarnations(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
         let node = self.cluster.node(owner);
         let entry = node.of(partition).entry();
         let named = node
             .placement
-            .holders
+            .incarnations
             .iter()
-            .filter(|member| entry.names(member.holder));
+            .filter(|member| entry.names(member.incarnation));
         let running = named.filter_map(|member| self.cluster.find(member.process));
         let copies = running.filter_map(|machine| self.cluster.node(machine).of(partition).copy());
         // A later owner may have reset the copy since.

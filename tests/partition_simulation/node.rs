@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 
 use ringpost::id::{Generation, NodeId};
 use ringpost_chat::{Budget, Journal, Millis, Offset, Process, Retention, Version};
-use ringpost_cluster::map::{DirectoryId, Holder, Standing};
+use ringpost_cluster::map::{DirectoryId, Incarnation, Standing};
 use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost_replication::{
-    ChunkPriority, HolderStatus, Members, Partition, ReplicaMessage, Transfers,
+    ChunkPriority, IncarnationStatus, Members, Partition, ReplicaMessage, Transfers,
 };
 
 use super::clients::{Asker, Request, Ticket};
@@ -80,7 +80,7 @@ pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
         draining: rumour.phase != Phase::Running,
         leaving: rumour.phase == Phase::Leaving,
         restarts: rumour.restarts,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: if rumour.is_down {
             MemberState::Down
@@ -103,8 +103,8 @@ pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     map: u64,
-    pub me: Option<Holder>,
-    pub holders: Vec<HolderStatus>,
+    pub me: Option<Incarnation>,
+    pub incarnations: Vec<IncarnationStatus>,
     missing: Vec<DirectoryId>,
     /// By partition.
     preferences: Vec<Vec<Process>>,
@@ -120,13 +120,13 @@ impl Placement {
         let (replicas, min_copies) = (setup.replicas, setup.min_copies);
         let (map, voters) = (&node.standing.map, &node.standing.voters);
         let live = || node.rumours.iter().filter(|rumour| !rumour.is_down);
-        let holders = map.members.iter().map(|(id, member)| {
+        let incarnations = map.members.iter().map(|(id, member)| {
             let process = Process::new(id, member.process);
             let is_live = member.has_joined && live().any(|rumour| rumour.process == process);
             let seen = node.view.member(id).filter(|_| is_live);
-            HolderStatus {
+            IncarnationStatus {
                 node: id.clone(),
-                holder: member.holder,
+                incarnation: member.incarnation,
                 process,
                 is_live,
                 intent: seen.map_or(Intent::Stay, Member::intent),
@@ -134,9 +134,9 @@ impl Placement {
                 had_copies: member.had_copies,
             }
         });
-        let holders: Vec<HolderStatus> = holders.collect();
+        let incarnations: Vec<IncarnationStatus> = incarnations.collect();
         let has_joined = |process: &Process| {
-            holders
+            incarnations
                 .iter()
                 .any(|member| member.is_live && member.process == *process)
         };
@@ -154,14 +154,14 @@ impl Placement {
         let staying = map.members.values().filter(|member| !member.is_leaving);
         Self {
             map: map.stamp.map.name,
-            me: node.standing.holder,
+            me: node.standing.incarnation,
             missing: map
                 .missing
                 .iter()
                 .map(|(_, member)| member.directory)
                 .collect(),
             preferences: PARTITIONS.all().map(preference).collect(),
-            holders,
+            incarnations,
             sees_majority: 2 * voters.iter().filter(is_live).count() > voters.len(),
             awaits_leases: map.awaits_leases.is_some(),
             replicas,
@@ -177,7 +177,7 @@ impl Placement {
             clock: moment.clock,
             map: self.map,
             me: self.me,
-            holders: &self.holders,
+            incarnations: &self.incarnations,
             missing: &self.missing,
             has_majority: moment.has_majority,
             awaits_leases: self.awaits_leases,

@@ -72,9 +72,9 @@ impl World {
         all
     }
 
-    fn stand_in(&self) -> Option<usize> {
+    fn temp_replica(&self) -> Option<usize> {
         self.entry()
-            .stand_ins()
+            .temp_replicas()
             .next()
             .map(|copy| machine_of(&copy.node))
     }
@@ -151,8 +151,8 @@ impl World {
     fn replace(&mut self, replica: usize) -> usize {
         self.held.chunks = true;
         self.stop(replica, Ending::Crash);
-        self.expect(|world| world.stand_in().is_some() && world.serving().is_some());
-        self.stand_in().expect("there is one")
+        self.expect(|world| world.temp_replica().is_some() && world.serving().is_some());
+        self.temp_replica().expect("there is one")
     }
 
     /// Gives the partition much old data, and the nodes the default of `--repair-after`. Counts the transfers from now on.
@@ -216,7 +216,10 @@ fn a_failover_goes_as_the_document_says() {
 
     // 3. and 4. The new owner opens only when a stand-in has replaced the old one.
     assert_eq!(world.expect_owner(), n2);
-    assert_eq!((world.in_sync(), world.stand_in()), (vec![n2], Some(n3)));
+    assert_eq!(
+        (world.in_sync(), world.temp_replica()),
+        (vec![n2], Some(n3))
+    );
     assert!(world.has(n2, 2) && !world.has(n2, 3) && !world.has(n3, 1));
 
     // 5. The senders repeat both messages.
@@ -269,7 +272,7 @@ fn a_partition_waits_for_its_absent_copies() {
 }
 
 #[test]
-fn an_old_copy_and_a_stand_in_are_the_whole_partition() {
+fn an_old_copy_and_a_temp_replica_are_the_whole_partition() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
     world.replace(replica);
     assert_eq!(world.store_at(owner, 2), 2);
@@ -281,7 +284,7 @@ fn an_old_copy_and_a_stand_in_are_the_whole_partition() {
 }
 
 #[test]
-fn a_former_copy_and_a_stand_in_are_the_whole_partition() {
+fn a_former_copy_and_a_temp_replica_are_the_whole_partition() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
     world.replace(replica);
     world.store_at(owner, 2);
@@ -342,7 +345,7 @@ fn a_partition_begins_again_from_the_latest_copy() {
 }
 
 #[test]
-fn a_stand_in_that_goes_back_to_its_former_copy_marks_a_loss() {
+fn a_temp_replica_that_goes_back_to_its_former_copy_marks_a_loss() {
     let (mut world, [first, second, third]) = cluster(2, Storage::Strict);
     world.store_at(first, 2);
     world.apply_without(first, second, 3);
@@ -352,7 +355,7 @@ fn a_stand_in_that_goes_back_to_its_former_copy_marks_a_loss() {
     world.start(first);
     world.mute(second, third, FOREVER);
     world.send_to(second, 5);
-    world.expect(|world| world.stand_in() == Some(first));
+    world.expect(|world| world.temp_replica() == Some(first));
     world.stop(second, Ending::Wipe);
     world.start(second);
     assert_eq!(world.expect_owner(), first);
@@ -362,7 +365,7 @@ fn a_stand_in_that_goes_back_to_its_former_copy_marks_a_loss() {
 #[test]
 fn a_whole_copy_that_returns_after_a_loss_is_reset_although_it_has_the_same_end() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
-    let stand_in = world.replace(replica);
+    let temp_replica = world.replace(replica);
     world.stop(owner, Ending::Wipe);
     world.run_for(3000);
     world.remove(owner);
@@ -370,7 +373,7 @@ fn a_whole_copy_that_returns_after_a_loss_is_reset_although_it_has_the_same_end(
     assert!(!world.run_until(20_000, |world| world.entry().loss.is_some()));
     // The operator gives up both directories, and later finds a snapshot of the replica's.
     world.agreed.mounted.clear();
-    assert_eq!(world.expect_owner(), stand_in);
+    assert_eq!(world.expect_owner(), temp_replica);
     world.disks[replica].number += 100;
     world.disks[replica].tokens.clear();
     world.start(replica);
@@ -433,7 +436,7 @@ fn an_owner_that_has_stood_still_commits_and_confirms_nothing() {
     world.pause(owner, FOREVER);
     let requests = [
         Request::Confirm,
-        Request::Refuse,
+        Request::Reject,
         Request::Send { stream: 0, id: 2 },
     ];
     let tickets = requests.map(|request| world.ask(owner, PARTITION, request));
@@ -450,7 +453,7 @@ fn an_owner_that_has_stood_still_commits_and_confirms_nothing() {
 }
 
 #[test]
-fn an_owner_whose_proposal_is_refused_makes_another_one() {
+fn an_owner_whose_proposal_is_rejected_makes_another_one() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Memory);
     world.held.proposals = Some(Vec::new());
     world.stop(replica, Ending::Crash);
@@ -471,11 +474,11 @@ fn an_owner_whose_proposal_is_refused_makes_another_one() {
         .into_iter()
         .filter(|machine| *machine != owner);
     let proposed = others.find(has_copy).expect("one follows");
-    let holder = |world: &World| world.agreed.map().members[&node_id(proposed)].holder;
-    let (gone, before) = (holder(&world), world.entry().clone());
+    let incarnation = |world: &World| world.agreed.map().members[&node_id(proposed)].incarnation;
+    let (gone, before) = (incarnation(&world), world.entry().clone());
     world.stop(proposed, Ending::Crash);
     world.start(proposed);
-    world.expect(|world| holder(world) != gone);
+    world.expect(|world| incarnation(world) != gone);
     world.held.proposals = None;
     world.expect(|world| world.entry().version > before.version);
     assert_eq!(world.entry().named, before.named);
@@ -512,7 +515,7 @@ fn a_node_that_restarts_fetches_only_the_operations_that_it_has_missed() {
         world.fill_and_delay_repairs(order[0]);
         world.terminate(away);
         assert_eq!(
-            (world.in_sync(), world.stand_in()),
+            (world.in_sync(), world.temp_replica()),
             (vec![other], Some(order[2]))
         );
         assert_eq!(
@@ -535,7 +538,7 @@ fn a_node_that_has_lost_its_last_writes_fetches_only_the_messages_that_it_lacks(
     world.disks[replica].back_up();
     (2..5).for_each(|id| _ = world.store_at(owner, id));
     world.stop(replica, Ending::Restore);
-    world.expect(|world| world.stand_in().is_some());
+    world.expect(|world| world.temp_replica().is_some());
     world.start(replica);
     world.settle();
     assert!(
@@ -552,7 +555,7 @@ fn the_old_data_of_an_absent_node_is_copied_after_a_time_that_depends_on_its_dis
         let (mut world, [owner, replica, third]) = cluster(2, storage);
         world.fill_and_delay_repairs(owner);
         world.stop(replica, Ending::Crash);
-        world.expect(|world| world.stand_in() == Some(third));
+        world.expect(|world| world.temp_replica() == Some(third));
         assert!(!world.run_until(delay - 2000, |world| world.has(third, 1)));
         assert!(world.run_until(5000, |world| world.in_sync() == sorted([owner, third])));
     }
@@ -564,7 +567,7 @@ fn the_old_data_is_copied_at_once_if_its_node_is_removed_or_a_sender_waits_for_i
         let (mut world, [owner, replica, ..]) = cluster::<4>(2, Storage::Strict);
         world.fill_and_delay_repairs(owner);
         world.stop(replica, Ending::Crash);
-        world.expect(|world| world.stand_in().is_some() && world.serving().is_some());
+        world.expect(|world| world.temp_replica().is_some() && world.serving().is_some());
         if is_removed {
             world.remove(replica);
         } else {

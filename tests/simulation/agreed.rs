@@ -34,7 +34,7 @@ const DECIDE: Duration = Duration::from_millis(250);
 /// An election takes between this time and twice as long.
 const ELECTION: Duration = Duration::from_millis(400);
 /// Time for which a founder waits for all voters, before a majority of them is enough.
-const FOUNDING_PATIENCE: Duration = Duration::from_secs(10);
+const BOOTSTRAP_PATIENCE: Duration = Duration::from_secs(10);
 
 /// What the model has to know about the simulated world. It asks only about nodes that were started and not stopped.
 pub trait Surroundings {
@@ -158,7 +158,7 @@ pub struct Agreed {
     /// The time at which the election that is under way ends.
     election: Option<Duration>,
     /// The time since which a founding is possible.
-    founding: Option<Duration>,
+    bootstrap: Option<Duration>,
     submissions: Vec<Submission>,
 }
 
@@ -178,7 +178,7 @@ impl Agreed {
             nodes: BTreeMap::new(),
             leader: None,
             election: None,
-            founding: None,
+            bootstrap: None,
             submissions: Vec::new(),
         }
     }
@@ -364,7 +364,7 @@ impl Agreed {
             self.election = None;
             return self.found(now, world);
         }
-        self.founding = None;
+        self.bootstrap = None;
         let length = ELECTION + ELECTION * u32::try_from(self.below(100)).expect("small") / 100;
         if now < *self.election.get_or_insert(now + length) {
             return None;
@@ -405,12 +405,16 @@ impl Agreed {
     fn found(&mut self, now: Duration, world: &impl Surroundings) -> Option<News> {
         let mut founders = self.nodes.keys();
         let Some(met) = founders.find_map(|founder| self.promising(founder, world)) else {
-            self.founding = None;
+            self.bootstrap = None;
             return None;
         };
         let has_all = self.voters().all(|node| met.contains(node));
-        let patience = if has_all { ELECTION } else { FOUNDING_PATIENCE };
-        if now < *self.founding.get_or_insert(now) + patience {
+        let patience = if has_all {
+            ELECTION
+        } else {
+            BOOTSTRAP_PATIENCE
+        };
+        if now < *self.bootstrap.get_or_insert(now) + patience {
             return None;
         }
         let has_survived = |voter: &&Voter| met.contains(&voter.node) && self.runs(voter);
@@ -435,7 +439,7 @@ impl Agreed {
             // An answer with the forgotten map would make a second cluster.
             self.nodes.values_mut().for_each(|node| node.answer = None);
         }
-        self.founding = None;
+        self.bootstrap = None;
         let map = Arc::clone(&self.map);
         Some(News::Founded { map, is_exact })
     }
@@ -559,15 +563,15 @@ impl Agreed {
         if is_informed || node.answer.is_some() {
             return;
         }
-        let holder = node.applicant.holder(&self.map);
+        let incarnation = node.applicant.incarnation(&self.map);
         let mut lease_until = Duration::ZERO;
-        if holder.is_some() {
+        if incarnation.is_some() {
             leader.leases.insert(id.clone(), now + LEASE);
             lease_until = (now + LEASE).saturating_sub(node.clock_zero);
         }
         let standing = Standing {
             map: Arc::clone(&self.map),
-            holder,
+            incarnation,
             lease_until,
             coordinator: Some(leader.node.clone()),
             voters,

@@ -47,7 +47,7 @@ impl Process {
             draining: false,
             leaving: false,
             restarts: false,
-            unsteady: None,
+            unstable: None,
             disk: None,
             state: MemberState::Alive,
         });

@@ -254,7 +254,7 @@ impl Run {
             let view = &process.view;
             for member in &view.members {
                 let is_expected = nodes.iter().any(|node| id_of(*node) == member.id);
-                if [member.unsteady.is_some(), view.stands_aside(member)] != [is_expected; 2] {
+                if [member.unstable.is_some(), view.stands_aside(member)] != [is_expected; 2] {
                     return Err(format!("{} sees {member:?}", view.me));
                 }
             }
@@ -318,17 +318,17 @@ impl Run {
     fn quiet(&mut self, time: Duration) -> Result<(), String> {
         let world = &mut self.world;
         // A node that has flapped changes its identity once more, when it has been steady for at most four minutes.
-        let is_unsteady = |world: &World| {
+        let is_unstable = |world: &World| {
             let mut running = world.running();
-            running.any(|(_, process)| process.membership.identity().unsteady.is_some())
+            running.any(|(_, process)| process.membership.identity().unstable.is_some())
         };
         let deadline = world.now + Duration::from_secs(300);
-        while is_unsteady(world) {
+        while is_unstable(world) {
             if world.now > deadline {
                 return Err("a node stays unsteady".to_owned());
             }
             world.run_until(world.now + Duration::from_secs(1));
-            if !is_unsteady(world) {
+            if !is_unstable(world) {
                 world.run_until(world.now + Duration::from_secs(5));
             }
         }

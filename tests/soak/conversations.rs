@@ -51,11 +51,11 @@ const ASSISTANT: &str = "assistant";
 
 /// A request that has failed.
 #[derive(Debug)]
-struct Refusal {
+struct Rejection {
     why: String,
 }
 
-impl From<SendError> for Refusal {
+impl From<SendError> for Rejection {
     fn from(error: SendError) -> Self {
         Self {
             why: error.to_string(),
@@ -262,7 +262,7 @@ impl Office {
                 Event::RoomGap { room } => self.note_gap(user, &room),
                 Event::Ended(error) => {
                     let what = format!("{}: {error}", user_name(user));
-                    self.ledger.lock().refuse(Instant::now(), &what);
+                    self.ledger.lock().reject(Instant::now(), &what);
                 }
                 _ => {}
             }
@@ -304,20 +304,20 @@ impl Office {
         method: &str,
         path: &str,
         body: Option<Value>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, Rejection> {
         let node = &self.admins[rand::random_range(0..NODES)];
         let request = Request::builder().method(method).uri(path);
         let request = request.header("content-type", "application/json");
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let answer = http::send(node, request, None, body.into(), usize::MAX).await;
-        let answer = answer.map_err(|error| Refusal {
+        let answer = answer.map_err(|error| Rejection {
             why: format!("{method} {path}: {error}"),
         })?;
         Ok(serde_json::from_slice(&answer).expect("the answer has the documented form"))
     }
 
     /// Sends a message or a change in the name of the assistant.
-    async fn assist(&self, room: &str, id: &str, mut message: Value) -> Result<(), Refusal> {
+    async fn assist(&self, room: &str, id: &str, mut message: Value) -> Result<(), Rejection> {
         #[derive(Deserialize)]
         struct Receipt {
             error: Option<Failure>,
@@ -328,14 +328,14 @@ impl Office {
         receipt
             .error
             .map_or(Ok(()), |Failure { code, message, .. }| {
-                Err(Refusal {
+                Err(Rejection {
                     why: format!("{code}: {message}"),
                 })
             })
     }
 
     /// Returns the members of a room, sorted.
-    async fn members(&self, room: &str) -> Result<Vec<User>, Refusal> {
+    async fn members(&self, room: &str) -> Result<Vec<User>, Rejection> {
         let path = format!("/v1/rooms/{room}/members");
         let page: Members = self.call("GET", &path, None).await?;
         let mut users: Vec<_> = page
@@ -348,7 +348,7 @@ impl Office {
     }
 
     /// Returns all stored messages of a room, the oldest first.
-    async fn history(&self, room: &str) -> Result<Vec<Shown>, Refusal> {
+    async fn history(&self, room: &str) -> Result<Vec<Shown>, Rejection> {
         #[derive(Deserialize)]
         struct Page {
             messages: Vec<Message>,
@@ -422,10 +422,10 @@ impl Desk {
     }
 
     /// Records a refusal. Returns true if a fault excuses it.
-    fn refused(&self, asked: Instant, what: impl Debug, refusal: &Refusal) -> bool {
-        let what = format!("{}: {what:?}: {}", self.room().name, refusal.why);
+    fn rejected(&self, asked: Instant, what: impl Debug, rejection: &Rejection) -> bool {
+        let what = format!("{}: {what:?}: {}", self.room().name, rejection.why);
         let mut ledger = self.office.ledger.lock();
-        ledger.refuse(asked, &what);
+        ledger.reject(asked, &what);
         ledger.had_fault_since(asked)
     }
 
@@ -436,12 +436,12 @@ impl Desk {
         let step = self.room().begin(action);
         loop {
             let asked = Instant::now();
-            let Err(refusal) = self.attempt(action, step).await else {
+            let Err(rejection) = self.attempt(action, step).await else {
                 self.room().complete(action, began..Instant::now());
                 self.office.ledger.lock().findings.conversations.actions += 1;
                 return true;
             };
-            let is_excused = self.refused(asked, (step, action), &refusal);
+            let is_excused = self.rejected(asked, (step, action), &rejection);
             sleep(RETRY).await;
             if !is_excused || self.room().is_too_late(action, Instant::now()) {
                 self.office.ledger.lock().findings.conversations.given_up += 1;
@@ -450,7 +450,7 @@ impl Desk {
         }
     }
 
-    async fn attempt(&self, action: Action, step: Step) -> Result<(), Refusal> {
+    async fn attempt(&self, action: Action, step: Step) -> Result<(), Rejection> {
         let (office, text) = (&self.office, &step.to_string());
         let (room, hides_history) = {
             let room = self.room();
@@ -530,7 +530,7 @@ impl Desk {
     }
 
     /// Lets a member read all but the last zero to two messages. Each try of a step leaves out as many.
-    async fn read(&self, user: User, room: &str, step: Step) -> Result<(), Refusal> {
+    async fn read(&self, user: User, room: &str, step: Step) -> Result<(), Rejection> {
         let (client, stream) = (&self.office.clients[user], format!("room:{room}"));
         let page = client.history(&stream, None, [1, 2, 3][step % 3]).await?;
         let Some(last) = page.messages.first() else {
@@ -548,7 +548,7 @@ impl Desk {
             let asked = Instant::now();
             match self.office.call("DELETE", &path, None).await {
                 Ok(IgnoredAny) => break,
-                Err(refusal) => self.refused(asked, "erase", &refusal),
+                Err(rejection) => self.rejected(asked, "erase", &rejection),
             };
             sleep(RETRY).await;
         }
@@ -560,7 +560,7 @@ impl Desk {
     /// Returns the result of queries that no fault has touched. In a fault, screens and lists may be behind.
     async fn outside_faults<T>(
         &self,
-        queries: impl Future<Output = Result<T, Refusal>>,
+        queries: impl Future<Output = Result<T, Rejection>>,
         asked: Instant,
     ) -> Option<T> {
         let is_calm = || !self.had_fault_since(asked);
@@ -569,7 +569,7 @@ impl Desk {
         }
         let found = queries
             .await
-            .map_err(|refusal| self.refused(asked, "audit", &refusal));
+            .map_err(|rejection| self.rejected(asked, "audit", &rejection));
         found.ok().filter(|_| is_calm())
     }
 
@@ -601,7 +601,7 @@ impl Desk {
         }
     }
 
-    async fn query_room(&self) -> Result<Audit, Refusal> {
+    async fn query_room(&self) -> Result<Audit, Rejection> {
         let deadline = Instant::now() + promised(CATCH_UP_TIME);
         while self.room().screen_difference().is_some() && Instant::now() < deadline {
             sleep(POLL).await;
@@ -616,7 +616,7 @@ impl Desk {
             let page = self.office.clients[user].rooms(None, 1000).await?;
             if !page.unavailable.is_empty() {
                 let why = format!("{:?} are unavailable", page.unavailable);
-                return Err(Refusal { why });
+                return Err(Rejection { why });
             }
             if page.unread
                 != page

@@ -149,7 +149,7 @@ pub struct Findings {
     pub removed_unread: usize,
     /// Messages of rooms that were evicted before a member came back, who was told so.
     pub evicted: usize,
-    pub refused_in_faults: usize,
+    pub rejected_in_faults: usize,
     /// Streams that were searched for removed messages.
     pub audits: usize,
     /// Events and rows of the load, without repeats.
@@ -159,7 +159,7 @@ pub struct Findings {
     pub not_at_webhook: Violations,
     pub not_archived: Violations,
     pub returned: Violations,
-    pub refused: Violations,
+    pub rejected: Violations,
     pub conversations: Checks,
 }
 
@@ -172,7 +172,7 @@ impl Findings {
             ("wrong or missing at the webhook", &self.not_at_webhook),
             ("wrong or missing in the archive", &self.not_archived),
             ("removed and returned", &self.returned),
-            ("refused outside a fault", &self.refused),
+            ("refused outside a fault", &self.rejected),
             ("wrong members or lists", &checks.wrong_members),
             ("wrong unread counts", &checks.wrong_unread),
             ("wrong or missing texts", &checks.wrong_text),
@@ -266,17 +266,17 @@ impl Ledger {
     pub fn fail(&mut self, number: usize, why: &str) {
         self.unanswered.remove(&number);
         if let Some(open) = self.open.remove(&number) {
-            self.refuse(open.sent, &format!("{:?}: {why}", open.message));
+            self.reject(open.sent, &format!("{:?}: {why}", open.message));
         }
     }
 
     /// Records that a request from this time has failed.
-    pub fn refuse(&mut self, asked: Instant, what: &str) {
+    pub fn reject(&mut self, asked: Instant, what: &str) {
         if self.had_fault_since(asked) {
-            self.findings.refused_in_faults += 1;
+            self.findings.rejected_in_faults += 1;
         } else {
             self.findings
-                .refused
+                .rejected
                 .add(format!("refused outside a fault: {what}"));
         }
     }
@@ -423,7 +423,7 @@ impl Ledger {
         if self.unanswered.remove(&message.number) {
             return self
                 .findings
-                .refused
+                .rejected
                 .add(format!("{message:?} has got no receipt"));
         }
         if !open.is_at_webhook {
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_excused_only_if_the_request_met_a_fault() {
+    fn a_rejection_is_excused_only_if_the_request_met_a_fault() {
         let (mut ledger, now) = (Ledger::default(), Instant::now());
         let before = ledger.send(0, INBOX, now);
         ledger.begin_fault();
@@ -571,6 +571,9 @@ mod tests {
         ledger.fail(before.number, "unreachable");
         ledger.fail(after.number, "unreachable");
         let findings = &ledger.findings;
-        assert_eq!((findings.refused_in_faults, findings.refused.count), (1, 1));
+        assert_eq!(
+            (findings.rejected_in_faults, findings.rejected.count),
+            (1, 1)
+        );
     }
 }

@@ -294,7 +294,7 @@ impl Users {
                 Err(error) => self
                     .ledger
                     .lock()
-                    .refuse(asked, &format!("join {room}: {error}")),
+                    .reject(asked, &format!("join {room}: {error}")),
             }
             sleep(Duration::from_secs(1)).await;
         }
@@ -314,7 +314,7 @@ impl Users {
                     ledger.deliver(message(&received.from, &received.id, to), user, on, now);
                 }
                 Event::RoomGap { .. } => ledger.tell_gap(user, now),
-                Event::Ended(error) => ledger.refuse(now, &format!("user {user}: {error}")),
+                Event::Ended(error) => ledger.reject(now, &format!("user {user}: {error}")),
                 _ => {}
             }
         }

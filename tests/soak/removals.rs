@@ -137,7 +137,7 @@ impl Remover {
             Err(error) => error.to_string(),
         };
         let what = format!("{method} {path} at n{}: {why}", node + 1);
-        self.ledger.lock().refuse(asked, &what);
+        self.ledger.lock().reject(asked, &what);
         None
     }
 }

@@ -86,7 +86,7 @@ impl Report {
             ("deliveries, with repeats", findings.deliveries),
             ("events at the webhook", findings.at_webhook),
             ("rows in the archive", findings.archived),
-            ("requests refused in a fault", findings.refused_in_faults),
+            ("requests refused in a fault", findings.rejected_in_faults),
             ("removals", findings.removals),
             ("streams searched for removed messages", findings.audits),
             ("removed before they were read", findings.removed_unread),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost::id::{NodeId, StreamKey};
 use ringpost_chat::{EpochId, Offset, PartitionLog};
-use ringpost_cluster::map::{EntryChangeKind, Holder, PartitionMap, ProposedCopy, Record};
+use ringpost_cluster::map::{EntryChangeKind, Incarnation, PartitionMap, ProposedCopy, Record};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_cluster::ring::view::View;
 use ringpost_server::runtime::clock::Clock as _;
@@ -102,7 +102,7 @@ impl World {
         }
         let is_small = self.processes().any(|process| {
             let members = process.standing.map.members.values();
-            process.standing.holder.is_some()
+            process.standing.incarnation.is_some()
                 && members.filter(|member| !member.is_leaving).count() < 3
         });
         let small_until = &mut self.agreement.small_until;
@@ -241,10 +241,10 @@ impl World {
         look: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
     ) -> Option<R> {
         let entry = self.agreement.log.map().entries.of(id);
-        let holder = entry.owner?.holder;
+        let incarnation = entry.owner?.incarnation;
         let owner = self
             .processes()
-            .find(|process| process.standing.holder == Some(holder))?;
+            .find(|process| process.standing.incarnation == Some(incarnation))?;
         owner.router.look_at(id, |partition| {
             let (copy, committed) = partition.served()?;
             (partition.entry().epoch == entry.epoch).then(|| look(owner, copy, committed))
@@ -266,18 +266,18 @@ impl World {
         let others = self
             .processes()
             .filter(|process| !hit.contains(&process.pid));
-        let others: BTreeMap<usize, Holder> = others
-            .filter_map(|process| Some((process.pid.machine, process.standing.holder?)))
+        let others: BTreeMap<usize, Incarnation> = others
+            .filter_map(|process| Some((process.pid.machine, process.standing.incarnation?)))
             .collect();
         let votes = log
             .voters()
             .filter(|voter| others.contains_key(&machine_of(voter)));
-        let stays = |holder: Holder| others.values().any(|other| *other == holder);
+        let stays = |incarnation: Incarnation| others.values().any(|other| *other == incarnation);
         let keeps_copy = |id: PartitionId| {
             let entry = log.map().entries.of(id);
             let proposed = self.agreement.proposed.get(&(id, entry.version));
-            let is_heir = |copy: &ProposedCopy| copy.first == 0 && stays(copy.holder);
-            entry.in_sync().any(|copy| stays(copy.holder))
+            let is_heir = |copy: &ProposedCopy| copy.first == 0 && stays(copy.incarnation);
+            entry.in_sync().any(|copy| stays(copy.incarnation))
                 && proposed.is_none_or(|copies| copies.iter().any(is_heir))
         };
         2 * votes.count() > log.voters().count()

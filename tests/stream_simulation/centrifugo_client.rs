@@ -171,7 +171,7 @@ impl World {
             }
             // After the other codes a library gives up.
             Received::Close(1012 | 1013 | 3005 | 3010)
-            | Received::Refusal { status: 503, .. }
+            | Received::Rejection { status: 503, .. }
             | Received::End => {}
             other => self.wrong(id, "an unexpected end", &format!("{other:?}").into()),
         }

@@ -17,7 +17,7 @@ use super::conversations::{Ask, PADDING};
 use super::excuses::Excuse;
 use super::ledger::{Sent, Target, number_in};
 use super::overload;
-use super::rights::Right;
+use super::permissions::Right;
 use super::rooms::{Joined, WantedRoom};
 use super::rust_client::RustClient;
 use super::scenario::{MS, SECOND};
@@ -101,7 +101,7 @@ pub struct Client {
     pub user: usize,
     pub habits: Habits,
     /// What its tokens allow in each room.
-    pub rights: Vec<Right>,
+    pub permissions: Vec<Right>,
     /// When the last of its tokens expires.
     pub tokens_end_at: u64,
     /// `None` while the program does not run.
@@ -169,11 +169,11 @@ impl World {
                 // The first client sends the last message to each room.
                 let is_first = self.clients.is_empty();
                 habits.speaks_centrifugo &= !is_first;
-                let rights = self.random_rights(habits, is_first);
+                let permissions = self.random_permissions(habits, is_first);
                 self.clients.push(Client {
                     user,
                     habits,
-                    rights,
+                    permissions,
                     tokens_end_at: 0,
                     library: None,
                     connections: Vec::new(),
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    fn random_rights(&mut self, habits: Habits, must_write: bool) -> Vec<Right> {
+    fn random_permissions(&mut self, habits: Habits, must_write: bool) -> Vec<Right> {
         use Right::{None, Read, ReadWrite, Write};
         let choices: &[Right] = match (self.scenario.conversations > 0, habits.speaks_centrifugo) {
             _ if must_write => &[ReadWrite],
@@ -485,7 +485,7 @@ impl World {
         let Sent { to, .. } = self.ledger.messages[number];
         let code = error.map(code_of);
         if error.is_some_and(SendError::is_definite) {
-            self.ledger.is_refused(number, code.unwrap_or_default());
+            self.ledger.is_rejected(number, code.unwrap_or_default());
         }
         match (code, self.may_send(client, to)) {
             // The program has ended, and its next start sends the message again.
@@ -539,9 +539,9 @@ impl World {
                 }
             }
             // The token has expired, and the Rust client cannot get another one by itself.
-            Event::Ended(Error::Closed { code: 4501, .. } | Error::Refused { status: 401, .. })
-                if self.clients[client].habits.token_seconds.is_some() =>
-            {
+            Event::Ended(
+                Error::Closed { code: 4501, .. } | Error::Rejected { status: 401, .. },
+            ) if self.clients[client].habits.token_seconds.is_some() => {
                 self.end_program(client);
             }
             Event::NotRejoined { failure, .. } if failure.retry => {}

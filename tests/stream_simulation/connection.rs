@@ -157,7 +157,7 @@ impl World {
                     self.send_to_node(id, ToNode::Frames(pong), 15 * MS);
                 }
                 Received::Close(_) => self.close(id),
-                Received::Redirect(_) | Received::Refusal { .. } | Received::End => {
+                Received::Redirect(_) | Received::Rejection { .. } | Received::End => {
                     self.hang_up(id, 15 * MS);
                 }
             }

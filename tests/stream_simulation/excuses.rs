@@ -45,7 +45,7 @@ pub enum Excuse {
     MissedDropped,
     /// A patch has won over a later one of its client: its user may have been no member at first, and its connection ended before
     /// the refusal came. The repeat then follows the later patch, as docs/reference/client-protocol.md says.
-    RefusalUnheard,
+    RejectionUnheard,
     /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
     ErasedInArchive,
     /// The count of a reaction includes users of whom a client has not heard: it was behind, and the text has changed since. The

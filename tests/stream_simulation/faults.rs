@@ -12,7 +12,7 @@ const LEFT_MIN: usize = 2;
 
 /// Returns true if a node has joined gossip and the map, and does not drain.
 fn stays(process: &Process) -> bool {
-    process.joined && process.standing.holder.is_some() && !process.me().draining
+    process.joined && process.standing.incarnation.is_some() && !process.me().draining
 }
 
 impl World {
@@ -85,10 +85,10 @@ impl World {
                     self.drain(pid, restart);
                 }
             }
-            Fault::Unsteady { machine, time } => {
+            Fault::Unstable { machine, time } => {
                 if let Some(pid) = self.pid_of(machine).filter(|pid| !self.is_paused(*pid)) {
                     self.trace.say(format_args!("== {fault}"));
-                    self.announce_unsteady(pid, true);
+                    self.announce_unstable(pid, true);
                     self.after(time, Event::Steady(pid));
                 }
             }

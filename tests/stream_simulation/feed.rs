@@ -108,11 +108,11 @@ impl Told {
             }
             EventKind::Member {
                 user,
-                rights,
+                permissions,
                 version,
             } => {
                 let known = self.members.entry(user.clone()).or_default();
-                *known = (*version, rights.is_none()).max(*known);
+                *known = (*version, permissions.is_none()).max(*known);
             }
             EventKind::Unread { users, .. } => _ = self.notified.insert(users[0].user.clone()),
             EventKind::Removed { key, version } => {

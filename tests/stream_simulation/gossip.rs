@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady, View};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable, View};
 use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
@@ -33,7 +33,7 @@ pub struct Record {
     pub draining: bool,
     pub leaving: bool,
     pub restarts: bool,
-    pub unsteady: bool,
+    pub unstable: bool,
 }
 
 impl fmt::Debug for Record {
@@ -54,7 +54,7 @@ impl Record {
             draining: false,
             leaving: false,
             restarts: false,
-            unsteady: false,
+            unstable: false,
         }
     }
 
@@ -112,7 +112,7 @@ impl Rings {
             draining: record.draining,
             leaving: record.leaving,
             restarts: record.restarts,
-            unsteady: record.unsteady.then_some(Unsteady::Slow),
+            unstable: record.unstable.then_some(Unstable::Slow),
             disk: self.has_disks.then_some(DISK),
             state: if record.down {
                 MemberState::Down

@@ -65,7 +65,7 @@ pub struct Sent {
     pub writes: u32,
     pub accepted: bool,
     /// Number of attempts of which the sender was told that they have not stored the message.
-    pub refusals: u32,
+    pub rejections: u32,
     /// A node has given up an attempt. So a repeat may be stored after later messages.
     pub has_failed: bool,
     /// A node has refused an attempt because of overload, even if the library has hidden that from the program.
@@ -81,8 +81,8 @@ pub struct Sent {
 
 impl Sent {
     /// Returns true if all attempts were refused.
-    pub fn is_refused(&self) -> bool {
-        self.refusals == self.attempts
+    pub fn is_rejected(&self) -> bool {
+        self.rejections == self.attempts
     }
 }
 
@@ -131,7 +131,7 @@ impl Ledger {
             was_shed: false,
             was_delivered: false,
             accepted: false,
-            refusals: 0,
+            rejections: 0,
             has_failed: false,
             received: BTreeMap::new(),
             acked_at: None,
@@ -148,10 +148,10 @@ impl Ledger {
     }
 
     /// Records that the sender was told that the message was not stored.
-    pub fn is_refused(&mut self, number: usize, code: &str) {
+    pub fn is_rejected(&mut self, number: usize, code: &str) {
         let message = &mut self.messages[number];
-        message.refusals += 1;
-        if message.is_refused() && message.was_delivered {
+        message.rejections += 1;
+        if message.is_rejected() && message.was_delivered {
             let text = format!("{} was refused after it was received: {code}", message.id);
             self.fail(text);
         }

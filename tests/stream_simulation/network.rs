@@ -241,7 +241,7 @@ impl World {
                 return self.ledger.fail(format!("an invalid batch: {error}"));
             }
         };
-        for (_, error) in batch.refused {
+        for (_, error) in batch.rejected {
             self.ledger.fail(format!("an invalid request: {error}"));
         }
         for (seq, request) in &batch.items {
@@ -289,7 +289,7 @@ impl World {
         match Replies::decode(&bytes) {
             Err(error) => self.ledger.fail(format!("an invalid batch: {error}")),
             Ok(batch) => {
-                for (_, error) in batch.refused {
+                for (_, error) in batch.rejected {
                     self.ledger.fail(format!("an invalid reply: {error}"));
                 }
                 for reply in batch.items {

@@ -20,7 +20,7 @@ use super::agreed::applicant;
 use super::disks::Disk;
 use super::feed;
 use super::gossip::{Known, Record, machine_of, node_id};
-use super::rights::SECRET_FILE;
+use super::permissions::SECRET_FILE;
 use super::scenario::{MS, SECOND, Scenario};
 use super::tasks::Tasks;
 use super::world::{Event, Pid, World};
@@ -102,7 +102,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 64 * 1024 * 1024,
     age_max_ms: 3_600_000,
     ids_max: 100_000,
-    when_full: ringpost_chat::WhenFull::Refuse,
+    when_full: ringpost_chat::WhenFull::Reject,
 };
 
 /// Returns the key of the tickets for a node. Other nodes learn it when they connect.
@@ -444,9 +444,9 @@ impl World {
     }
 
     /// Lets a node say whether it should stand aside.
-    pub fn announce_unsteady(&mut self, pid: Pid, unsteady: bool) {
+    pub fn announce_unstable(&mut self, pid: Pid, unstable: bool) {
         if let Some(me) = self.process(pid).map(Process::me) {
-            self.announce(pid, Record { unsteady, ..me });
+            self.announce(pid, Record { unstable, ..me });
         }
     }
 

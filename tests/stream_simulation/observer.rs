@@ -147,7 +147,7 @@ impl World {
             | Received::Ping
             | Received::End
             | Received::Close(1012 | 1013 | 4307)
-            | Received::Refusal {
+            | Received::Rejection {
                 status: 401 | 503, ..
             } => {}
             Received::Close(4501) if expires => {}
@@ -265,7 +265,7 @@ impl World {
             || delivery.body["n"] != number
         {
             return self.wrong(id, "a message with a wrong stream, sender or body", value);
-        } else if message.is_refused() {
+        } else if message.is_rejected() {
             return self.wrong(id, "a message that was refused", value);
         } else if !message.echo && is_own && message.writes == 1 {
             return self.wrong(id, "an unwanted echo", value);

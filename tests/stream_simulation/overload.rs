@@ -61,7 +61,7 @@ impl World {
 }
 
 #[test]
-fn in_a_flood_greedy_users_are_refused_in_time_and_quiet_ones_are_served() {
+fn in_a_flood_greedy_users_are_rejected_in_time_and_quiet_ones_are_served() {
     const TIME: u64 = 11 * SECOND;
     let scenario = Scenario {
         nodes: 3,
@@ -91,13 +91,14 @@ fn in_a_flood_greedy_users_are_refused_in_time_and_quiet_ones_are_served() {
         let of_flood = messages.filter(|message| message.made_at >= 12 * SECOND);
         of_flood.filter(|message| is_counted(message)).count()
     };
-    let (accepted, refused) = (count(|sent| sent.accepted), count(Sent::is_refused));
-    let refused_of_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
-    let seen = format!("{accepted} accepted, {refused} refused, {refused_of_quiet} of quiet users");
+    let (accepted, rejected) = (count(|sent| sent.accepted), count(Sent::is_rejected));
+    let rejected_of_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
+    let seen =
+        format!("{accepted} accepted, {rejected} refused, {rejected_of_quiet} of quiet users");
     println!("{seen}");
     // The network could carry 3,600. A refusal holds up the later messages of its session, so some of that stays unused.
-    assert!(refused > accepted && accepted > 2300, "{seen}");
-    assert_eq!(refused_of_quiet, 0, "{seen}");
+    assert!(rejected > accepted && accepted > 2300, "{seen}");
+    assert_eq!(rejected_of_quiet, 0, "{seen}");
     assert_eq!(world.ledger.unknown_outcomes, 0);
     finish(world).unwrap_or_else(|wrong| panic!("{wrong}"));
 }

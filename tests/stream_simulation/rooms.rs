@@ -436,8 +436,8 @@ impl World {
         for pid in self.pids() {
             let mut reports = self.process(pid)?.router.stats().room_reports();
             for room in (0..self.scenario.rooms).map(room_name) {
-                let mut holders = view.preference(room.as_str()).take(self.scenario.replicas);
-                let holds = holders.any(|member| member.id == node_id(pid.machine));
+                let mut incarnations = view.preference(room.as_str()).take(self.scenario.replicas);
+                let holds = incarnations.any(|member| member.id == node_id(pid.machine));
                 let report = reports.remove(&room).unwrap_or_default();
                 let known = report.roster.into_iter();
                 let known: BTreeMap<_, BTreeSet<_>> = known

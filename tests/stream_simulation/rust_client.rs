@@ -139,10 +139,10 @@ impl World {
             Received::Upgrade | Received::Ping => Input::Heard,
             Received::Text(text) => Input::text(text),
             Received::Redirect(url) => Input::redirect(url),
-            Received::Refusal {
+            Received::Rejection {
                 status,
                 retry_after,
-            } => Input::Ended(Error::Refused {
+            } => Input::Ended(Error::Rejected {
                 node,
                 status,
                 answer: reason,

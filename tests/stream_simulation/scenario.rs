@@ -71,7 +71,7 @@ pub enum Fault {
     /// A node gets membership news later for a while.
     Late { machine: usize, by: u64, time: u64 },
     /// A node says for a while that it is slow, and so stands aside if the others can do without it.
-    Unsteady { machine: usize, time: u64 },
+    Unstable { machine: usize, time: u64 },
     /// Most clients send more than the nodes can store, for a while.
     Flood { time: u64 },
 }
@@ -125,7 +125,7 @@ impl fmt::Display for Fault {
                     write!(f, ", and starts again {} ms later", after / MS)
                 })
             }
-            Self::Unsteady { machine, time } => {
+            Self::Unstable { machine, time } => {
                 write!(f, "m{machine} is unsteady for {} ms", time / MS)
             }
             Self::Flood { time } => write!(f, "clients flood the nodes for {} ms", time / MS),
@@ -155,7 +155,7 @@ impl Fault {
             | Self::FalseDown { .. }
             | Self::Start { .. }
             | Self::Drain { .. }
-            | Self::Unsteady { .. }
+            | Self::Unstable { .. }
             | Self::Flood { .. }
             | Self::Late { .. } => None,
         }
@@ -400,7 +400,7 @@ impl Scenario {
             let (machine, time) = (rng.random_range(0..machines), rng.random_range(0..end - at));
             scenario
                 .faults
-                .push((at, Fault::Unsteady { machine, time }));
+                .push((at, Fault::Unstable { machine, time }));
         }
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);

@@ -21,7 +21,7 @@ pub enum Received {
     /// The handshake was answered with this URL.
     Redirect(String),
     /// The handshake was refused.
-    Refusal {
+    Rejection {
         status: u16,
         retry_after: Option<Duration>,
     },
@@ -130,7 +130,7 @@ impl Socket {
         Some(match status {
             101 => Received::Upgrade,
             307 => Received::Redirect(body["url"].as_str().expect("a URL").to_owned()),
-            _ => Received::Refusal {
+            _ => Received::Rejection {
                 status,
                 retry_after: number_in("retry-after: ")
                     .map(|seconds| Duration::from_secs(seconds.into())),

@@ -31,7 +31,7 @@ struct Transient {
     /// The sender was told that it is sent.
     is_sent: bool,
     /// The sender was told that nobody has got it.
-    is_refused: bool,
+    is_rejected: bool,
     /// A node has written it to some client.
     was_delivered: bool,
     /// The clients whose program has got it since its start.
@@ -59,7 +59,7 @@ impl World {
             to,
             made_at: self.now,
             is_sent: false,
-            is_refused: false,
+            is_rejected: false,
             was_delivered: false,
             received: BTreeSet::new(),
         });
@@ -76,26 +76,26 @@ impl World {
     /// Checks the outcome that the sender gets.
     pub fn take_transient_outcome(&mut self, number: usize, error: Option<&SendError>) {
         let message = &mut self.transients.messages[number];
-        (message.is_sent, message.is_refused) =
+        (message.is_sent, message.is_rejected) =
             (error.is_none(), error.is_some_and(SendError::is_definite));
         let Transient {
             client,
             to,
             made_at,
-            is_refused,
+            is_rejected,
             was_delivered,
             ..
         } = *message;
         let rests_on_membership = self.scenario.conversations > 0 && !self.may_send(client, to);
         let is_right = match (error.map(code_of), to) {
-            _ if is_refused && was_delivered => false,
+            _ if is_rejected && was_delivered => false,
             (Some("unknown" | "not sent" | "unreachable" | "rate_limited"), _) => true,
             (Some("offline"), Target::User(user)) => self.may_be_offline(user, made_at),
             (None, Target::Room(room)) if rests_on_membership => {
                 self.may_be_member(client, room, made_at)
             }
             (Some("not_allowed"), Target::Room(room)) if rests_on_membership => {
-                self.may_be_refused(client, room, made_at)
+                self.may_be_rejected(client, room, made_at)
             }
             (None, _) => self.may_send(client, to),
             (Some("not_allowed"), _) => !self.may_send(client, to),
@@ -142,7 +142,7 @@ impl World {
             || *delivery.body != number
         {
             self.wrong(id, "a message with a wrong stream, sender or body", value);
-        } else if message.is_refused {
+        } else if message.is_rejected {
             self.wrong(id, "a message that was refused", value);
         } else if !self.connections[id].observed.transients.insert(number) {
             self.wrong(id, "a repeat", value);

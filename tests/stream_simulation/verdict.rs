@@ -36,7 +36,7 @@ impl World {
                 .ledger
                 .messages
                 .iter()
-                .filter(|message| !message.accepted && !message.is_refused());
+                .filter(|message| !message.accepted && !message.is_rejected());
             let pending = router.stats().pending_sends();
             let may_wait = pending > 0 && open.any(|message| self.is_full(message.to));
             let counts = [

@@ -256,7 +256,7 @@ impl World {
             Event::Unblock(ways) => self.unblock(&ways),
             Event::Quicken(from, to) => self.slow.retain(|(way, _)| *way != (from, to)),
             Event::Punctual(machine) => self.late.retain(|(late, _)| *late != machine),
-            Event::Steady(pid) => self.announce_unsteady(pid, false),
+            Event::Steady(pid) => self.announce_unstable(pid, false),
             Event::Detect(machine) => self.detect(machine),
             Event::Removal(index) => self.continue_removal(index),
             Event::CheckRemoved => {

@@ -102,11 +102,11 @@ impl Handshake {
         for _ in 0..4 {
             match handshake.connect() {
                 Ok(client) => return client,
-                Err(refusal) if refusal.status == 307 => {
-                    let location = refusal.header("location").expect("a 307 has a Location");
+                Err(rejection) if rejection.status == 307 => {
+                    let location = rejection.header("location").expect("a 307 has a Location");
                     location.clone_into(&mut handshake.url);
                 }
-                Err(refusal) => panic!("{}: {refusal:?}", handshake.url),
+                Err(rejection) => panic!("{}: {rejection:?}", handshake.url),
             }
         }
         panic!("more than three redirects from {}", self.url);

@@ -320,9 +320,9 @@ pub fn free_addresses(ip: IpAddr) -> [SocketAddr; 3] {
             .insert((ip, port));
         // Listening would be no safe probe. A process that another test is just starting has a copy of each socket until
         // its `exec`, and could still hold the port when the node wants it.
-        let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        let is_rejected = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
         let address = SocketAddr::new(ip, port);
-        (new && TcpStream::connect(address).is_err_and(is_refused)).then_some(address)
+        (new && TcpStream::connect(address).is_err_and(is_rejected)).then_some(address)
     };
     [(); 3].map(|()| (0..100).find_map(|_| free()).expect("a free port"))
 }

@@ -21,7 +21,7 @@ use super::namespaces::Way;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// They are closed.
-    Refuse,
+    Reject,
     /// They stay open for ever, and carry nothing.
     Drop,
 }

@@ -42,7 +42,7 @@ impl Config {
         let (shares, name) = (inbox.shares, &self.cluster);
         if !(1..=64).contains(&name.len()) || name.contains(char::is_control) {
             let reason = "it must be 1 to 64 bytes without control characters";
-            return refuse("cluster", format_args!("{name:?}"), reason);
+            return reject("cluster", format_args!("{name:?}"), reason);
         }
         let (weight_max, replicas_max) = (Self::WEIGHT_MAX.into(), Self::REPLICAS_MAX.into());
         let (bytes_max, ids_max) = (InboxConfig::BYTES_MAX, InboxConfig::DEDUPE_IDS_MAX);
@@ -183,12 +183,12 @@ impl Config {
         if is_sent_here && self.listen.ip().is_unspecified() {
             let reason = "clients cannot be redirected to a wildcard address; set --advertise-url to what clients reach \
                           this node at, such as ws://n1.example:7001, or, behind a load balancer, --redirect never";
-            return refuse("listen", self.listen, reason);
+            return reject("listen", self.listen, reason);
         }
         if self.advertise_peer.is_none() && self.peer_listen.ip().is_unspecified() {
             let reason = "other nodes cannot dial a wildcard address; set --advertise-peer to what they reach this \
                           node at, such as 10.0.0.1:7101";
-            return refuse("peer-listen", self.peer_listen, reason);
+            return reject("peer-listen", self.peer_listen, reason);
         }
         let listeners = [
             ("listen", self.listen),
@@ -203,7 +203,7 @@ impl Config {
             };
             if let Some((other, _)) = listeners[..at].iter().find(is_taken) {
                 let reason = format!("--{other} is on that port, too; give each its own");
-                return refuse(key, address, reason);
+                return reject(key, address, reason);
             }
         }
         let addresses = [
@@ -222,7 +222,7 @@ impl Config {
             };
             // Errors are logged, so they leave out a user name and password.
             let shown = value.rsplit_once('@').map_or(&**value, |(_, host)| host);
-            checked.or_else(|error| refuse(key, shown, error.to_string()))?;
+            checked.or_else(|error| reject(key, shown, error.to_string()))?;
         }
         Ok(())
     }
@@ -240,12 +240,12 @@ impl Config {
                 "nobody could connect. In production give --jwt-keys or --jwt-secret-file; for development \
                  set --insecure-users, which believes everybody"
             };
-            return refuse("insecure-users", self.insecure_users, reason);
+            return reject("insecure-users", self.insecure_users, reason);
         }
         if self.api_keys.is_none() && !is_local(self.admin_listen) && !self.insecure_peers {
             let reason = "anybody who reaches it could send in the name of any user: give --api-keys-file, use a \
                           loopback address, or set --insecure-peers if only the cluster is on that network";
-            return refuse("admin-listen", self.admin_listen, reason);
+            return reject("admin-listen", self.admin_listen, reason);
         }
         Ok(())
     }
@@ -265,7 +265,7 @@ impl Config {
         } else {
             return Ok(());
         };
-        refuse(flag, names.join(","), reason)
+        reject(flag, names.join(","), reason)
     }
 
     /// Refuses nodes outside of [`Self::peer_networks`]. The addresses of names are checked when they are resolved.
@@ -277,7 +277,7 @@ impl Config {
             };
             let is_open = self.is_open_to_peers() && !ip.to_canonical().is_loopback();
             let outside = "it is not in --peer-networks: nodes would not believe each other";
-            refuse(key, peer, if is_open { OPEN } else { outside })
+            reject(key, peer, if is_open { OPEN } else { outside })
         };
         let (own, given) = (self.peer_listen, &self.advertise_peer);
         // Others may reach the listener at another address, unless it is for this machine only.
@@ -303,25 +303,25 @@ impl Config {
         );
         match (url_file, ca) {
             // Any other error would show the path, and with it the password.
-            (Some(file), _) if file.to_string_lossy().contains("://") => refuse(
+            (Some(file), _) if file.to_string_lossy().contains("://") => reject(
                 "postgres-url-file",
                 "a URL",
                 "write the URL into a file, and give the name of that",
             ),
-            _ if is_used && !cfg!(feature = "postgres") => refuse(
+            _ if is_used && !cfg!(feature = "postgres") => reject(
                 user,
                 true,
                 "this program was built without the Cargo feature \"postgres\"",
             ),
             (None, _) if is_used => {
-                refuse(user, true, "name its database with --postgres-url-file")
+                reject(user, true, "name its database with --postgres-url-file")
             }
-            (None, Some(file)) => refuse(
+            (None, Some(file)) => reject(
                 "postgres-ca",
                 file.display(),
                 "it is of no use without --postgres-url-file",
             ),
-            (Some(file), _) if !is_used => refuse(
+            (Some(file), _) if !is_used => reject(
                 "postgres-url-file",
                 file.display(),
                 "it is of no use without --outbox or --archive",
@@ -346,7 +346,7 @@ impl Config {
             let missing = group.iter().find(|(_, file)| file.is_none());
             if let (Some((key, file)), Some((other, _))) = (given, missing) {
                 let reason = format!("it is of no use without --{other}");
-                return refuse(key, file.display(), reason);
+                return reject(key, file.display(), reason);
             }
         }
         let has_backend = self.webhook.url.is_some() || self.access.url.is_some();
@@ -354,11 +354,11 @@ impl Config {
             (Some(file), _) if !self.calls_https() => {
                 let reason =
                     "it is of no use unless --webhook-url, --access-url or --jwt-keys is https://";
-                refuse("https-ca", file.display(), reason)
+                reject("https-ca", file.display(), reason)
             }
             (_, Some(file)) if !has_backend => {
                 let reason = "it is of no use without --webhook-url or --access-url";
-                refuse("webhook-secret-file", file.display(), reason)
+                reject("webhook-secret-file", file.display(), reason)
             }
             _ => Ok(()),
         }
@@ -424,7 +424,7 @@ pub(super) fn is_local(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
-fn refuse(key: &'static str, value: impl Display, reason: impl Into<String>) -> Checked {
+fn reject(key: &'static str, value: impl Display, reason: impl Into<String>) -> Checked {
     Err(ConfigError::new(key, value, reason))
 }
 
@@ -438,7 +438,7 @@ fn bounded<T: Copy + PartialOrd + Display>(
     if bounds.contains(&value) {
         return Ok(());
     }
-    refuse(key, value, format!("it must be {wanted}"))
+    reject(key, value, format!("it must be {wanted}"))
 }
 
 /// The same as [`bounded`] for a duration.
@@ -451,7 +451,7 @@ fn bounded_time(
     if bounds.contains(&time) {
         return Ok(());
     }
-    refuse(key, duration_text(time), format!("it must be {wanted}"))
+    reject(key, duration_text(time), format!("it must be {wanted}"))
 }
 
 #[cfg(test)]

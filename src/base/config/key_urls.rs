@@ -31,14 +31,14 @@ impl UserTrust {
     /// Refuses URLs that are invalid or without TLS, and those with which anybody could log in.
     pub(super) fn check_key_urls(&self) -> Result<(), ConfigError> {
         self.key_urls().try_for_each(|url| {
-            let refusal = |reason: String| ConfigError::new("jwt-keys", shown(url), reason);
-            let host = key_url(url).map_err(|error| refusal(error.to_string()))?;
+            let rejection = |reason: String| ConfigError::new("jwt-keys", shown(url), reason);
+            let host = key_url(url).map_err(|error| rejection(error.to_string()))?;
             let host = format!(".{}", host.trim_end_matches('.').to_ascii_lowercase());
             let is_shared = SHARED.iter().any(|domain| host.ends_with(&format!(".{domain}")));
             if is_shared && self.audiences.is_empty() {
                 let reason = "these keys sign the tokens of all customers of this provider, so anybody could log in: \
                               give --jwt-audience with the id of your project or application";
-                return Err(refusal(reason.to_owned()));
+                return Err(rejection(reason.to_owned()));
             }
             Ok(())
         })
@@ -101,8 +101,8 @@ mod tests {
             "ftp://id.example",
             "https://me:hidden@id.example",
         ] {
-            let refusal = check(url, &[]).unwrap_err().to_string();
-            assert!(!refusal.contains("hidden"), "{refusal}");
+            let rejection = check(url, &[]).unwrap_err().to_string();
+            assert!(!rejection.contains("hidden"), "{rejection}");
         }
     }
 

@@ -37,7 +37,7 @@ pub const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the c
 // Topics of the help.
 const USERS: &str = "How users log in";
 const PEERS: &str = "Trust between nodes";
-const RIGHTS: &str = "Rights of backends and clients";
+const PERMISSIONS: &str = "Rights of backends and clients";
 const TLS: &str = "TLS";
 const PROXIES: &str = "Browsers and proxies";
 const MOVES: &str = "Redirects and restarts";
@@ -146,11 +146,11 @@ pub struct Config {
     ///
     /// A key has at least 16 characters. After a space, `read-only` or `metrics` limits its rights. A call then needs
     /// "Authorization: Bearer KEY". Required unless `--admin-listen` is a loopback address. Read again when it changes.
-    #[arg(id = "api_keys_file", value_name = "FILE", help_heading = RIGHTS)]
+    #[arg(id = "api_keys_file", value_name = "FILE", help_heading = PERMISSIONS)]
     pub api_keys: Option<PathBuf>,
 
     /// Rules for clients.
-    #[command(flatten, next_help_heading = RIGHTS)]
+    #[command(flatten, next_help_heading = PERMISSIONS)]
     pub access: AccessConfig,
 
     /// The certificate for clients (TLS), PEM. Default: none, TLS off

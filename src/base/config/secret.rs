@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_secret_is_refused_and_not_shown() {
+    fn a_bad_secret_is_rejected_and_not_shown() {
         for (secret, words) in [
             (secret("words", b"xx is a word"), "it is not base64"),
             (secret("prefix", b"whsec_"), "it is empty"),

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_zone_means_none_and_a_blank_one_is_refused() {
+    fn an_empty_zone_means_none_and_a_blank_one_is_rejected() {
         assert_eq!(zone("").unwrap(), None);
         assert_eq!(zone("eu-1a").unwrap(), ZoneName::new("eu-1a").ok());
         assert!(zone(" ").is_err());

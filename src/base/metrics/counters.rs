@@ -15,7 +15,7 @@ macro_rules! counters {
         pub struct Counters {
             $($(#[doc = $help])+ pub $name: Counter,)*
             /// By the number of their [`ErrorCode`].
-            refusals: [Counter; ErrorCode::COUNT],
+            rejections: [Counter; ErrorCode::COUNT],
         }
 
         impl Counters {
@@ -275,25 +275,25 @@ impl Counters {
         to.counters(
             "ringpost_refusals",
             "Messages and other requests of clients, and messages of backends, that have failed, by their error code.",
-            codes.map(|&code| (("code", code.as_str()), self.refusals(code).get())),
+            codes.map(|&code| (("code", code.as_str()), self.rejections(code).get())),
         );
     }
 
     /// Returns the counter of the requests that have failed with a code.
-    pub fn refusals(&self, code: ErrorCode) -> &Counter {
-        &self.refusals[code as usize]
+    pub fn rejections(&self, code: ErrorCode) -> &Counter {
+        &self.rejections[code as usize]
     }
 
     /// Counts messages that were queued for `sessions` sessions. Their bodies have `bytes` bytes in all.
     pub fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
-        self.messages_out.add_many(sessions * messages);
-        self.delivered_bytes.add_many(sessions * bytes as u64);
+        self.messages_out.inc_by(sessions * messages);
+        self.delivered_bytes.inc_by(sessions * bytes as u64);
     }
 
     /// Counts messages that were queued for another node. Their bodies have `bytes` bytes in all.
     pub fn sent_on(&self, messages: u64, bytes: usize) {
-        self.forwarded.add_many(messages);
-        self.forwarded_bytes.add_many(bytes as u64);
+        self.forwarded.inc_by(messages);
+        self.forwarded_bytes.inc_by(bytes as u64);
     }
 }
 
@@ -303,12 +303,12 @@ pub struct Counter(AtomicU64);
 
 impl Counter {
     /// Counts one event.
-    pub fn add(&self) {
-        self.add_many(1);
+    pub fn inc(&self) {
+        self.inc_by(1);
     }
 
     /// Counts `count` events.
-    pub fn add_many(&self, count: u64) {
+    pub fn inc_by(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 

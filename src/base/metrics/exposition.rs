@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn a_declaration_gives_the_name_the_help_and_the_type() {
         let (counters, mut exposition) = (Counters::default(), Exposition::new());
-        counters.connections.add_many(12_345_678_901);
+        counters.connections.inc_by(12_345_678_901);
         counters.expose(&mut exposition);
         let process = ProcessReadings {
             start_time_seconds: Duration::from_millis(1_700_000_123_450),

@@ -59,7 +59,8 @@ struct Counts {
     /// Receipts by the index of their bucket. Unlike percentiles, buckets of several nodes can be added.
     latency: BTreeMap<usize, u64>,
     /// By error code.
-    refusals: BTreeMap<&'static str, u64>,
+    #[serde(rename = "refusals")]
+    rejections: BTreeMap<&'static str, u64>,
 }
 
 /// One node's part of `GET /v1/stats`.
@@ -119,8 +120,8 @@ impl Counts {
     fn read(metrics: &Exposition) -> Self {
         let count = |name| whole(metrics.value(name));
         let latency = metrics.buckets("ringpost_receipt_seconds", None);
-        let refusals = metrics.values("ringpost_refusals_total");
-        let refusals = refusals.map(|(code, count)| (code, whole(count)));
+        let rejections = metrics.values("ringpost_refusals_total");
+        let rejections = rejections.map(|(code, count)| (code, whole(count)));
         Self {
             received: count("ringpost_messages_in_total")
                 + count("ringpost_messages_of_backends_total"),
@@ -128,7 +129,7 @@ impl Counts {
             forwarded: count("ringpost_forwarded_total"),
             cpu_ms: whole(1e3 * metrics.value("process_cpu_seconds_total")),
             latency: latency.into_iter().map(whole).enumerate().collect(),
-            refusals: refusals.collect(),
+            rejections: rejections.collect(),
         }
     }
 
@@ -139,7 +140,7 @@ impl Counts {
             forwarded: self.forwarded.saturating_sub(before.forwarded),
             cpu_ms: self.cpu_ms.saturating_sub(before.cpu_ms),
             latency: increases(&self.latency, &before.latency),
-            refusals: increases(&self.refusals, &before.refusals),
+            rejections: increases(&self.rejections, &before.rejections),
         }
     }
 }
@@ -182,7 +183,7 @@ mod tests {
     impl Node {
         /// Receives one message and takes a sample.
         fn record(&mut self, after_ms: u64) {
-            self.counters.messages_in.add();
+            self.counters.messages_in.inc();
             let mut metrics = Exposition::new();
             self.counters.expose(&mut metrics);
             self.timings.expose(&mut metrics);
@@ -201,7 +202,7 @@ mod tests {
         let mut node = Node::default();
         node.timings.receipts[0].record(Duration::ZERO);
         node.record(0);
-        node.counters.messages_of_backends.add_many(7);
+        node.counters.messages_of_backends.inc_by(7);
         node.timings.receipts[0].record_many(Duration::from_millis(1), 2);
         node.timings.receipts[1].record_many(Duration::from_millis(1), 3);
         node.timings.receipts[1].record(Duration::from_secs(20));

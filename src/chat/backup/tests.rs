@@ -311,7 +311,7 @@ fn expired_and_removed_messages_are_counted_and_not_restored() {
 }
 
 #[test]
-fn unread_messages_that_do_not_fit_are_refused() {
+fn unread_messages_that_do_not_fit_are_rejected() {
     let mut copy = open(0, Budget::default());
     for name in ["bob", "cy", "di"] {
         send(&mut copy, &inbox(name), "a", 40_000);

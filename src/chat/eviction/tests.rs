@@ -157,12 +157,15 @@ fn a_full_share_evicts_only_the_history_of_that_user() {
     assert_eq!(stored[..3], [0, 1, 2]);
     assert_eq!(stored[3..], (stored[3]..200).collect::<Vec<_>>());
     assert!(node.budget.usage_of(Author::user("eve")).total() <= BUDGET / 4);
-    let floor = node.copies[0].floor(&inbox(0));
-    assert!(floor > 100, "readers learn of the gap: {floor}");
+    let low_watermark = node.copies[0].low_watermark(&inbox(0));
+    assert!(
+        low_watermark > 100,
+        "readers learn of the gap: {low_watermark}"
+    );
 }
 
 #[test]
-fn only_promised_data_refuses_a_message_and_history_makes_it_wait() {
+fn only_promised_data_rejects_a_message_and_history_makes_it_wait() {
     let mut node = Node::new(100);
     let mut fill = |is_read: bool, first: usize| {
         for number in first.. {
@@ -183,8 +186,8 @@ fn only_promised_data_refuses_a_message_and_history_makes_it_wait() {
         unreachable!("the budget has an end")
     };
     assert!(matches!(fill(true, 0), (Outcome::Busy, Ok(()), 1..)));
-    let refusal = Outcome::NodeFull;
-    assert_eq!(fill(false, 1000), (refusal, Err(refusal), 0));
+    let rejection = Outcome::NodeFull;
+    assert_eq!(fill(false, 1000), (rejection, Err(rejection), 0));
 }
 
 #[test]

@@ -8,10 +8,11 @@ use crate::resume::Resume;
 use crate::{Count, FeedFilter};
 
 #[test]
-fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
+fn the_oldest_low_watermarks_are_forgotten_if_there_are_too_many() {
     let mut copy = PartitionLog::new(&Arc::default());
-    (1..=10).for_each(|floor| copy.set_floor(StreamHash(floor), floor));
-    let surplus = [10, 8, 0].map(|max| copy.surplus_floors(max));
+    (1..=10)
+        .for_each(|low_watermark| copy.set_low_watermark(StreamHash(low_watermark), low_watermark));
+    let surplus = [10, 8, 0].map(|max| copy.surplus_low_watermarks(max));
     assert_eq!(surplus, [None, Some(6), Some(10)]);
 }
 
@@ -58,18 +59,23 @@ fn remove(copy: &mut PartitionLog, through: Offset) {
 }
 
 #[test]
-fn an_empty_stream_keeps_its_floor_until_a_common_one_replaces_it() {
+fn an_empty_stream_keeps_its_low_watermark_until_a_common_one_replaces_it() {
     let mut copy = copy();
     remove(&mut copy, 2);
     assert!(copy.stream(&room("a")).is_none());
-    let floors = |copy: &PartitionLog| [copy.floor(&room("a")), copy.floor(&room("b"))];
-    assert_eq!(floors(&copy), [2, 0]);
-    copy.apply(0, &Operation::ForgetFloors(1));
-    assert_eq!(floors(&copy), [2, 1]);
-    copy.apply(0, &Operation::ForgetFloors(3));
-    assert_eq!(floors(&copy), [3, 3]);
+    let low_watermarks = |copy: &PartitionLog| {
+        [
+            copy.low_watermark(&room("a")),
+            copy.low_watermark(&room("b")),
+        ]
+    };
+    assert_eq!(low_watermarks(&copy), [2, 0]);
+    copy.apply(0, &Operation::ForgetLowWatermarks(1));
+    assert_eq!(low_watermarks(&copy), [2, 1]);
+    copy.apply(0, &Operation::ForgetLowWatermarks(3));
+    assert_eq!(low_watermarks(&copy), [3, 3]);
     append(&mut copy, "3");
-    assert_eq!(floors(&copy), [3, 3]);
+    assert_eq!(low_watermarks(&copy), [3, 3]);
 }
 
 #[test]
@@ -101,7 +107,7 @@ fn a_reader_learns_whether_messages_after_its_position_are_missing() {
     remove(&mut copy, 2);
     assert_eq!(recovered(&copy, start), Some(false));
     assert_eq!(all(&copy), [Some(false), Some(false), Some(true)]);
-    copy.apply(0, &Operation::ForgetFloors(2));
+    copy.apply(0, &Operation::ForgetLowWatermarks(2));
     assert_eq!(
         recovered(&copy, start),
         Some(true),
@@ -149,7 +155,7 @@ fn copies_return_all_memory_to_the_budget() {
     for operation in [
         drop_all,
         Operation::ForgetIds(end),
-        Operation::ForgetFloors(end),
+        Operation::ForgetLowWatermarks(end),
     ] {
         assert_ne!(taken().0, 0, "before {operation:?}");
         copy.apply(0, &operation);
@@ -172,19 +178,19 @@ fn a_whole_copy_keeps_only_the_operations_that_it_does_not_know_to_be_committed(
 
 #[test]
 fn a_copy_with_a_gap_keeps_committed_operations_up_to_a_limit_and_until_it_is_whole() {
-    let mut stand_in = PartitionLog::new(&Arc::default());
-    stand_in.skip_to(copy().history(), 2);
+    let mut temp_replica = PartitionLog::new(&Arc::default());
+    temp_replica.skip_to(copy().history(), 2);
     let body = "1".repeat(1_000_000);
     let mut kept_from = Vec::new();
     for id in ["3", "4", "5", "6", "7"] {
         let message = Message::new(&UserId::new("alice").unwrap(), id, &body, 0, false);
-        let offset = stand_in.apply(0, &appending(message));
-        stand_in.commit(offset);
-        kept_from.push(stand_in.kept_from());
+        let offset = temp_replica.apply(0, &appending(message));
+        temp_replica.commit(offset);
+        kept_from.push(temp_replica.kept_from());
     }
     assert_eq!(kept_from, [2, 2, 2, 2, 3]);
-    stand_in.fill();
-    assert_eq!(stand_in.kept_from(), stand_in.end());
+    temp_replica.fill();
+    assert_eq!(temp_replica.kept_from(), temp_replica.end());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::{Count, EpochId, Key, Message, Version, Versioned, WhenFull};
 
 const POLICY: RetentionPolicy = RetentionPolicy {
     ids_ms: 4000,
-    floors_ms: 8000,
+    low_watermarks_ms: 8000,
     marks_ms: 40_000,
     longest_ms: 8000,
     shortest_ms: 4000,
@@ -66,7 +66,7 @@ impl Aging {
             read_bytes_max: 1 << 20,
             age_max_ms: POLICY.longest_ms,
             ids_max: 100,
-            when_full: WhenFull::Refuse,
+            when_full: WhenFull::Reject,
         };
         let mut retention = Retention::default();
         for _ in 0..20 {

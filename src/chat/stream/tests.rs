@@ -10,7 +10,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 1000,
     ids_max: 200,
-    when_full: WhenFull::Refuse,
+    when_full: WhenFull::Reject,
 };
 const SHARES: Shares = Shares {
     user_of_node: 100,
@@ -103,7 +103,10 @@ fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
     assert!(stream.has_surplus(&LIMITS));
     assert_eq!(stream.surplus(&LIMITS, 30, (Offset::MAX, None)), [1, 2]);
     assert_eq!(offsets(&stream.remove(2, |_| true)), [1, 2]);
-    assert_eq!((stream.has_surplus(&LIMITS), stream.floor), (false, 2));
+    assert_eq!(
+        (stream.has_surplus(&LIMITS), stream.low_watermark),
+        (false, 2)
+    );
     assert_eq!(stream.expired(1002, &LIMITS), None);
     assert_eq!(stream.expired(1005, &LIMITS), Some(5));
 }
@@ -141,7 +144,7 @@ fn the_messages_of_one_sender_can_be_removed() {
     let is_of_alice = |entry: &Entry| entry.message.from() == "alice";
     assert_eq!(offsets(&stream.remove(4, is_of_alice)), [1, 3]);
     assert_eq!(offsets(stream.after(0)), [2, 4, 5]);
-    assert_eq!(stream.floor, 3);
+    assert_eq!(stream.low_watermark, 3);
     assert_eq!(stream.waiting().messages, 2);
 }
 

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_any_changed_missing_or_added_byte_is_refused() {
+    fn a_file_with_any_changed_missing_or_added_byte_is_rejected() {
         let file = written();
         for at in 0..file.len() {
             let mut changed = file.clone();

@@ -117,7 +117,7 @@ impl Node {
             let Ok(answer) = timeout_at(deadline, answer).await else {
                 break;
             };
-            self.has_answered |= matches!(answer, Ok(_) | Err(Error::Refused { .. }));
+            self.has_answered |= matches!(answer, Ok(_) | Err(Error::Rejected { .. }));
             match answer
                 .map_err(|error| self.classify(&error))
                 .and_then(|body| read(&body))
@@ -144,8 +144,8 @@ impl Node {
     fn classify(&self, error: &Error) -> AttemptError {
         let failure = Failure::from(explain(error, self.key.is_some()));
         match error {
-            Error::Refused { status: 507, .. } => AttemptError::Final(CallError::Full(failure)),
-            Error::Refused {
+            Error::Rejected { status: 507, .. } => AttemptError::Final(CallError::Full(failure)),
+            Error::Rejected {
                 status: 502..=504, ..
             } => AttemptError::Temporary(failure),
             Error::Connect { .. } | Error::Strange { .. } if self.has_answered => {

@@ -10,7 +10,7 @@ use super::file::{FileError, Reader, Writer};
 use super::node::Node;
 use super::progress::{Progress, summary};
 use crate::cli::args::BackupArgs;
-use crate::cli::outcome::{CommandResult, Failure, refused};
+use crate::cli::outcome::{CommandResult, Failure, rejected};
 use crate::cli::output::{complain, print};
 use crate::cli::signals::signals;
 
@@ -31,7 +31,7 @@ async fn save(args: &BackupArgs) -> CommandResult {
     let (mut node, to) = (Node::new(&args.node)?, args.to.display());
     let id = rand::random();
     let draft =
-        Draft::create(&args.to, id).map_err(|error| refused(format!("--to = {to}: {error}")))?;
+        Draft::create(&args.to, id).map_err(|error| rejected(format!("--to = {to}: {error}")))?;
     let unwritten = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -3,7 +3,7 @@
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
-use crate::cli::outcome::{Failure, refused};
+use crate::cli::outcome::{Failure, rejected};
 use clap::{Args, ValueEnum};
 use ringpost::client::{RootCertificates, Target};
 use ringpost::config::parse_duration;
@@ -181,23 +181,23 @@ impl BenchArgs {
     /// Checks combinations of flags.
     pub fn check(&self) -> Result<(), Failure> {
         if self.everyone && self.qos > 0 {
-            return Err(refused(
+            return Err(rejected(
                 "--everyone needs --qos 0: messages to everyone are not kept",
             ));
         }
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if !(1..=64).contains(&self.user_prefix.len()) || !self.user_prefix.bytes().all(is_plain) {
-            return Err(refused(
+            return Err(rejected(
                 "--user-prefix must be 1 to 64 of A-Z a-z 0-9 . _ -",
             ));
         }
         if self.duration.is_zero() || self.connect_timeout.is_zero() {
-            return Err(refused(
+            return Err(rejected(
                 "--duration and --connect-timeout must be longer than 0",
             ));
         }
         match self.node.iter().find(|node| !node.is_loopback()) {
-            Some(node) if !self.yes => Err(refused(format!(
+            Some(node) if !self.yes => Err(rejected(format!(
                 "{node} is not on this machine, and a load test can put it out of service; --yes allows it"
             ))),
             _ => Ok(()),

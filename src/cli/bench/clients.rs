@@ -52,7 +52,7 @@ pub fn stats(clients: &[Client]) -> Stats {
 /// The name under which an error is counted: `refused`, `http_503`, `close_1012`, …
 pub fn code(error: &Error) -> String {
     let code = match error {
-        Error::Refused { status, .. } => return format!("http_{status}"),
+        Error::Rejected { status, .. } => return format!("http_{status}"),
         Error::Closed { code, .. } => return format!("close_{code}"),
         Error::Connect { os_error, .. } => {
             let number = os_error.unwrap_or_default();

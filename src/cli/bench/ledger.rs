@@ -160,10 +160,10 @@ mod tests {
     use super::*;
 
     /// The accepted messages of a sender: all below `next` except `refused`.
-    fn accepted(next: usize, refused: Option<usize>) -> NumberSet {
+    fn accepted(next: usize, rejected: Option<usize>) -> NumberSet {
         NumberSet {
             next,
-            missing: refused.into_iter().collect(),
+            missing: rejected.into_iter().collect(),
         }
     }
 

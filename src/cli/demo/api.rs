@@ -21,7 +21,7 @@ const ANSWER_BYTES_MAX: usize = 1024 * 1024;
 /// A node has refused a call, and a repeat would be refused as well.
 #[derive(Debug, thiserror::Error)]
 #[error("{answer}")]
-pub struct Refusal {
+pub struct Rejection {
     pub status: u16,
     answer: String,
 }
@@ -32,23 +32,23 @@ pub struct Api(pub Arc<Cluster>);
 
 impl Api {
     /// Reads a resource.
-    pub async fn get(&self, path: &str) -> Result<Value, Refusal> {
+    pub async fn get(&self, path: &str) -> Result<Value, Rejection> {
         self.call(&Method::GET, path, Bytes::new()).await
     }
 
     /// Changes a resource.
-    pub async fn patch(&self, path: &str, change: &Value) -> Result<(), Refusal> {
+    pub async fn patch(&self, path: &str, change: &Value) -> Result<(), Rejection> {
         let body = change.to_string().into();
         self.call(&Method::PATCH, path, body).await.map(drop)
     }
 
     /// Sends a message or a change, and waits until it is accepted. Nodes recognise a repeat by its `id`.
-    pub async fn send(&self, message: &Value) -> Result<(), Refusal> {
+    pub async fn send(&self, message: &Value) -> Result<(), Rejection> {
         let body = message.to_string().into();
         self.call(&Method::POST, "/v1/send", body).await.map(drop)
     }
 
-    async fn call(&self, method: &Method, path: &str, body: Bytes) -> Result<Value, Refusal> {
+    async fn call(&self, method: &Method, path: &str, body: Bytes) -> Result<Value, Rejection> {
         loop {
             for machine in self
                 .0
@@ -70,14 +70,14 @@ async fn attempt(
     method: &Method,
     path: &str,
     body: Bytes,
-) -> Option<Result<Value, Refusal>> {
+) -> Option<Result<Value, Rejection>> {
     let admin: Target = machine.config.admin_listen.to_string().parse().ok()?;
     let request = Request::builder().method(method).uri(path);
     let call = http::send(&admin, request, None, body, ANSWER_BYTES_MAX);
     match timeout(ATTEMPT_TIMEOUT, call).await.ok()? {
         Ok(answer) => serde_json::from_slice(&answer).ok().map(Ok),
-        Err(Error::Refused { status, answer, .. }) if status < 500 && status != 429 => {
-            Some(Err(Refusal { status, answer }))
+        Err(Error::Rejected { status, answer, .. }) if status < 500 && status != 429 => {
+            Some(Err(Rejection { status, answer }))
         }
         Err(_) => None,
     }

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::api::{Api, Refusal};
+use super::api::{Api, Rejection};
 use super::desk::{AGENT, ASSISTANT, ASSISTED_ROOM, SCRIPTED_PREFIX};
 
 const ANSWER: &str = include_str!("answer.txt");
@@ -28,8 +28,8 @@ pub async fn run(api: Api) {
         match outcome {
             Ok(()) => {}
             // The code is `closed`: someone has pressed the stop button.
-            Err(refusal) if refusal.status == StatusCode::CONFLICT => {}
-            Err(refusal) => tracing::warn!(%refusal, "the assistant cannot answer"),
+            Err(rejection) if rejection.status == StatusCode::CONFLICT => {}
+            Err(rejection) => tracing::warn!(%rejection, "the assistant cannot answer"),
         }
         sleep(POLL_PAUSE).await;
     }
@@ -46,7 +46,7 @@ fn is_question(message: &Value) -> bool {
 }
 
 /// Opens a list of parts: a tool call, its result, and a text. Appends each word when the last is accepted.
-async fn answer(api: &Api, turn: u64) -> Result<(), Refusal> {
+async fn answer(api: &Api, turn: u64) -> Result<(), Rejection> {
     let (to, target) = (json!({"room": ASSISTED_ROOM}), format!("answer-{turn}"));
     let call = json!({"type": "tool-call", "name": "check_cluster"});
     let open = json!({"from": ASSISTANT, "to": to, "id": target, "body": [call], "open": true});
@@ -74,7 +74,7 @@ async fn answer(api: &Api, turn: u64) -> Result<(), Refusal> {
 }
 
 /// The assistant's tool: says which nodes are running.
-async fn check_cluster(api: &Api) -> Result<String, Refusal> {
+async fn check_cluster(api: &Api) -> Result<String, Rejection> {
     let cluster = api.get("/v1/cluster").await?;
     let members = cluster["members"].as_array().into_iter().flatten();
     let running: Vec<_> = members

@@ -197,11 +197,11 @@ impl Machine {
             }
             may
         });
-        let refusal = || ClusterError::WrongState {
+        let rejection = || ClusterError::WrongState {
             node: self.id().to_owned(),
             state: self.state(),
         };
-        has_turned.then_some(()).ok_or_else(refusal)
+        has_turned.then_some(()).ok_or_else(rejection)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::api::{Api, Refusal};
+use super::api::{Api, Rejection};
 
 /// The user who works at the desk. The other people are customers.
 pub const AGENT: &str = "bob";
@@ -100,8 +100,8 @@ pub async fn run(api: Api) {
     let mut unfinished = [false; CONVERSATIONS.len()];
     loop {
         for (conversation, is_unfinished) in CONVERSATIONS.iter().zip(&mut unfinished) {
-            if let Err(refusal) = conversation.complete(&api, is_unfinished).await {
-                tracing::warn!(room = conversation.room, %refusal, "a conversation cannot be created");
+            if let Err(rejection) = conversation.complete(&api, is_unfinished).await {
+                tracing::warn!(room = conversation.room, %rejection, "a conversation cannot be created");
             }
         }
         sleep(CHECK_PAUSE).await;
@@ -110,7 +110,7 @@ pub async fn run(api: Api) {
 
 impl Conversation {
     /// Creates the conversation if it is missing, or if an earlier try `is_unfinished`. Each step is safe to repeat.
-    async fn complete(&self, api: &Api, is_unfinished: &mut bool) -> Result<(), Refusal> {
+    async fn complete(&self, api: &Api, is_unfinished: &mut bool) -> Result<(), Rejection> {
         let members = format!("/v1/rooms/{}/members", self.room);
         if !*is_unfinished && api.get(&members).await?["count"] != 0 {
             return Ok(());

@@ -35,9 +35,9 @@ pub fn user(user: &Value) -> String {
     });
     let page = &user["conversations"];
     let conversations = list(&page["rooms"]).map(|conversation| {
-        let [room, rights, unread] =
+        let [room, permissions, unread] =
             ["room", "rights", "unread"].map(|field| cell(&conversation[field]));
-        [room, rights, unread, time(&conversation["last"]["ts"])]
+        [room, permissions, unread, time(&conversation["last"]["ts"])]
     });
     let is_partial = !page["next"].is_null() || !page["unavailable"].is_null();
     let title = if is_partial {

@@ -25,7 +25,7 @@ fn checked(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
         panic!("the subcommand is not serve");
     };
     let checked = Node::check(&args.node);
-    checked.map_err(|error| settings.refusal(error.key, &error.value, &error.reason))?;
+    checked.map_err(|error| settings.rejection(error.key, &error.value, &error.reason))?;
     Ok((args.node, settings))
 }
 
@@ -311,7 +311,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn any_file_is_accepted_or_refused_with_an_error_that_names_a_key(
+    fn any_file_is_accepted_or_rejected_with_an_error_that_names_a_key(
         said in proptest::collection::vec((any::<prop::sample::Index>(), any_value()), 1..4),
     ) {
         let keys: Vec<_> = settings().iter().map(|arg| arg.get_id().to_string()).collect();

@@ -80,7 +80,7 @@ impl AppendHoles {
 
     /// Returns the failure for an append that must not be written. `is_last` is true if it ends the message without more
     /// text. `is_pending` tells whether a failed append is being repeated.
-    pub fn refusal(
+    pub fn rejection(
         &self,
         append: Append<'_>,
         is_last: bool,

@@ -165,7 +165,7 @@ struct Pending {
     /// The sequence number that [`Pace`] gave to its last transmission.
     sequence: u64,
     /// The refusal for overload, while the request waits to be repeated. The program gets it if the client ends first.
-    refusal: Option<Box<Failure>>,
+    rejection: Option<Box<Failure>>,
     caller: Caller,
 }
 
@@ -262,7 +262,7 @@ pub struct Machine {
     /// Attempts in this round. A round tries each node once.
     tried: usize,
     /// Number of permanent refusals in a row. The client ends when each of `nodes` has refused it.
-    refusals: usize,
+    rejections: usize,
     backoff: Backoff,
     /// Time of the last welcome.
     welcomed_at: Instant,
@@ -332,7 +332,7 @@ impl Machine {
             stats: Stats::default(),
             nodes,
             tried: 0,
-            refusals: 0,
+            rejections: 0,
             backoff: Backoff::spread(min, first, max),
             welcomed_at: now,
             is_flapping: false,
@@ -398,7 +398,7 @@ impl Machine {
             since,
             repeated: false,
             sequence: 0,
-            refusal: None,
+            rejection: None,
             caller,
         });
         self.held.insert(self.last_number, id.to_owned());
@@ -547,7 +547,7 @@ impl Machine {
     fn handle_trial(&mut self, now: Instant, trial: Connection, input: Input) {
         let redirects = trial.redirects;
         let retry_after = match &input {
-            Input::Ended(Error::Refused { retry_after, .. }) => *retry_after,
+            Input::Ended(Error::Rejected { retry_after, .. }) => *retry_after,
             Input::Text(Ok(message), _) => message.failure().and_then(Failure::retry_after),
             Input::Heard | Input::Text(..) | Input::Ended(_) => None,
         };
@@ -601,7 +601,7 @@ impl Machine {
         self.stats.reconnects += u64::from(self.welcomed);
         let resumes = std::mem::replace(&mut self.welcomed, true);
         self.tried = 0;
-        self.refusals = 0;
+        self.rejections = 0;
         if let Some(user) = welcome.user {
             self.user = user;
         }
@@ -920,8 +920,8 @@ impl Machine {
     }
 
     /// Keeps a request that was refused for overload, to repeat it in its place among the others.
-    fn hold(&mut self, id: String, mut request: Pending, refusal: Failure) {
-        request.refusal = Some(Box::new(refusal));
+    fn hold(&mut self, id: String, mut request: Pending, rejection: Failure) {
+        request.rejection = Some(Box::new(rejection));
         if !request.repeated {
             request.written = None;
         }
@@ -974,7 +974,7 @@ impl Machine {
                     request.since = request.since.max(Some(current.heard));
                 }
                 request.sequence = self.pace.wrote();
-                request.refusal = None;
+                request.rejection = None;
             }
             return;
         };
@@ -996,7 +996,8 @@ impl Machine {
                 .get(id)
                 .is_some_and(|other| other.number < request.number)
         };
-        self.holes.refusal(request.append(id)?, is_last, is_pending)
+        self.holes
+            .rejection(request.append(id)?, is_last, is_pending)
     }
 
     /// Completes a request of the program. Any other reply may answer a request of the
@@ -1053,8 +1054,8 @@ impl Machine {
     fn fail(&mut self, error: &Error, connection: Option<ConnectionId>) {
         let is_lost = |request: &Pending| connection.is_none_or(|id| request.depends_on(id));
         for (_, mut request) in self.requests.extract_if(|_, request| is_lost(request)) {
-            let failed = match (request.refusal.take(), request.written) {
-                (Some(refusal), _) => SendError::Failed(refusal),
+            let failed = match (request.rejection.take(), request.written) {
+                (Some(rejection), _) => SendError::Failed(rejection),
                 (None, Some(_)) => SendError::Unknown(error.clone()),
                 (None, None) => SendError::NotSent(error.clone()),
             };
@@ -1203,14 +1204,14 @@ impl Machine {
         // A failure after a redirect says nothing about the program's nodes: the ticket
         // may be used up, or the redirect was out of date.
         let is_given = redirects == 0;
-        let is_refused = is_given && error.is_final();
-        self.refusals = if is_refused { self.refusals + 1 } else { 0 };
+        let is_rejected = is_given && error.is_final();
+        self.rejections = if is_rejected { self.rejections + 1 } else { 0 };
         let is_busy = is_given
-            && matches!(&error, Error::Refused { status, .. } if (502..=504).contains(status))
+            && matches!(&error, Error::Rejected { status, .. } if (502..=504).contains(status))
             && now.saturating_duration_since(self.started) < GATEWAY_PATIENCE;
         let nodes = self.nodes.len();
         let gives_up = !self.welcomed && !self.options.keep_trying && !is_busy;
-        let hopeless = self.refusals >= nodes || gives_up && self.tried >= nodes;
+        let hopeless = self.rejections >= nodes || gives_up && self.tried >= nodes;
         // After a failed move the client keeps its current connection, so it never ends here.
         if self.current.is_none() && hopeless {
             return self.finish(error);

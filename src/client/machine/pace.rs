@@ -92,11 +92,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receipts_of_earlier_requests_let_no_repeat_pass_one_that_may_yet_be_refused() {
+    fn receipts_of_earlier_requests_let_no_repeat_pass_one_that_may_yet_be_rejected() {
         let mut pace = Pace::default();
-        let [slow, slower, refused, unread] = [(); 4].map(|()| pace.wrote());
+        let [slow, slower, rejected, unread] = [(); 4].map(|()| pace.wrote());
         pace.pause(Instant::now(), WAIT_MIN, 0.0);
-        pace.answered(refused);
+        pace.answered(rejected);
         pace.resume();
         pace.answered(slow);
         pace.answered(slower);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringpost_base::id::{Generation, NodeId};
 
 use super::{
-    DirectoryToken, Holder, Join, MapMember, PartitionMap, Record, Removal, Token, tokens_with,
+    DirectoryToken, Incarnation, Join, MapMember, PartitionMap, Record, Removal, Token, tokens_with,
 };
 
 /// The resources of a process that no other process can use at the same time: its address and its
@@ -54,9 +54,9 @@ impl Applicant {
     }
 
     /// Returns the holder of this process, if it has joined this generation of the map.
-    pub fn holder(&self, map: &PartitionMap) -> Option<Holder> {
+    pub fn incarnation(&self, map: &PartitionMap) -> Option<Incarnation> {
         let member = self.member(map).filter(|member| member.has_joined);
-        member.map(|member| member.holder)
+        member.map(|member| member.incarnation)
     }
 
     /// Returns the record that this process must submit, again and again, until the map shows its

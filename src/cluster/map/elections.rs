@@ -6,7 +6,7 @@
 use ringpost_base::id::NodeId;
 
 use super::entries::{Entry, EntryChange, EntryChangeKind, Owner};
-use super::{Holder, PartitionMap, Stamp};
+use super::{Incarnation, PartitionMap, Stamp};
 use crate::epoch::Process;
 use crate::ring::view::{MemberState, View};
 use crate::ring::{Digest, PartitionId};
@@ -17,7 +17,7 @@ struct Candidate<'a> {
     node: &'a NodeId,
     owner: Owner,
     /// Its disk has failed under `--sync always`, so it commits nothing.
-    refuses: bool,
+    rejects: bool,
 }
 
 /// All inputs of [`elections`]. While they stay the same, so does its result.
@@ -25,7 +25,7 @@ struct Candidate<'a> {
 struct ElectionInputs {
     map: Stamp,
     ring: Digest,
-    /// [`Candidate::owner`] and [`Candidate::refuses`].
+    /// [`Candidate::owner`] and [`Candidate::rejects`].
     candidates: Vec<Option<(Owner, bool)>>,
     awaits_joins: bool,
 }
@@ -51,7 +51,7 @@ impl ElectionSearch {
             map: map.stamp,
             ring: view.ring.digest,
             candidates: candidates
-                .map(|member| member.map(|candidate| (candidate.owner, candidate.refuses)))
+                .map(|member| member.map(|candidate| (candidate.owner, candidate.rejects)))
                 .collect(),
             awaits_joins,
         };
@@ -87,8 +87,8 @@ pub fn elections(
         // Draining nodes are not on the ring, but may have the last copy. So all candidates follow
         // those on the ring.
         let on_ring = view.home(partition).map(|place| &candidates[place]);
-        let holder = successor(map, entry, on_ring.chain(&candidates).flatten())?;
-        Some(entry.change(partition, EntryChangeKind::Elect(holder)))
+        let incarnation = successor(map, entry, on_ring.chain(&candidates).flatten())?;
+        Some(entry.change(partition, EntryChangeKind::Elect(incarnation)))
     };
     view.partitions.all().filter_map(elect).collect()
 }
@@ -105,10 +105,10 @@ fn candidates<'a>(
         (is_live && joined.has_joined && has_lease(&member.id)).then(|| Candidate {
             node: &member.id,
             owner: Owner {
-                holder: joined.holder,
+                incarnation: joined.incarnation,
                 process: Process::from(member),
             },
-            refuses: member.refuses_copies(),
+            rejects: member.rejects_copies(),
         })
     });
     candidates.collect()
@@ -120,10 +120,14 @@ fn successor<'a>(
     map: &PartitionMap,
     entry: &Entry,
     mut candidates: impl Iterator<Item = &'a Candidate<'a>> + Clone,
-) -> Option<Holder> {
+) -> Option<Incarnation> {
     // Being in sync counts first, and then having a disk that works.
-    let fitness =
-        |candidate: &Candidate<'_>| (entry.is_in_sync(candidate.owner.holder), !candidate.refuses);
+    let fitness = |candidate: &Candidate<'_>| {
+        (
+            entry.is_in_sync(candidate.owner.incarnation),
+            !candidate.rejects,
+        )
+    };
     let present = candidates
         .clone()
         .find(|candidate| Some(candidate.owner) == entry.owner);
@@ -135,11 +139,17 @@ fn successor<'a>(
         return None;
     }
     let (is_in_sync, _) = best;
-    let is_gone = |holder| !map.members.values().any(|member| member.holder == holder);
-    let is_stand_in = |candidate: &Candidate<'_>| entry.names(candidate.owner.holder);
+    let is_gone = |incarnation| {
+        !map.members
+            .values()
+            .any(|member| member.incarnation == incarnation)
+    };
+    let is_temp_replica = |candidate: &Candidate<'_>| entry.names(candidate.owner.incarnation);
     // Without a live in-sync copy, the partition waits unless it can be rebuilt (rule 9).
-    let may_rebuild =
-        || entry.in_sync().all(|copy| is_gone(copy.holder)) || candidates.clone().any(is_stand_in);
+    let may_rebuild = || {
+        entry.in_sync().all(|copy| is_gone(copy.incarnation))
+            || candidates.clone().any(is_temp_replica)
+    };
     if !is_in_sync && !may_rebuild() {
         return None;
     }
@@ -151,7 +161,7 @@ fn successor<'a>(
         .filter(is_best)
         .find(|candidate| entry.mentions(candidate.node));
     let chosen = mentioned.or_else(|| candidates.find(is_best))?;
-    Some(chosen.owner.holder)
+    Some(chosen.owner.incarnation)
 }
 
 #[cfg(test)]

@@ -7,14 +7,14 @@ use std::sync::{Arc, LazyLock};
 
 use ringpost_base::id::NodeId;
 
-use super::{DirectoryId, Holder, MapMember, Stamp};
+use super::{DirectoryId, Incarnation, MapMember, Stamp};
 use crate::epoch::{EpochId, Offset, Process};
 use crate::ring::PartitionId;
 
 /// The process that owns a partition in one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
-    pub holder: Holder,
+    pub incarnation: Incarnation,
     pub process: Process,
 }
 
@@ -24,7 +24,7 @@ pub struct NamedCopy {
     /// The node of the holder. When the holder is gone, this node may still have most of the copy.
     pub node: NodeId,
     pub directory: DirectoryId,
-    pub holder: Holder,
+    pub incarnation: Incarnation,
     /// 0 for an in-sync copy. A stand-in has the operations from this offset on.
     pub first: Offset,
 }
@@ -53,7 +53,7 @@ pub struct FormerReplica {
 /// A copy that an owner wants its entry to name; see [`NamedCopy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposedCopy {
-    pub holder: Holder,
+    pub incarnation: Incarnation,
     pub first: Offset,
 }
 
@@ -86,18 +86,20 @@ impl Entry {
     }
 
     /// Returns the copies that have only the new operations.
-    pub fn stand_ins(&self) -> impl Iterator<Item = &NamedCopy> {
+    pub fn temp_replicas(&self) -> impl Iterator<Item = &NamedCopy> {
         self.named.iter().filter(|copy| !copy.is_in_sync())
     }
 
     /// Returns true if the entry names this holder, in sync or as a stand-in.
-    pub fn names(&self, holder: Holder) -> bool {
-        self.named.iter().any(|copy| copy.holder == holder)
+    pub fn names(&self, incarnation: Incarnation) -> bool {
+        self.named
+            .iter()
+            .any(|copy| copy.incarnation == incarnation)
     }
 
     /// Returns true if this holder has every committed operation.
-    pub fn is_in_sync(&self, holder: Holder) -> bool {
-        self.in_sync().any(|copy| copy.holder == holder)
+    pub fn is_in_sync(&self, incarnation: Incarnation) -> bool {
+        self.in_sync().any(|copy| copy.incarnation == incarnation)
     }
 
     /// Returns true if this node may have a copy from which the partition could be rebuilt.
@@ -143,9 +145,9 @@ pub struct EntryChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryChangeKind {
     /// The coordinator gives the partition to this holder, in a new epoch. The named copies stay.
-    Elect(Holder),
+    Elect(Incarnation),
     /// The same, because the owner asks for it.
-    HandOver(Holder),
+    HandOver(Incarnation),
     /// The owner replaces the named copies. It stays in sync itself.
     Name(Vec<ProposedCopy>),
     /// An owner that was not in sync has all that is left of the partition, and becomes its only
@@ -184,14 +186,14 @@ pub(super) struct MapContext<'a> {
 }
 
 impl<'a> MapContext<'a> {
-    fn member(&self, holder: Holder) -> Option<(&'a NodeId, &'a MapMember)> {
+    fn member(&self, incarnation: Incarnation) -> Option<(&'a NodeId, &'a MapMember)> {
         self.members
             .iter()
-            .find(|(_, member)| member.holder == holder)
+            .find(|(_, member)| member.incarnation == incarnation)
     }
 
     fn is_gone(&self, copy: &NamedCopy) -> bool {
-        self.member(copy.holder).is_none()
+        self.member(copy.incarnation).is_none()
     }
 
     fn missing(&self) -> impl Iterator<Item = DirectoryId> {
@@ -213,8 +215,8 @@ impl Entries {
     }
 
     /// Returns true if some partition names this holder.
-    pub fn names(&self, holder: Holder) -> bool {
-        self.all.iter().any(|entry| entry.names(holder))
+    pub fn names(&self, incarnation: Incarnation) -> bool {
+        self.all.iter().any(|entry| entry.names(incarnation))
     }
 
     /// Applies those changes that are meant for the present state of their entries.
@@ -278,10 +280,10 @@ fn changed(
 ) -> Option<Entry> {
     let mut new = old.clone();
     match kind {
-        EntryChangeKind::Elect(holder) | EntryChangeKind::HandOver(holder) => {
-            let (node, member) = map.member(*holder)?;
+        EntryChangeKind::Elect(incarnation) | EntryChangeKind::HandOver(incarnation) => {
+            let (node, member) = map.member(*incarnation)?;
             new.owner = Some(Owner {
-                holder: *holder,
+                incarnation: *incarnation,
                 process: Process::new(node, member.process),
             });
             new.elected = map.stamp.index;
@@ -292,13 +294,13 @@ fn changed(
             };
         }
         EntryChangeKind::Name(copies) => {
-            let owner = old.owner?.holder;
+            let owner = old.owner?.incarnation;
             let named = |copy: &ProposedCopy| {
-                let (node, member) = map.member(copy.holder)?;
+                let (node, member) = map.member(copy.incarnation)?;
                 Some(NamedCopy {
                     node: node.clone(),
                     directory: member.directory,
-                    holder: copy.holder,
+                    incarnation: copy.incarnation,
                     first: copy.first,
                 })
             };
@@ -308,19 +310,19 @@ fn changed(
                 return None;
             }
             // While there is a stand-in, remember the nodes that were in sync before (rule 8).
-            let has_stand_in = new.stand_ins().next().is_some();
+            let has_temp_replica = new.temp_replicas().next().is_some();
             let mut former = old.former.clone();
             former.extend(old.in_sync().map(NamedCopy::to_former));
             former.retain(|former| {
                 let is_back = new.in_sync().any(|copy| copy.directory == former.directory);
-                has_stand_in && !is_back && map.may_exist(former.directory)
+                has_temp_replica && !is_back && map.may_exist(former.directory)
             });
             former.sort();
             former.dedup();
             new.former = former;
         }
         EntryChangeKind::Rebuilt { is_loss } => {
-            let holder = old.owner?.holder;
+            let incarnation = old.owner?.incarnation;
             // A loss needs all in-sync copies gone, their leases over, and no missing directory
             // that could have more data (rules 10 and 11).
             // Without a loss the partition must be new, or a stand-in must have had the last
@@ -330,13 +332,13 @@ fn changed(
                     && !map.awaits_leases
                     && !map.missing().any(|directory| old.refers_to(directory))
             } else {
-                !old.has_past || old.stand_ins().any(|copy| !map.is_gone(copy))
+                !old.has_past || old.temp_replicas().any(|copy| !map.is_gone(copy))
             };
-            let (node, member) = map.member(holder).filter(|_| is_allowed)?;
+            let (node, member) = map.member(incarnation).filter(|_| is_allowed)?;
             new.named = vec![NamedCopy {
                 node: node.clone(),
                 directory: member.directory,
-                holder,
+                incarnation,
                 first: 0,
             }];
             (new.former, new.has_past) = (Vec::new(), true);
@@ -375,10 +377,13 @@ pub struct EntriesSummary {
 impl EntriesSummary {
     fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: MapContext<'_>) {
         let node_of = |entry: &Entry| {
-            let holder = entry.owner?.holder;
-            let named = entry.named.iter().find(|copy| copy.holder == holder);
+            let incarnation = entry.owner?.incarnation;
+            let named = entry
+                .named
+                .iter()
+                .find(|copy| copy.incarnation == incarnation);
             let node = named.map(|copy| &copy.node);
-            node.or_else(|| Some(map.member(holder)?.0)).cloned()
+            node.or_else(|| Some(map.member(incarnation)?.0)).cloned()
         };
         if let Some(node) = node_of(new).filter(|_| new.epoch != old.epoch) {
             let reason = match (node_of(old), kind) {
@@ -401,7 +406,7 @@ impl EntriesSummary {
             };
             *counts.entry(copy.node.clone()).or_default() += 1;
         }
-        for copy in old.named.iter().filter(|copy| !new.names(copy.holder)) {
+        for copy in old.named.iter().filter(|copy| !new.names(copy.incarnation)) {
             *self.left.entry(copy.node.clone()).or_default() += 1;
         }
         self.losses += usize::from(new.loss != old.loss);

@@ -95,7 +95,7 @@ pub fn submit(map: &mut PartitionMap, all: Vec<EntryChange>) -> Option<MapChange
 pub fn standing(map: &Arc<PartitionMap>, node: &NodeId) -> Standing {
     Standing {
         map: Arc::clone(map),
-        holder: map.members.get(node).map(|member| member.holder),
+        incarnation: map.members.get(node).map(|member| member.incarnation),
         lease_until: Duration::from_secs(u32::MAX.into()),
         coordinator: map.members.keys().next().cloned(),
         voters: map.members.keys().cloned().collect(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 
-use super::founding::Lineage;
+use super::bootstrap::Lineage;
 use super::{DirectoryId, MapId, PartitionMap, Provenance};
 
 /// How long a conflict is reported after the last contact. Gossip retries every two seconds.
@@ -43,7 +43,7 @@ pub struct ClusterIdentity {
     /// The directories that operators have given up. They may hold data that the cluster lacks,
     /// which rejoining would overwrite. A node that knows that it was forced out lists its own.
     pub forced_out: Vec<DirectoryId>,
-    /// A later generation that the node will not follow; see [`super::founding::Output::Disown`].
+    /// A later generation that the node will not follow; see [`super::bootstrap::Output::Disown`].
     pub disowned: Option<MapId>,
 }
 

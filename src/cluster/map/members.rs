@@ -8,8 +8,8 @@ use ringpost_base::id::{Generation, NodeId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    Coverage, DirectoryId, DirectoryToken, ExclusiveResources, Holder, MapMember, PartitionMap,
-    Provenance, Stamp, Token, tokens_with,
+    Coverage, DirectoryId, DirectoryToken, ExclusiveResources, Incarnation, MapMember,
+    PartitionMap, Provenance, Stamp, Token, tokens_with,
 };
 
 /// Maximum number of members of a map. A further node cannot join until one is removed.
@@ -65,11 +65,11 @@ pub enum MapMemberChange {
     Restarted,
     /// A process has joined as a new holder, in place of this one.
     Replaced {
-        gone: Holder,
+        gone: Incarnation,
     },
     Leaving,
     Removed {
-        gone: Holder,
+        gone: Incarnation,
         reason: Removal,
     },
     /// An operator has given up the member, or one of its missing directories.
@@ -139,7 +139,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     let new_id = xxh3_64_with_seed(&index.to_le_bytes(), join.token.0);
     let member = MapMember {
         process: join.process,
-        holder: intact.map_or(Holder(new_id), |intact| intact.holder),
+        incarnation: intact.map_or(Incarnation(new_id), |intact| intact.incarnation),
         directory: known.map_or(DirectoryId(new_id), |known| known.directory),
         has_disk: join.has_disk,
         had_copies: join.had_copies,
@@ -153,14 +153,14 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     let change = match before {
         None => MapMemberChange::Added,
         Some(_) if same_process.is_some() => MapMemberChange::Rejoined,
-        Some(before) if before.holder == member.holder => MapMemberChange::Restarted,
+        Some(before) if before.incarnation == member.incarnation => MapMemberChange::Restarted,
         Some(before) => {
             // The old process may still run somewhere else, under its lease (rule 11).
             if !join.resources.excludes(&before.resources) {
                 map.awaits_leases = Some(index);
             }
             MapMemberChange::Replaced {
-                gone: before.holder,
+                gone: before.incarnation,
             }
         }
     };
@@ -202,7 +202,7 @@ pub(super) fn remove(
     version: u64,
     reason: Removal,
 ) -> Option<MapMemberChange> {
-    let gone = unchanged(map, node, version)?.holder;
+    let gone = unchanged(map, node, version)?.incarnation;
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
     } else if !map.goes_on_without(node) || map.entries.names(gone) {

@@ -18,13 +18,13 @@
 //! | `founding` | how a node finds a map, or founds one |
 
 mod applicant;
+pub mod bootstrap;
 mod coordinator;
 mod directory;
 mod elections;
 mod entries;
 #[cfg(any(test, feature = "testing"))]
 pub mod fixture;
-pub mod founding;
 pub mod identity;
 mod members;
 #[cfg(test)]
@@ -68,7 +68,7 @@ pub struct Stamp {
 /// What the map names in place of a node: one process without a disk, or an intact data directory.
 /// A random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Holder(pub u64);
+pub struct Incarnation(pub u64);
 
 /// A random number by which the map knows one process. A data directory has those of its last
 /// processes.
@@ -81,7 +81,7 @@ pub struct Token(pub u64);
 pub struct MapMember {
     /// The start of the last process that has joined, as gossip has it.
     pub process: Generation,
-    pub holder: Holder,
+    pub incarnation: Incarnation,
     pub directory: DirectoryId,
     pub has_disk: bool,
     /// The process had copies of partitions when it joined.
@@ -365,7 +365,7 @@ impl PartitionMap {
 pub struct Standing {
     pub map: Arc<PartitionMap>,
     /// This node's holder, once this process has joined this generation of the map.
-    pub holder: Option<Holder>,
+    pub incarnation: Option<Incarnation>,
     /// The end of this node's lease, as time since the start of the node. Until then it counts as
     /// having a majority.
     pub lease_until: Duration,
@@ -382,7 +382,7 @@ pub struct Standing {
 impl Standing {
     /// Compares everything but the map and the lease.
     pub fn has_same_role(&self, other: &Self) -> bool {
-        self.holder == other.holder
+        self.incarnation == other.incarnation
             && self.coordinator == other.coordinator
             && self.voters == other.voters
             && self.maps_given_up == other.maps_given_up

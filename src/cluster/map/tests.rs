@@ -18,7 +18,7 @@ pub(super) fn view(live: &[&str]) -> View {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     };
@@ -43,9 +43,9 @@ fn coordinate(
 }
 
 #[test]
-fn a_holder_stays_only_with_a_directory_that_has_the_last_token() {
+fn a_incarnation_stays_only_with_a_directory_that_has_the_last_token() {
     let (mut map, first) = (map_of(&["a"]), process("a", 1));
-    let holder = first.holder(&map).unwrap();
+    let incarnation = first.incarnation(&map).unwrap();
     let after = |before: &Applicant, start| Applicant {
         inherited: before.tokens(),
         ..process("a", start)
@@ -54,17 +54,17 @@ fn a_holder_stays_only_with_a_directory_that_has_the_last_token() {
     let last = (2..200).fold(first.clone(), |before, start| after(&before, start));
     assert_eq!(last.tokens().len(), TOKENS_MAX);
     assert_eq!(step(&mut map, &last), Some(MapMemberChange::Restarted));
-    assert_eq!(last.holder(&map), Some(holder));
-    assert_eq!((first.holder(&map), map.awaits_leases), (None, None));
+    assert_eq!(last.incarnation(&map), Some(incarnation));
+    assert_eq!((first.incarnation(&map), map.awaits_leases), (None, None));
 
     let old_copy = after(&first, 300);
-    let replaced = MapMemberChange::Replaced { gone: holder };
+    let replaced = MapMemberChange::Replaced { gone: incarnation };
     assert_eq!(step(&mut map, &old_copy), Some(replaced));
-    assert_ne!(old_copy.holder(&map), Some(holder));
+    assert_ne!(old_copy.incarnation(&map), Some(incarnation));
 }
 
 #[test]
-fn leases_are_awaited_unless_the_old_holder_has_provably_stopped() {
+fn leases_are_awaited_unless_the_old_incarnation_has_provably_stopped() {
     let awaits = |peer: &str, directory| {
         let (mut map, mut first, mut second) = (map_of(&[]), process("a", 1), process("a", 2));
         first.resources.directory = Some(5);
@@ -90,11 +90,11 @@ fn no_record_changes_the_map_a_second_time() {
         }
     };
     let mut b = process("b", 1);
-    let mut holders = Vec::new();
+    let mut incarnations = Vec::new();
     for _ in 0..2 {
         let join = b.next_record(&map);
         apply(&mut map, join);
-        holders.push(b.holder(&map).unwrap());
+        incarnations.push(b.incarnation(&map).unwrap());
         for absent in [SECOND, Duration::ZERO] {
             let (node, version) = (node("b"), map.members["b"].version);
             let absence = Record::Absence {
@@ -107,7 +107,10 @@ fn no_record_changes_the_map_a_second_time() {
         let removal = map.removal(&b.node, Removal::Absent);
         apply(&mut map, removal);
     }
-    assert_ne!(holders[0], holders[1], "a holder that is gone stays gone");
+    assert_ne!(
+        incarnations[0], incarnations[1],
+        "a holder that is gone stays gone"
+    );
     let index = map.awaits_leases.unwrap();
     apply(&mut map, Some(Record::LeasesOver { index }));
     for steps in [1, 2] {
@@ -139,7 +142,7 @@ fn nodes_that_all_drain_stay_members() {
 }
 
 #[test]
-fn each_process_joins_a_later_generation_again_as_the_same_holder() {
+fn each_process_joins_a_later_generation_again_as_the_same_incarnation() {
     let (old, a) = (map_of(&["a"]), process("a", 1));
     let id = MapId {
         generation: 2,
@@ -150,9 +153,9 @@ fn each_process_joins_a_later_generation_again_as_the_same_holder() {
     let mut map = old.refounded(id, true);
     assert!(map.stamp.index > old.stamp.index);
     assert_eq!((map.cluster, map.awaits_leases), (old.cluster, None));
-    assert_eq!(a.holder(&map), None);
+    assert_eq!(a.incarnation(&map), None);
     assert_eq!(step(&mut map, &a), Some(MapMemberChange::Rejoined));
-    assert_eq!(a.holder(&map), a.holder(&old));
+    assert_eq!(a.incarnation(&map), a.incarnation(&old));
 }
 
 #[test]

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use ringpost_base::id::NodeId;
 
-use crate::ring::view::{Member, MemberState, Unsteady, View};
+use crate::ring::view::{Member, MemberState, Unstable, View};
 
 /// Lateness and refutations lose about two thirds of their weight in this time.
 const FADE: Duration = Duration::from_secs(5);
@@ -111,7 +111,7 @@ impl Falls {
 /// The last time that this node was unsteady.
 #[derive(Debug, Clone, Copy)]
 struct Episode {
-    reason: Unsteady,
+    reason: Unstable,
     /// Number of such times that came before it in a row.
     repeats: u32,
     until: Duration,
@@ -216,7 +216,7 @@ impl Health {
     }
 
     /// Decides whether this node is unsteady now.
-    pub fn judge(&mut self, now: Duration, view: &View) -> Option<Unsteady> {
+    pub fn judge(&mut self, now: Duration, view: &View) -> Option<Unstable> {
         if let Some((reason, earlier)) = self.fault(now, view) {
             let repeats = match self.episode {
                 Some(last) if now < last.until => last.repeats,
@@ -239,7 +239,7 @@ impl Health {
 
     /// Returns why this node is unsteady, if most witnesses agree on that. Also returns the number
     /// of earlier episodes that they know of.
-    fn fault(&self, now: Duration, view: &View) -> Option<(Unsteady, u32)> {
+    fn fault(&self, now: Duration, view: &View) -> Option<(Unstable, u32)> {
         if !self.is_in_doubt(now) {
             return None;
         }
@@ -251,10 +251,10 @@ impl Health {
         let flapping = || self.opinions(now).filter(|opinion| opinion.says_flapping());
         if 2 * flapping().count() > witnesses {
             let falls = flapping().map(|opinion| opinion.falls).min()?;
-            return Some((Unsteady::Flapping, falls - FLAPPING_FALLS));
+            return Some((Unstable::Flapping, falls - FLAPPING_FALLS));
         }
         let in_time = self.opinions(now).filter(|opinion| !opinion.is_late);
-        (self.is_slow(now) && 2 * in_time.count() > witnesses).then_some((Unsteady::Slow, 0))
+        (self.is_slow(now) && 2 * in_time.count() > witnesses).then_some((Unstable::Slow, 0))
     }
 }
 
@@ -290,7 +290,7 @@ mod tests {
     impl Run {
         /// Lets time pass, with this stall and these opinions of `n2` and `n3` at each tick.
         /// Returns the last verdict.
-        fn pass(&mut self, secs: u32, stall: Duration, heard: [Opinion; 2]) -> Option<Unsteady> {
+        fn pass(&mut self, secs: u32, stall: Duration, heard: [Opinion; 2]) -> Option<Unstable> {
             let (view, mut verdict) = (view(|_| {}), None);
             for _ in 0..2 * secs {
                 self.now += TICK;
@@ -302,7 +302,7 @@ mod tests {
             verdict
         }
 
-        fn steady(&mut self, secs: u32) -> Option<Unsteady> {
+        fn steady(&mut self, secs: u32) -> Option<Unstable> {
             self.pass(secs, Duration::ZERO, Default::default())
         }
     }
@@ -332,8 +332,8 @@ mod tests {
         for (calm, steady_for) in [(0, 30), (0, 60), (0, 120), (0, 240), (0, 240), (240, 30)] {
             run.steady(calm);
             let verdict = run.pass(15, STALL, Default::default());
-            assert_eq!(verdict, Some(Unsteady::Slow));
-            assert_eq!(run.steady(steady_for), Some(Unsteady::Slow));
+            assert_eq!(verdict, Some(Unstable::Slow));
+            assert_eq!(run.steady(steady_for), Some(Unstable::Slow));
             assert_eq!(run.steady(5), None);
         }
     }
@@ -349,7 +349,7 @@ mod tests {
         let mut run = Run::default();
         assert_eq!(run.pass(60, STALL, [late, flapping]), None);
         let verdict = run.pass(1, Duration::ZERO, [flapping; 2]);
-        assert_eq!(verdict, Some(Unsteady::Flapping));
+        assert_eq!(verdict, Some(Unstable::Flapping));
     }
 
     #[test]
@@ -386,10 +386,10 @@ mod tests {
     }
 
     #[test]
-    fn an_unsteady_member_stays_on_the_ring_while_the_others_need_it() {
+    fn an_unstable_member_stays_on_the_ring_while_the_others_need_it() {
         let stands_aside = |change: fn(&mut [Member])| {
             let view = view(|members| {
-                members[0].unsteady = Some(Unsteady::Slow);
+                members[0].unstable = Some(Unstable::Slow);
                 change(members);
             });
             let is_aside = view.stands_aside(&view.members[0]);
@@ -401,7 +401,7 @@ mod tests {
         assert!(!stands_aside(|members| members[1].replicas = 3));
         assert!(!stands_aside(|members| members[1].state = MemberState::Down));
         assert!(!stands_aside(|members| {
-            members[1].unsteady = Some(Unsteady::Flapping);
+            members[1].unstable = Some(Unstable::Flapping);
             for member in members {
                 member.replicas = 1;
             }

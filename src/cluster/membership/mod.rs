@@ -171,7 +171,7 @@ enum InvalidRecord {
 
 /// The records that were refused since the last report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
+pub struct Rejected {
     pub count: u64,
     /// The node in the last one, or this node if a packet cannot be decoded.
     pub node: NodeId,
@@ -200,7 +200,7 @@ struct RecordFilter {
     networks: Vec<IpNet>,
     /// The wall clock, in milliseconds since 1970, if it is known.
     unix_ms: Option<u64>,
-    refused: Option<Refused>,
+    rejected: Option<Rejected>,
     /// The processes that are down or have just returned, each with the last time at which it was
     /// down.
     away: BTreeMap<(NodeId, Generation), Duration>,
@@ -216,7 +216,7 @@ impl RecordFilter {
             rival: None,
             networks: Vec::new(),
             unix_ms: None,
-            refused: None,
+            rejected: None,
             away: BTreeMap::new(),
             suspects: BTreeSet::new(),
         }
@@ -290,13 +290,13 @@ impl RecordFilter {
     /// Returns whether an identity is valid, and counts those that are not.
     fn validate(&mut self, identity: &Identity) -> bool {
         let checked = self.check(identity);
-        let checked = checked.inspect_err(|reason| self.refuse(identity.id.clone(), reason));
+        let checked = checked.inspect_err(|reason| self.reject(identity.id.clone(), reason));
         checked.is_ok()
     }
 
-    fn refuse(&mut self, node: NodeId, reason: impl Display) {
-        self.refused = Some(Refused {
-            count: self.refused.as_ref().map_or(0, |last| last.count) + 1,
+    fn reject(&mut self, node: NodeId, reason: impl Display) {
+        self.rejected = Some(Rejected {
+            count: self.rejected.as_ref().map_or(0, |last| last.count) + 1,
             node,
             reason: reason.to_string(),
         });
@@ -566,8 +566,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 
     /// Returns the records that were refused since the last call.
-    pub fn take_refused(&mut self) -> Option<Refused> {
-        self.record_filter().refused.take()
+    pub fn take_rejected(&mut self) -> Option<Rejected> {
+        self.record_filter().rejected.take()
     }
 
     /// Takes the oldest task for the caller.
@@ -594,7 +594,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 if let Err(foca::Error::Decode(_)) = taken {
                     let own = self.foca.identity().id.clone();
                     self.record_filter()
-                        .refuse(own, "a packet cannot be decoded");
+                        .reject(own, "a packet cannot be decoded");
                 }
             }
             Input::ExchangeAnswered(answer) => {
@@ -688,10 +688,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
             self.runtime.health.note_refutation(now);
         }
-        let unsteady = self.runtime.health.judge(now, &self.view);
+        let unstable = self.runtime.health.judge(now, &self.view);
         let own = self.foca.identity();
-        if own.unsteady != unsteady && !own.draining && !self.left {
-            let own = own.revised(|own| own.unsteady = unsteady);
+        if own.unstable != unstable && !own.draining && !self.left {
+            let own = own.revised(|own| own.unstable = unstable);
             self.change_identity(own);
             self.gossip();
         }

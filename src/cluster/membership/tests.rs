@@ -69,7 +69,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     })
@@ -372,7 +372,7 @@ fn packet(from: Identity, to: &Membership<TableCodec>, members: &[Record]) -> By
 }
 
 #[test]
-fn invalid_records_are_refused() {
+fn invalid_records_are_rejected() {
     let elsewhere = |id: &str| node(id, 1).revised(|parts| parts.peer = "192.168.0.1:1".into());
     let networks = || vec!["10.0.0.0/8".parse().unwrap()];
     let told = vec![
@@ -400,10 +400,10 @@ fn invalid_records_are_refused() {
             None,
             "the generation of n5 is in the future"
         );
-        let refused = membership.take_refused().unwrap();
-        assert_eq!((refused.count, refused.node.as_str()), (2, "n5"));
-        assert!(refused.reason.contains("a day ahead"), "{refused:?}");
-        assert_eq!(membership.take_refused(), None);
+        let rejected = membership.take_rejected().unwrap();
+        assert_eq!((rejected.count, rejected.node.as_str()), (2, "n5"));
+        assert!(rejected.reason.contains("a day ahead"), "{rejected:?}");
+        assert_eq!(membership.take_rejected(), None);
     }
 }
 
@@ -425,7 +425,7 @@ fn senders_with_invalid_records_are_ignored() {
     assert_eq!(membership.view().members.len(), 1);
     assert!(!membership.view().accepted);
     assert_eq!(
-        membership.take_refused().map(|refused| refused.count),
+        membership.take_rejected().map(|rejected| rejected.count),
         Some(3)
     );
 }
@@ -651,10 +651,10 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
         ("[fe80::1]:7101", "--peer-networks"),
         ("[::ffff:11.0.0.1]:7101", "--peer-networks"),
     ] {
-        let refused = check(|member| member.peer = peer.into())
+        let rejected = check(|member| member.peer = peer.into())
             .unwrap_err()
             .to_string();
-        assert!(refused.contains(reason), "{peer}: {refused}");
+        assert!(rejected.contains(reason), "{peer}: {rejected}");
     }
     for url in [
         "",
@@ -664,10 +664,10 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
         "ws://u@n1",
         "ws://n1\r\nx",
     ] {
-        let refused = check(|member| member.url = url.into())
+        let rejected = check(|member| member.url = url.into())
             .unwrap_err()
             .to_string();
-        assert!(refused.contains("URL is invalid"), "{url}: {refused}");
+        assert!(rejected.contains("URL is invalid"), "{url}: {rejected}");
     }
     let anywhere = RecordFilter::new(node("me", 1));
     let node = node("n1", 1).revised(|member| member.peer = "192.168.0.1:1".into());

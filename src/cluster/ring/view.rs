@@ -38,7 +38,7 @@ pub struct Member {
     pub restarts: bool,
     /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it
     /// is.
-    pub unsteady: Option<Unsteady>,
+    pub unstable: Option<Unstable>,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
     pub state: MemberState,
@@ -46,14 +46,14 @@ pub struct Member {
 
 /// Why a member should hold no partitions until it has been steady for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unsteady {
+pub enum Unstable {
     /// It stands still for much of its time, and most other nodes do not.
     Slow,
     /// It has crashed or was cut off several times in a row.
     Flapping,
 }
 
-impl Unsteady {
+impl Unstable {
     /// Returns the word for operators.
     pub const fn name(self) -> &'static str {
         match self {
@@ -84,7 +84,7 @@ impl Intent {
     }
 
     /// Returns true if no commit should wait for the member any more.
-    pub fn yields_to_stand_ins(self) -> bool {
+    pub fn yields_to_temp_replicas(self) -> bool {
         matches!(self, Self::RestartNow | Self::StandAside)
     }
 }
@@ -102,14 +102,14 @@ impl Member {
 
     /// Returns true if the node lives, stays, and can store messages.
     pub fn takes_copies(&self) -> bool {
-        self.state != MemberState::Down && !self.draining && !self.refuses_copies()
+        self.state != MemberState::Down && !self.draining && !self.rejects_copies()
     }
 
     /// Returns true if the node can confirm no message, because its disk has failed under
     /// `--sync always`.
-    pub fn refuses_copies(&self) -> bool {
+    pub fn rejects_copies(&self) -> bool {
         self.disk
-            .is_some_and(|disk| disk.state == DiskState::Refusing)
+            .is_some_and(|disk| disk.state == DiskState::Rejecting)
     }
 }
 
@@ -126,7 +126,7 @@ pub enum DiskState {
     /// Writes fail. The node keeps its copies in memory.
     Failed,
     /// Writes fail under `--sync always`. The node holds no copies, and only serves sessions.
-    Refusing,
+    Rejecting,
 }
 
 /// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the
@@ -151,18 +151,18 @@ pub struct View {
     /// The normalized URL of each of `members`.
     normalized_urls: Vec<String>,
     /// The unsteady members are left off the ring.
-    spares_unsteady: bool,
+    spares_unstable: bool,
 }
 
 /// Returns true if the unsteady members can be left off the ring: the steady ones can hold all
 /// copies, and are the majority. Otherwise the steady ones would become overloaded in their turn.
-fn can_spare_unsteady(members: &[Member]) -> bool {
+fn can_spare_unstable(members: &[Member]) -> bool {
     let live = members
         .iter()
         .filter(|member| member.state != MemberState::Down);
     let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
     let able = || members.iter().filter(|member| member.takes_copies());
-    let steady = able().filter(|member| member.unsteady.is_none()).count();
+    let steady = able().filter(|member| member.unstable.is_none()).count();
     steady >= usize::from(replicas) && 2 * steady > able().count()
 }
 
@@ -173,12 +173,12 @@ impl View {
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());
-        let all_refuse = !members.iter().any(Member::takes_copies);
-        let spares_unsteady = can_spare_unsteady(&members);
+        let all_reject = !members.iter().any(Member::takes_copies);
+        let spares_unstable = can_spare_unstable(&members);
         for (index, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
-            let is_spared = spares_unsteady && member.unsteady.is_some();
-            if stays && !is_spared && (all_refuse || !member.refuses_copies()) {
+            let is_spared = spares_unstable && member.unstable.is_some();
+            if stays && !is_spared && (all_reject || !member.rejects_copies()) {
                 member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),
@@ -202,14 +202,14 @@ impl View {
             ring: Arc::new(LazyLock::new(Box::new(build))),
             nodes,
             member_indexes,
-            spares_unsteady,
+            spares_unstable,
         }
     }
 
     /// Returns true if a member is off the ring only because it is unsteady. It returns to the ring
     /// at once if too few steady members are left.
     pub fn stands_aside(&self, member: &Member) -> bool {
-        self.spares_unsteady && member.unsteady.is_some() && member.takes_copies()
+        self.spares_unstable && member.unstable.is_some() && member.takes_copies()
     }
 
     /// This node's view of other members. Keeps the ring if it has the same nodes.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::{Data, MessageKey, Position, Prefs, Version};
 use ringpost_protocol::client::conversation::{
@@ -25,7 +25,7 @@ const SUMMARY_TIME: Duration = Duration::from_secs(5);
 const NOT_CONFIRMED: &str = "too few nodes have confirmed the change in time; it may have happened all the same, so repeat the call";
 
 /// Takes the result of a call.
-type Done<T> = Caller<Result<T, Refusal>>;
+type Done<T> = Caller<Result<T, Rejection>>;
 
 /// A call of a backend or a client about conversations. The last field of each takes the result.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ pub struct Asker {
 
 impl Asker {
     /// Returns the refusal of the first of these actions that a rule gives to `nobody`. Being a member does not help then.
-    fn closed(&self, ctx: &Context<'_>, actions: &[Action<'_>]) -> Option<Refusal> {
+    fn closed(&self, ctx: &Context<'_>, actions: &[Action<'_>]) -> Option<Rejection> {
         let (access, subject) = (
             ctx.access.load(),
             Subject::new(&self.user, self.claims.as_deref()),
@@ -69,7 +69,7 @@ impl Asker {
             .iter()
             .map(|action| access.decide(&subject, *action));
         let decision = decisions.find(Decision::is_for_nobody)?;
-        Some(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
+        Some(Rejection::new(ErrorCode::NotAllowed, decision.to_string()))
     }
 }
 
@@ -93,7 +93,7 @@ pub enum Stage {
         done: Done<u64>,
     },
     /// The places of a refused call are given back, before the caller learns of it and perhaps needs them for another.
-    Releasing(Refusal, Done<u64>),
+    Releasing(Rejection, Done<u64>),
     ErasingRoom(Done<u64>),
     ErasingMemberships(Done<()>),
     ListingMembers(Done<MemberPage>),
@@ -141,10 +141,11 @@ impl Call {
                     is_subscriber: true,
                 };
                 let actions = [Action::Join(&room), presence];
-                if let Some(refusal) = asker.as_ref().and_then(|asker| asker.closed(ctx, &actions))
+                if let Some(rejection) =
+                    asker.as_ref().and_then(|asker| asker.closed(ctx, &actions))
                 {
-                    ctx.counters.not_allowed.add();
-                    return end(done, Err(refusal));
+                    ctx.counters.not_allowed.inc();
+                    return end(done, Err(rejection));
                 }
                 let asker = asker.map(|asker| asker.user);
                 (
@@ -177,9 +178,9 @@ impl Call {
                 (vec![step], Stage::ReadingPrefs(done))
             }
             Self::MarkRead(room, position, asker, done) => {
-                if let Some(refusal) = asker.closed(ctx, &[Action::Join(&room)]) {
-                    ctx.counters.not_allowed.add();
-                    return end(done, Err(refusal));
+                if let Some(rejection) = asker.closed(ctx, &[Action::Join(&room)]) {
+                    ctx.counters.not_allowed.inc();
+                    return end(done, Err(rejection));
                 }
                 let user = asker.user;
                 (
@@ -217,25 +218,25 @@ impl Stage {
                 Ok(StepAnswer::Count(members)) => end(done, Ok(members)),
                 // The room may have the members, whose places must stay until their indexes are written.
                 Err(Outcome::Unknown) if !removes => {
-                    end(done, Err(Refusal::new(ErrorCode::Unknown, NOT_CONFIRMED)))
+                    end(done, Err(Rejection::new(ErrorCode::Unknown, NOT_CONFIRMED)))
                 }
-                result @ Err(Outcome::Unknown) => end(done, Err(change_refused(ctx, &result))),
+                result @ Err(Outcome::Unknown) => end(done, Err(change_rejected(ctx, &result))),
                 result => Some(release(
                     ctx,
                     &room,
                     reserved,
-                    change_refused(ctx, &result),
+                    change_rejected(ctx, &result),
                     done,
                 )),
             },
-            Self::Releasing(refusal, done) => end(done, Err(refusal)),
+            Self::Releasing(rejection, done) => end(done, Err(rejection)),
             Self::ErasingRoom(done) => match only() {
                 Ok(StepAnswer::Count(messages)) => end(done, Ok(messages)),
-                result => end(done, Err(change_refused(ctx, &result))),
+                result => end(done, Err(change_rejected(ctx, &result))),
             },
             Self::ErasingMemberships(done) => match only() {
                 Ok(_) => end(done, Ok(())),
-                result => end(done, Err(change_refused(ctx, &result))),
+                result => end(done, Err(change_rejected(ctx, &result))),
             },
             Self::ListingMembers(done) => match only() {
                 Ok(StepAnswer::Members(page)) => end(done, Ok(page)),
@@ -251,18 +252,18 @@ impl Stage {
                 let page = lists::fill(page, chosen.into_iter().zip(results));
                 ctx.counters
                     .rooms_unavailable
-                    .add_many(page.unavailable.len() as u64);
+                    .inc_by(page.unavailable.len() as u64);
                 end(done, Ok(page))
             }
             Self::ReadingData(done) => match only() {
                 Ok(StepAnswer::Data(data)) => end(done, Ok(data)),
-                result => end(done, Err(read_refused(&result, "the room has no members"))),
+                result => end(done, Err(read_rejected(&result, "the room has no members"))),
             },
             Self::ReadingPrefs(done) => match only() {
                 Ok(StepAnswer::Summary(summary)) => end(done, Ok(summary.prefs)),
                 result => end(
                     done,
-                    Err(read_refused(&result, "the user is no member of the room")),
+                    Err(read_rejected(&result, "the user is no member of the room")),
                 ),
             },
             Self::MarkingRead(done) => end(done, copies_of_read(ctx, &only())),
@@ -316,7 +317,7 @@ pub(super) fn deadline_within(ctx: &Context<'_>, time: Duration) -> Duration {
     ctx.deadline().min(ctx.now + time)
 }
 
-fn end<T>(done: Done<T>, result: Result<T, Refusal>) -> Option<NextRound> {
+fn end<T>(done: Done<T>, result: Result<T, Rejection>) -> Option<NextRound> {
     done.answer(result);
     None
 }
@@ -328,17 +329,17 @@ fn update_room(
     results: Vec<StepResult>,
     done: Done<u64>,
 ) -> NextRound {
-    let (mut reserved, mut above, mut refusal) = (Vec::new(), Version::default(), None);
+    let (mut reserved, mut above, mut rejection) = (Vec::new(), Version::default(), None);
     for (user, result) in update.added().iter().zip(results) {
         if let Ok(StepAnswer::Version(version)) = result {
             reserved.push(user.clone());
             above = above.max(version);
-        } else if refusal.is_none() {
-            refusal = Some(reservation_refused(ctx, user, &result));
+        } else if rejection.is_none() {
+            rejection = Some(reservation_rejected(ctx, user, &result));
         }
     }
-    if let Some(refusal) = refusal {
-        return release(ctx, &room, reserved, refusal, done);
+    if let Some(rejection) = rejection {
+        return release(ctx, &room, reserved, rejection, done);
     }
     let removes = !update.removed().is_empty();
     let step = Step::Update {
@@ -362,7 +363,7 @@ fn release(
     ctx: &Context<'_>,
     room: &RoomName,
     users: Vec<UserId>,
-    refusal: Refusal,
+    rejection: Rejection,
     done: Done<u64>,
 ) -> NextRound {
     let release = |user| Step::Release {
@@ -373,15 +374,15 @@ fn release(
         steps: users.into_iter().map(release).collect(),
         // A place that is not given back expires.
         deadline: deadline_within(ctx, SHORT_TIME),
-        stage: Stage::Releasing(refusal, done),
+        stage: Stage::Releasing(rejection, done),
     }
 }
 
-fn copies_of_read(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Refusal> {
+fn copies_of_read(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Rejection> {
     match *result {
         Ok(StepAnswer::Count(copies)) => Ok(u8::try_from(copies).unwrap_or(u8::MAX)),
         Ok(StepAnswer::NotMember) => Err(not_a_member(ctx)),
-        Ok(StepAnswer::UnknownPosition) => Err(Refusal::new(
+        Ok(StepAnswer::UnknownPosition) => Err(Rejection::new(
             ErrorCode::BadRequest,
             "the room has no such position",
         )),
@@ -392,39 +393,39 @@ fn copies_of_read(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Refusal>
     }
 }
 
-fn reservation_refused(ctx: &Context<'_>, user: &UserId, result: &StepResult) -> Refusal {
+fn reservation_rejected(ctx: &Context<'_>, user: &UserId, result: &StepResult) -> Rejection {
     match result {
         Err(Outcome::TooMany) => {
-            ctx.counters.members_over_limit.add();
+            ctx.counters.members_over_limit.inc();
             let max = ctx.settings.room.per_user_max;
             let message = format!(
                 "{user} is a member of {max} rooms, the most that --max-rooms-per-user allows"
             );
-            Refusal::new(ErrorCode::TooLarge, message)
+            Rejection::new(ErrorCode::TooLarge, message)
         }
-        Err(Outcome::NodeFull) => change_refused(ctx, result),
+        Err(Outcome::NodeFull) => change_rejected(ctx, result),
         _ => {
             let message = format!(
                 "the node that owns {user}, or enough nodes for its copies, did not answer; nothing has changed"
             );
-            Refusal::new(ErrorCode::Unreachable, message)
+            Rejection::new(ErrorCode::Unreachable, message)
         }
     }
 }
 
-fn change_refused(ctx: &Context<'_>, result: &StepResult) -> Refusal {
+fn change_rejected(ctx: &Context<'_>, result: &StepResult) -> Rejection {
     match result {
         Err(Outcome::TooMany) => {
-            ctx.counters.members_over_limit.add();
+            ctx.counters.members_over_limit.inc();
             let max = ctx.config.room_members_max;
             let message = format!(
                 "the room would have more than {max} members, the most that --max-room-members allows"
             );
-            Refusal::new(ErrorCode::TooLarge, message)
+            Rejection::new(ErrorCode::TooLarge, message)
         }
         Err(Outcome::NodeFull) => {
-            ctx.counters.members_over_limit.add();
-            Refusal::new(
+            ctx.counters.members_over_limit.inc();
+            Rejection::new(
                 ErrorCode::InboxFull,
                 "a node has no memory left; nothing has changed",
             )
@@ -434,19 +435,19 @@ fn change_refused(ctx: &Context<'_>, result: &StepResult) -> Refusal {
 }
 
 /// Counts and returns the refusal of a request that only a member may make.
-fn not_a_member(ctx: &Context<'_>) -> Refusal {
-    ctx.counters.not_allowed.add();
-    Refusal::new(ErrorCode::NotAllowed, "you are not a member of this room")
+fn not_a_member(ctx: &Context<'_>) -> Rejection {
+    ctx.counters.not_allowed.inc();
+    Rejection::new(ErrorCode::NotAllowed, "you are not a member of this room")
 }
 
 /// Returns the refusal of a call that reads what only members have. `missing` says who is no member.
-fn read_refused(result: &StepResult, missing: &'static str) -> Refusal {
+fn read_rejected(result: &StepResult, missing: &'static str) -> Rejection {
     match result {
-        Ok(_) => Refusal::new(ErrorCode::NotFound, missing),
+        Ok(_) => Rejection::new(ErrorCode::NotFound, missing),
         Err(_) => unanswered("the room's node did not answer"),
     }
 }
 
-fn unanswered(message: &'static str) -> Refusal {
-    Refusal::new(ErrorCode::Unreachable, message)
+fn unanswered(message: &'static str) -> Rejection {
+    Rejection::new(ErrorCode::Unreachable, message)
 }

@@ -133,7 +133,7 @@ pub fn fill(
 #[cfg(test)]
 mod tests {
     use ringpost_base::error::Outcome;
-    use ringpost_chat::{Data, Position, Prefs, Rights, Version};
+    use ringpost_chat::{Data, Permissions, Position, Prefs, Version};
     use ringpost_protocol::client::conversation::{Recency, RoomsQuery};
 
     use super::*;
@@ -143,7 +143,7 @@ mod tests {
 
     fn found(ts_ms: u64, last_bytes: u32) -> StepAnswer {
         StepAnswer::Summary(Box::new(RoomSummary {
-            rights: Rights::ReadWrite,
+            permissions: Permissions::ReadWrite,
             unread: 1,
             mentions: 0,
             data: Data::default(),

@@ -485,7 +485,7 @@ impl<C> Conversations<C> {
                     .push(Effect::Answer(reply_to, owner::response(result)));
             }
             Cause::Sweep(shard) => {
-                ctx.counters.index_repairs.add_many(done.len() as u64);
+                ctx.counters.index_repairs.inc_by(done.len() as u64);
                 self.sweep_of(task)
                     .ended(shard, done.len() + failed.len(), failed.len());
             }

@@ -2,7 +2,7 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
-use ringpost_chat::{Grant, IndexChange, Rights};
+use ringpost_chat::{Grant, IndexChange, Permissions};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::client::StoredMessage;
 use ringpost_protocol::client::conversation::{
@@ -89,11 +89,11 @@ impl Changes {
                     .and_then(|room| room.member(&change.user));
                 // If the membership has changed again, sessions must not take more from this write than the least.
                 let member = member.filter(|member| member.version == change.version);
-                let rights = member.map_or(Rights::Read, |member| member.rights);
+                let permissions = member.map_or(Permissions::Read, |member| member.permissions);
                 Step::Index(IndexWrite {
                     user: change.user.clone(),
                     room: change.room.clone(),
-                    rights: change.is_member.then_some(rights),
+                    permissions: change.is_member.then_some(permissions),
                     version: change.version,
                 })
             }));
@@ -153,7 +153,7 @@ impl<C> Owner<C> {
         };
         // The version would come from this same reading of the clock.
         let result = if step.takes_new_version() && ctx.unix_ms() > not_after_ms {
-            ctx.counters.member_steps_late.add();
+            ctx.counters.member_steps_late.inc();
             Err(Outcome::Busy)
         } else {
             self.begin(ctx, streams, step, &mut wait)
@@ -189,7 +189,7 @@ impl<C> Owner<C> {
                 let update = MemberUpdate {
                     add: update.added().to_vec(),
                     grant: Grant {
-                        rights: options.rights,
+                        permissions: options.permissions,
                         hides_history: options.history.map(|shows| !shows),
                         data: options.data.clone(),
                     },
@@ -236,7 +236,7 @@ impl<C> Owner<C> {
                     Ok(()) => Ok(None),
                     Err(ReadError::NotMember) => Ok(Some(StepAnswer::NotMember)),
                     Err(ReadError::UnknownPosition) => Ok(Some(StepAnswer::UnknownPosition)),
-                    Err(ReadError::Refused(outcome)) => Err(outcome),
+                    Err(ReadError::Rejected(outcome)) => Err(outcome),
                 }
             }
             Step::Read {
@@ -327,7 +327,7 @@ impl<C> Owner<C> {
             room: write.room.clone(),
             user: write.user.clone(),
             version: write.version,
-            is_member: write.rights.is_some(),
+            is_member: write.permissions.is_some(),
         });
         let changes: Vec<_> = changes.collect();
         let wait = || waiter(Awaited::Indexes(std::mem::take(&mut writes)));
@@ -417,11 +417,11 @@ impl<C> Owner<C> {
                 }
             };
             // The index has no rights. Those of a later change come with its own write.
-            let rights = write.rights.filter(|_| write.version == version);
+            let permissions = write.permissions.filter(|_| write.version == version);
             let announcement = Announcement {
                 user: write.user,
                 room: write.room,
-                rights: is_member.then_some(rights.unwrap_or(Rights::Read)),
+                permissions: is_member.then_some(permissions.unwrap_or(Permissions::Read)),
                 version,
             };
             self.effects.push(Effect::Announce(announcement, reply_to));
@@ -458,7 +458,7 @@ fn page_of(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage 
         bytes += data.size();
         members.push(Member {
             user: user.clone(),
-            rights: member.rights,
+            permissions: member.permissions,
             read: conversation.position(member.read),
             data,
         });
@@ -483,7 +483,7 @@ fn summary_of(
     }
     let last = summary.last.as_ref();
     Some(RoomSummary {
-        rights: summary.rights,
+        permissions: summary.permissions,
         unread: summary.unread,
         mentions: summary.mentions,
         data: summary.data,

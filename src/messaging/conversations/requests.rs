@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::Position;
 use ringpost_protocol::client::conversation::{
@@ -29,10 +29,10 @@ pub fn book_rooms(session: &impl SessionHandle, selection: &RoomSelection) -> Du
 pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Call {
     let estimate = estimate_list(&**session, &selection);
     let request = OpenRequest::begin(session, id, estimate);
-    let answer = move |page: Result<Conversations, Refusal>| {
+    let answer = move |page: Result<Conversations, Rejection>| {
         let mut page = match page {
             Ok(page) => page,
-            Err(refusal) => return request.fail(refusal),
+            Err(rejection) => return request.fail(rejection),
         };
         for conversation in &mut page.rooms {
             conversation.start = request.session.member_start(&conversation.room);
@@ -57,12 +57,12 @@ pub fn members<S: SessionHandle>(
 ) -> Call {
     let request = OpenRequest::begin(session, id, work::of_stored(query.limit as usize, 0));
     let asked = room.clone();
-    let answer = move |page: Result<MemberPage, Refusal>| match page {
+    let answer = move |page: Result<MemberPage, Rejection>| match page {
         Ok(page) => {
             let id = request.id.clone();
             request.answer(Reply::Members { id, room, page });
         }
-        Err(refusal) => request.fail(refusal),
+        Err(rejection) => request.fail(rejection),
     };
     Call::ListMembers(asked, query, Some(asker(&**session)), Caller::new(answer))
 }
@@ -71,7 +71,7 @@ pub fn members<S: SessionHandle>(
 pub fn members_for_presence(
     session: &impl SessionHandle,
     room: RoomName,
-    done: impl FnOnce(Result<Vec<UserId>, Refusal>) + Send + Sync + 'static,
+    done: impl FnOnce(Result<Vec<UserId>, Rejection>) + Send + Sync + 'static,
 ) -> Call {
     let query = MembersQuery {
         after: None,
@@ -80,11 +80,11 @@ pub fn members_for_presence(
     let users = |page: MemberPage| {
         if page.more {
             let message = format!("the room has more than {PRESENCE_MEMBERS_MAX} members");
-            return Err(Refusal::new(ErrorCode::TooLarge, message));
+            return Err(Rejection::new(ErrorCode::TooLarge, message));
         }
         Ok(page.members.into_iter().map(|member| member.user).collect())
     };
-    let answer = move |page: Result<MemberPage, Refusal>| done(page.and_then(users));
+    let answer = move |page: Result<MemberPage, Rejection>| done(page.and_then(users));
     Call::ListMembers(room, query, Some(asker(session)), Caller::new(answer))
 }
 
@@ -99,7 +99,7 @@ pub fn mark_read<S: SessionHandle>(
         OpenRequest::begin(session, id, 0),
         StreamKey::Room(room.clone()),
     );
-    let answer = move |copies: Result<u8, Refusal>| match copies {
+    let answer = move |copies: Result<u8, Rejection>| match copies {
         Ok(copies) => {
             request.session.note_acknowledged(&stream, position);
             let (ids, duplicate) = (smallvec::smallvec![request.id.clone()], false);
@@ -107,7 +107,7 @@ pub fn mark_read<S: SessionHandle>(
             request.session.send_reply(Reply::Receipts { ids, receipt });
             request.end();
         }
-        Err(refusal) => request.fail(refusal),
+        Err(rejection) => request.fail(rejection),
     };
     Call::MarkRead(room, position, asker(&**session), Caller::new(answer))
 }

@@ -1,6 +1,6 @@
 use std::sync::mpsc;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::RoomName;
 use ringpost_chat::Version;
 use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
@@ -13,7 +13,7 @@ use crate::subsystem::testing::TestNode;
 struct Addition {
     node: TestNode,
     conversations: Conversations<()>,
-    result: mpsc::Receiver<Result<u64, Refusal>>,
+    result: mpsc::Receiver<Result<u64, Rejection>>,
 }
 
 impl Addition {

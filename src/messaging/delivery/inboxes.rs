@@ -164,10 +164,10 @@ impl<S: SessionHandle> Inboxes<S> {
         };
         let (session, is_first) = (Arc::clone(&reader.handle), !reader.is_admitted());
         if response.outcome == Outcome::TooMany {
-            ctx.counters.sessions_over_limit.add();
-            ctx.counters.handshakes_refused.add();
+            ctx.counters.sessions_over_limit.inc();
+            ctx.counters.handshakes_refused.inc();
             let message = "the user has as many sessions as are allowed";
-            session.refuse(ErrorCode::NotAllowed, message, CloseCode::TooManySessions);
+            session.reject(ErrorCode::NotAllowed, message, CloseCode::TooManySessions);
             // Others have heard of a session that was admitted before, so that one ends like any other.
             if is_first {
                 // The owner has not taken the session, and needs no request.

@@ -24,11 +24,11 @@ pub enum MemberLimit {
 impl MemberLimit {
     /// Closes a session that has met this limit, because it would miss the messages of its rooms.
     pub fn turn_away(self, ctx: &Context<'_>, session: &impl SessionHandle) {
-        ctx.counters.sessions_over_limit.add();
+        ctx.counters.sessions_over_limit.inc();
         ctx.counters
             .handshakes_refused
-            .add_many((!session.is_welcomed()).into());
-        session.refuse(
+            .inc_by((!session.is_welcomed()).into());
+        session.reject(
             ErrorCode::RateLimited,
             &self.to_string(),
             CloseCode::TryLater,

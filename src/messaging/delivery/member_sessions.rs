@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
-use ringpost_chat::{Rights, Version};
+use ringpost_chat::{Permissions, Version};
 use ringpost_protocol::client::Outgoing;
 use ringpost_protocol::link::{Announcement, Answer, Question, Request};
 
@@ -116,7 +116,7 @@ pub enum HintSource {
     /// The room is in the user's index.
     Index,
     /// The membership has these rights since this version, or has ended with it.
-    Change(Option<Rights>, Version),
+    Change(Option<Permissions>, Version),
 }
 
 impl<S: SessionHandle> Hints<S> {
@@ -207,7 +207,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         for (session, since_ms) in inboxes.reading(&StreamKey::from(&announcement.user)) {
             let hint = Hint {
                 not_before: long_before(since_ms),
-                source: HintSource::Change(announcement.rights, announcement.version),
+                source: HintSource::Change(announcement.permissions, announcement.version),
             };
             let rooms = vec![announcement.room.clone()];
             self.give_hints(Arc::clone(session), rooms, hint, Some(wait));
@@ -258,7 +258,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             }
         }
         for wait in self.waits.expire(ctx.now) {
-            ctx.counters.member_waits_expired.add();
+            ctx.counters.member_waits_expired.inc();
             self.end_wait(wait);
         }
     }
@@ -301,7 +301,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             return self.end_part(read.welcome);
         };
         if pause >= PAUSE_MIN {
-            ctx.counters.reads_put_off.add();
+            ctx.counters.reads_put_off.inc();
         } else if read.rooms.len() <= ROOMS_AT_ONCE {
             return self.enter(ctx, read);
         }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{
     ArchivePage, Coverage, MessageName, PageQuery, Position, Resume, Version, Viewer,
@@ -66,9 +66,9 @@ pub fn request_of<S: SessionHandle>(
 }
 
 /// Returns the refusal for a user who has lost a membership.
-pub(super) fn no_member(room: &RoomName) -> Refusal {
+pub(super) fn no_member(room: &RoomName) -> Rejection {
     let message = format!("the user is no longer a member of the room {room}");
-    Refusal::new(ErrorCode::NotAllowed, message)
+    Rejection::new(ErrorCode::NotAllowed, message)
 }
 
 /// Returns the messages after a position, the `latest` ones before it or those around a message, without those that are hidden from `reader`. Returns
@@ -105,7 +105,7 @@ pub fn begin_archive_page<W>(
     Wanted { at, around, latest }: Wanted,
     reader: Option<&PageReader>,
 ) -> Result<ControlFlow<Answer, (Box<ArchivePage>, Coverage)>, Outcome> {
-    let served = streams.served_or_refusal(ctx, key)?;
+    let served = streams.served_or_rejection(ctx, key)?;
     let begin = |visible_from| {
         let query = PageQuery {
             stream: key.clone(),

@@ -12,10 +12,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set};
-use ringpost_chat::{EpochId, Offset, Position, Resume, Rights, StreamHistory};
+use ringpost_chat::{EpochId, Offset, Permissions, Position, Resume, StreamHistory};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
 use ringpost_protocol::link::{
@@ -50,7 +50,7 @@ pub trait JoinTicket: Debug + Sized {
     /// Records the outcome of the room, if there is one. Returns whether the `join` is answered.
     fn let_in(&self, outcome: Option<Start>) -> bool;
     /// Gives the room an error as its outcome.
-    fn refuse(self, refusal: Refusal);
+    fn reject(self, rejection: Rejection);
     /// Fails a `join` that is late or `is_hopeless`, and returns whether it has. The session is out of the room then.
     fn give_up(&self, now: Duration, is_hopeless: bool) -> bool;
     /// Returns whether this is the join of the token's rooms, before whose answer nothing is written to the client.
@@ -366,7 +366,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         {
             session.leave(name);
             self.end_subscription(ctx, name, session.id(), PresenceState::Left);
-            ticket.refuse(no_member(name));
+            ticket.reject(no_member(name));
             return None;
         }
         Some(ticket)
@@ -455,7 +455,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 session.offer_event(event.clone());
             }
         }
-        ctx.counters.announcements.add();
+        ctx.counters.announcements.inc();
     }
 
     // ---- catching up ----------------------------------------------------------------------------
@@ -712,7 +712,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             .get(name)
             .is_some_and(|room| !room.takes_more_transient())
         {
-            ctx.counters.room_messages_dropped.add_many(messages);
+            ctx.counters.room_messages_dropped.inc_by(messages);
             if let (None, Contents::Messages(dropped)) = (&sender, &envelope.payload) {
                 self.effects.push(Effect::Dropped(dropped.clone()));
             }
@@ -768,7 +768,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         );
         giver.finish();
         if let lagging @ 1.. = room.behind_count() - behind {
-            ctx.counters.slow_reader_catch_ups.add_many(lagging as u64);
+            ctx.counters.slow_reader_catch_ups.inc_by(lagging as u64);
             self.unsettled.insert(name.clone());
         }
         if is_unfinished {
@@ -811,7 +811,11 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 self.check(ctx, (session, name), hint, Some(MemberStatus::Unknown))
             }
             // The session has this change already, or a later one.
-            (HintSource::Change(Some(rights), _), Some(grant)) if grant.rights == rights => false,
+            (HintSource::Change(Some(permissions), _), Some(grant))
+                if grant.permissions == permissions =>
+            {
+                false
+            }
             (HintSource::Change(None, version), Some(grant)) if version < grant.since => false,
             (HintSource::Change(None, _), None) if !is_listed => false,
             // A check would end the membership at once, and the member would miss the messages before its removal.
@@ -820,10 +824,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                     .push_back((ctx.now + REMOVAL_TIME, name.clone(), id));
                 true
             }
-            (HintSource::Change(rights, _), _) => {
-                let meanwhile = match (status, rights) {
+            (HintSource::Change(permissions, _), _) => {
+                let meanwhile = match (status, permissions) {
                     (MemberStatus::Member(_), Some(_)) | (MemberStatus::Unknown, _) => None,
-                    (_, Some(Rights::Read)) => Some(MemberStatus::Unknown),
+                    (_, Some(Permissions::Read)) => Some(MemberStatus::Unknown),
                     _ => Some(MemberStatus::Changing),
                 };
                 self.check(ctx, (session, name), hint, meanwhile)
@@ -1095,8 +1099,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             session.offer_event(Shared::new(Event::EventsDropped));
         }
         let grants = before.zip(checked.grant);
-        let has_other_rights = grants.is_some_and(|(before, after)| before.rights != after.rights);
-        if checked.news.is_some() || (is_welcomed && has_other_rights) {
+        let has_other_permissions =
+            grants.is_some_and(|(before, after)| before.permissions != after.permissions);
+        if checked.news.is_some() || (is_welcomed && has_other_permissions) {
             tell_of_membership(&**session, name, true);
         }
         let (start, has_gap) = match answer {
@@ -1161,7 +1166,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         };
         let error = Event::RoomError {
             room: name.clone(),
-            refusal: no_member(name),
+            rejection: no_member(name),
         };
         session.push(left.into());
         session.push(error.into());
@@ -1185,12 +1190,12 @@ fn tell_of_gap<'a, S: SessionHandle, C>(
     let message = format!("messages of the room {room} may be missing");
     let error = Outgoing::from(Event::RoomError {
         room: room.clone(),
-        refusal: Refusal::new(ErrorCode::Unknown, message),
+        rejection: Rejection::new(ErrorCode::Unknown, message),
     });
     for session in listeners {
         session.push(error.clone());
     }
-    ctx.counters.room_gaps.add();
+    ctx.counters.room_gaps.inc();
     Effect::Gap(room.clone())
 }
 

@@ -40,7 +40,7 @@ pub struct Progress {
     /// Position up to which the reader's node has everything.
     confirmed: Position,
     /// Last message that the stream had dropped when the reader registered. Older ones that still exist are delivered.
-    floor: Offset,
+    low_watermark: Offset,
     /// The reader needs no change of a member up to this offset: it has checked its members since.
     members_checked: Offset,
     /// The registration's response tells the reader to check its members, but a transient message
@@ -69,7 +69,7 @@ impl Progress {
         Self {
             confirmed: served.position(resumed.cursor),
             resumed,
-            floor: served.copy.last_dropped(key),
+            low_watermark: served.copy.last_dropped(key),
             members_checked: 0,
             is_check_unacknowledged: false,
             members_searched: 0,
@@ -223,8 +223,9 @@ impl Subscriber {
             .progress
             .as_mut()
             .filter(|progress| !progress.in_flight)?;
-        let (cursor, floor) = (progress.resumed.cursor, served.copy.last_dropped(key));
-        progress.is_outdated |= cursor < floor.min(served.committed) && progress.floor < floor;
+        let (cursor, low_watermark) = (progress.resumed.cursor, served.copy.last_dropped(key));
+        progress.is_outdated |=
+            cursor < low_watermark.min(served.committed) && progress.low_watermark < low_watermark;
         let (mut versions, mut ahead) = (Vec::new(), Vec::new());
         let (messages, upto) = if progress.is_outdated {
             (Vec::new(), cursor)

@@ -129,7 +129,7 @@ impl<C> Subscribers<C> {
             self.deliver(ctx, streams, &key);
         }
         for waiter in self.announcements.expire(ctx.now) {
-            ctx.counters.member_waits_expired.add();
+            ctx.counters.member_waits_expired.inc();
             self.effects
                 .push(Effect::Answer(waiter, Outcome::Done.into()));
         }
@@ -172,7 +172,7 @@ impl<C> Subscribers<C> {
     ) -> Response {
         let key = &reader.key;
         if !ctx.is_mine(key) {
-            streams.note_refused_reader(ctx);
+            streams.note_rejected_reader(ctx);
             return Outcome::NotOwner.into();
         }
         let is_known = self.index_of(key, node, reader.session).is_some();
@@ -250,7 +250,7 @@ impl<C> Subscribers<C> {
         else {
             return false;
         };
-        ctx.counters.sessions_replaced.add();
+        ctx.counters.sessions_replaced.inc();
         let (node, session) = (oldest.node.clone(), oldest.session);
         let request = PeerRequest::new(ctx, &node, Request::Replace(user.clone(), session), None);
         self.effects.push(Effect::Request(request));

@@ -2,9 +2,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::config::AtSessionLimit;
-use ringpost_base::error::{CloseCode, Outcome, Refusal};
+use ringpost_base::error::{CloseCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_chat::{Message, Position, Resume, Rights, StreamHistory, Version};
+use ringpost_chat::{Message, Permissions, Position, Resume, StreamHistory, Version};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
     Answer, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, Registration,
@@ -447,7 +447,7 @@ enum NoJoin {}
 
 impl JoinTicket for NoJoin {
     fn take_over(&mut self, _: Self) {}
-    fn refuse(self, _: Refusal) {}
+    fn reject(self, _: Rejection) {}
     fn let_in(&self, _: Option<Start>) -> bool {
         match *self {}
     }
@@ -536,7 +536,7 @@ impl Member {
 
 fn member_since(version: u64) -> MemberCheck {
     let grant = MemberGrant {
-        rights: Rights::ReadWrite,
+        permissions: Permissions::ReadWrite,
         since: Version(version),
         hides_history: false,
     };

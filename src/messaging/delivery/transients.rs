@@ -130,7 +130,7 @@ impl<C> Transients<C> {
         if room_bytes >= ROOM_BYTES_MAX || self.unconfirmed_bytes >= UNCONFIRMED_BYTES_MAX {
             ctx.counters
                 .room_messages_dropped
-                .add_many(envelope.messages());
+                .inc_by(envelope.messages());
             return self.finish(&envelope, sender, Outcome::Busy);
         }
         let queue = self.unconfirmed.entry(room.clone()).or_insert_with(|| {
@@ -200,14 +200,14 @@ impl<C> Transients<C> {
         let partition = ctx.partition(to);
         let served = streams.of(partition).served().filter(|_| is_confirmed);
         if let (false, Contents::Messages(messages)) = (is_copy, &envelope.payload) {
-            let refusal = match served {
+            let rejection = match served {
                 Some((copy, _)) => (!copy.meets(to, || messages.from.clone(), envelope.condition))
                     .then_some(Outcome::NotAllowed),
                 None => {
                     (envelope.condition != SendCondition::Always).then_some(Outcome::Unreachable)
                 }
             };
-            if let Some(outcome) = refusal {
+            if let Some(outcome) = rejection {
                 return self.finish(envelope, sender, outcome);
             }
         }

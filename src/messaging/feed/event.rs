@@ -56,21 +56,21 @@ impl Queueable for Event {
 
     fn sender(&self) -> UserId {
         // Use the account, because an anonymous client gets a new id with each session.
-        self.refused()
+        self.rejected()
             .map_or_else(|| self.user.clone(), |message| message.sender().account())
     }
 
     fn size(&self) -> usize {
-        EVENT_BYTES + self.user.as_str().len() + self.refused().map_or(0, Message::size)
+        EVENT_BYTES + self.user.as_str().len() + self.rejected().map_or(0, Message::size)
     }
 
     fn is_throttled(&self) -> bool {
-        self.refused().is_some()
+        self.rejected().is_some()
     }
 }
 
 impl Event {
-    fn refused(&self) -> Option<&Message> {
+    fn rejected(&self) -> Option<&Message> {
         match &self.payload {
             Payload::InboxFull(message) => Some(message),
             _ => None,

@@ -32,13 +32,13 @@ impl InboxWatch {
             Answer::Appended { outcomes, .. } => &outcomes[..],
             _ => &[],
         };
-        let refused = self
+        let rejected = self
             .messages
             .iter()
             .zip(outcomes)
             .filter(|(message, outcome)| {
                 matches!(outcome, Outcome::InboxFull | Outcome::NodeFull) && !message.is_change()
             });
-        refused.map(|(message, _)| Payload::InboxFull(Box::new(message.without_body())))
+        rejected.map(|(message, _)| Payload::InboxFull(Box::new(message.without_body())))
     }
 }

@@ -28,9 +28,12 @@ pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
         EventKind::Unread { users, .. } => (Some(users[0].user.as_str()), [0; 2]),
         EventKind::Member {
             user,
-            rights,
+            permissions,
             version,
-        } => (Some(user.as_str()), [version.0, rights.is_some().into()]),
+        } => (
+            Some(user.as_str()),
+            [version.0, permissions.is_some().into()],
+        ),
         // The time alone is not unique: the owner's clock may not advance between two reads.
         EventKind::Read { user, position } => (Some(user.as_str()), [event.at.0, position.offset]),
         EventKind::Removed { version, .. } => (
@@ -126,7 +129,8 @@ enum Details<'a> {
         user: &'a str,
         member: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
-        rights: Option<&'static str>,
+        #[serde(rename = "rights")]
+        permissions: Option<&'static str>,
         version: u64,
     },
     Read {
@@ -176,13 +180,13 @@ fn details(event: &FeedEvent) -> Details<'_> {
         }
         EventKind::Member {
             user,
-            rights,
+            permissions,
             version,
         } => Details::Member {
             room,
             user: user.as_str(),
-            member: rights.is_some(),
-            rights: rights.map(name_of),
+            member: permissions.is_some(),
+            permissions: permissions.map(name_of),
             version: version.0,
         },
         EventKind::Read { user, position } => Details::Read {

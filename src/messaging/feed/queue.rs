@@ -158,10 +158,10 @@ impl<E> Queued<E> {
         self.failures.as_ref().map_or(0, |failures| failures.count)
     }
 
-    fn refusals_alone(&self) -> u32 {
+    fn rejections_alone(&self) -> u32 {
         self.failures
             .as_ref()
-            .map_or(0, |failures| failures.refusals_alone)
+            .map_or(0, |failures| failures.rejections_alone)
     }
 }
 
@@ -174,7 +174,7 @@ struct Failures {
     /// The event is not sent again before this time.
     retry_at: Instant,
     count: u32,
-    refusals_alone: u32,
+    rejections_alone: u32,
     /// See [`STRIKES_MAX`].
     strikes: u32,
 }
@@ -266,7 +266,7 @@ pub enum Next<E> {
 pub enum Response {
     Taken,
     /// The receiver has refused the request, has failed on it, or has not answered. An event may be the cause.
-    Refused,
+    Rejected,
     /// The receiver asks for a retry, after this time at the earliest. This never counts as a strike.
     Again(Duration),
     /// There is no connection, so no event is the cause.
@@ -283,7 +283,7 @@ impl Response {
             // 502 is not in this list, because a proxy answers 502 when an event has crashed the worker behind it.
             (408 | 429 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
             // Redirects are not followed.
-            _ => Self::Refused,
+            _ => Self::Rejected,
         }
     }
 }
@@ -481,11 +481,11 @@ impl<E: Queueable> EventQueue<E> {
         // Prefer the very next event, which disturbs the order least. If that was refused too,
         // its sender may have sent a series of bad events, so take the least suspect one.
         let (next_index, next) = later.clone().next()?;
-        if next.refusals_alone() == 0 {
+        if next.rejections_alone() == 0 {
             return Some(next_index);
         }
         let least =
-            later.min_by_key(|(_, queued)| (self.suspicion(queued), queued.refusals_alone()));
+            later.min_by_key(|(_, queued)| (self.suspicion(queued), queued.rejections_alone()));
         least.map(|(index, _)| index)
     }
 
@@ -641,7 +641,7 @@ impl<E: Queueable> EventQueue<E> {
                     last_at: now,
                     retry_at: now,
                     count: 0,
-                    refusals_alone: 0,
+                    rejections_alone: 0,
                     strikes: 0,
                 })
             });
@@ -666,17 +666,18 @@ impl<E: Queueable> EventQueue<E> {
         let takes_others = request.is_retry && health.takes_others_than(failures);
         failures.last_at = now;
         // The receiver has asked for a retry, which is no strike. If it takes other events, only this event backs off.
-        if response != Response::Refused {
+        if response != Response::Rejected {
             if takes_others {
                 let pause = RETRY_MIN * 2_u32.pow(failures.count.min(16));
                 failures.retry_at = now + pause.min(RETRY_MAX);
             }
             return false;
         }
-        failures.refusals_alone += 1;
+        failures.rejections_alone += 1;
         if !takes_others {
-            let (time, refusals) = PROBE_AFTER;
-            let is_stuck = now >= failures.first_at + time && failures.refusals_alone >= refusals;
+            let (time, rejections) = PROBE_AFTER;
+            let is_stuck =
+                now >= failures.first_at + time && failures.rejections_alone >= rejections;
             if is_stuck && !request.is_probe {
                 self.probe = Some((
                     queued.event.lane().clone(),

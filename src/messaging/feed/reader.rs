@@ -240,7 +240,7 @@ impl Reader {
         shards.look_at_each(|partitions| {
             let lanes = partitions.lanes(self.consumer);
             streams.extend(lanes.filter_map(|(stream, lane)| {
-                Some((lane.values().next()?.payer(), stream.clone()))
+                Some((lane.values().next()?.account(), stream.clone()))
             }));
         });
         self.turns.add(now, streams);
@@ -276,9 +276,9 @@ impl Reader {
                     let offsets = whole.map(|part| part.at.offset).collect();
                     partitions.settle(ctx, self.consumer, stream, offsets);
                 } else {
-                    for refused in run {
+                    for rejected in run {
                         let (part, is_last) =
-                            ((refused.at.offset, refused.part), done.finish(refused));
+                            ((rejected.at.offset, rejected.part), done.finish(rejected));
                         partitions.give_up_part(ctx, self.consumer, stream, part, is_last);
                     }
                 }

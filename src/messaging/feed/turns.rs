@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
-use ringpost_chat::Payer;
+use ringpost_chat::FeedAccount;
 
 /// Time after which the feed is searched for new payers although streams still wait for their turn.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
@@ -19,7 +19,7 @@ const STREAM_PAUSE: Duration = Duration::from_micros(5);
 #[derive(Debug, Default)]
 pub struct RoundRobin {
     /// Each payer has at least one stream.
-    waiting: VecDeque<(Payer, VecDeque<StreamKey>)>,
+    waiting: VecDeque<(FeedAccount, VecDeque<StreamKey>)>,
     search_at: Option<Instant>,
 }
 
@@ -35,14 +35,15 @@ impl RoundRobin {
     }
 
     /// Adds the streams that have events, each with the payer of its first event. Skips the payers who still have streams waiting.
-    pub fn add(&mut self, now: Instant, streams: Vec<(Payer, StreamKey)>) {
+    pub fn add(&mut self, now: Instant, streams: Vec<(FeedAccount, StreamKey)>) {
         let count = u32::try_from(streams.len()).unwrap_or(u32::MAX);
         self.search_at = Some(now + SEARCH_PAUSE + count * STREAM_PAUSE);
-        let known: HashSet<Payer> = self.waiting.iter().map(|(payer, _)| *payer).collect();
+        let known: HashSet<FeedAccount> =
+            self.waiting.iter().map(|(account, _)| *account).collect();
         let mut new = Map::<_, VecDeque<_>>::default();
-        for (payer, stream) in streams {
-            if !known.contains(&payer) {
-                new.entry(payer).or_default().push_back(stream);
+        for (account, stream) in streams {
+            if !known.contains(&account) {
+                new.entry(account).or_default().push_back(stream);
             }
         }
         self.waiting.extend(new);
@@ -50,10 +51,10 @@ impl RoundRobin {
 
     /// Returns the stream whose turn it is.
     pub fn take(&mut self) -> Option<StreamKey> {
-        let (payer, mut streams) = self.waiting.pop_front()?;
+        let (account, mut streams) = self.waiting.pop_front()?;
         let stream = streams.pop_front();
         if !streams.is_empty() {
-            self.waiting.push_back((payer, streams));
+            self.waiting.push_back((account, streams));
         }
         stream
     }
@@ -66,15 +67,15 @@ mod tests {
 
     use super::*;
 
-    fn stream(payer: &str, number: usize) -> (Payer, StreamKey) {
+    fn stream(account: &str, number: usize) -> (FeedAccount, StreamKey) {
         let user = |name: &str| UserId::new(name).unwrap();
-        let (author, _) = Message::new(&user(payer), "m", "1", 0, false).charge();
-        let inbox = StreamKey::Inbox(user(&format!("{payer}{number}")));
-        (Payer::Client(author), inbox)
+        let (author, _) = Message::new(&user(account), "m", "1", 0, false).charge();
+        let inbox = StreamKey::Inbox(user(&format!("{account}{number}")));
+        (FeedAccount::Client(author), inbox)
     }
 
     #[test]
-    fn a_new_payer_does_not_wait_for_the_many_streams_of_another() {
+    fn a_new_account_does_not_wait_for_the_many_streams_of_another() {
         let (mut turns, start) = (RoundRobin::default(), Instant::now());
         let flood = || (0..1000).map(|number| stream("eve", number));
         turns.add(start, flood().collect());

@@ -172,14 +172,14 @@ mod tests {
             client(2, 4),
             client(3, 5),
         ];
-        let refusals = clients
+        let rejections = clients
             .each_ref()
             .map(|(user, id)| sessions.open(user, *id).err());
         let (address, node) = (
             AnonymousLimit::SessionsOfAddress,
             AnonymousLimit::SessionsOfNode,
         );
-        assert_eq!(refusals, [None, None, Some(address), None, Some(node)]);
+        assert_eq!(rejections, [None, None, Some(address), None, Some(node)]);
         for (user, id) in &clients {
             sessions.close(user, *id);
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::util::lock::locked;
 
 /// How long a refused client should wait. A full backlog is worked off in less than that.
@@ -27,9 +27,9 @@ const DECAY_TIME: Duration = Duration::from_secs(4);
 const TYPICAL_REQUESTS: f64 = 64.0;
 
 /// Returns the refusal of a request that was not begun because of overload.
-pub fn refusal() -> Refusal {
+pub fn rejection() -> Rejection {
     let message = "the cluster is overloaded: try again later";
-    Refusal::new(ErrorCode::RateLimited, message).with_retry_after(RETRY_AFTER)
+    Rejection::new(ErrorCode::RateLimited, message).with_retry_after(RETRY_AFTER)
 }
 
 /// When a backlog counts as too long.

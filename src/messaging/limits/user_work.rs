@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn booked_work_takes_turns_after_the_debt_and_work_that_is_refused_takes_none() {
+    fn booked_work_takes_turns_after_the_debt_and_work_that_is_rejected_takes_none() {
         let (rate, budget) = (Rate::new(10, 10), UserBudget::default());
         budget.charge(&rate, 20, 0, NOW);
         let book = |now| budget.book(&rate, 30, Duration::from_secs(8), now);

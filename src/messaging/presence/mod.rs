@@ -398,7 +398,7 @@ impl<S: SessionHandle> Presence<S> {
         let followers = self.clients.followers(room);
         let others = followers.filter(|follower| except != Some(follower.id()));
         offer_to_all(others, Event::Clients(changes));
-        ctx.counters.announcements.add();
+        ctx.counters.announcements.inc();
     }
 
     /// Tells the followers of a room on this node that they may have missed changes.
@@ -543,11 +543,11 @@ impl<S: SessionHandle> Presence<S> {
     /// Handles an [`Effect::Announce`] for which the link had no room.
     pub fn not_announced(&mut self, ctx: &Context<'_>, node: &NodeId, request: &Request) {
         let Request::Clients(changes) = request else {
-            return ctx.counters.announcements_skipped.add();
+            return ctx.counters.announcements_skipped.inc();
         };
         ctx.counters
             .announcements_skipped
-            .add_many(changes.clients.len() as u64);
+            .inc_by(changes.clients.len() as u64);
         // A node that is gone needs no further try.
         if let StreamKey::Room(room) = &changes.stream
             && (ctx.is_live(node) || !changes.is_gap())
@@ -662,7 +662,7 @@ impl<S: SessionHandle> Presence<S> {
                 Who::Client(_) | Who::User(_) => None,
             });
             let clients: Vec<_> = clients.collect();
-            let skip = |clients: usize| ctx.counters.announcements_skipped.add_many(clients as u64);
+            let skip = |clients: usize| ctx.counters.announcements_skipped.inc_by(clients as u64);
             let follower_count: usize = followers.iter().map(|(_, count)| count).sum();
             if self.rosters.count(room).min(follower_count as u64) > RoomConfig::ANNOUNCED_USERS_MAX
             {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::util::map::Set;
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
@@ -39,7 +39,7 @@ impl Query {
         let answer = move |online| {
             let Some(online) = online else {
                 let message = "a user's node did not answer";
-                return session.fail(&id, Refusal::new(ErrorCode::Unreachable, message));
+                return session.fail(&id, Rejection::new(ErrorCode::Unreachable, message));
             };
             session.send_reply(Reply::Presence { id, online });
         };

@@ -42,7 +42,7 @@ pub trait Sender: SenderHandle {
     fn read_at(&self) -> Option<Duration>;
 
     /// Returns the counter that pays for this sender's attempts. `None` for a backend.
-    fn payer(&self) -> Option<&CpuCounter>;
+    fn account(&self) -> Option<&CpuCounter>;
 }
 
 /// The stored messages of this node's senders to the streams of one shard, until they have an outcome.
@@ -60,8 +60,8 @@ pub struct Awaited {
     /// Only an attempt counts towards overload. A message that waits in its send queue says nothing
     /// about the owner: its sender can cause that wait at will, and only its sender suffers it.
     in_flight: InFlight,
-    /// See [`Sender::payer`].
-    pub payer: Option<CpuCounter>,
+    /// See [`Sender::account`].
+    pub account: Option<CpuCounter>,
 }
 
 /// The receipt of messages that one sender has sent together, and that have the same outcome.
@@ -119,7 +119,7 @@ impl<S: Sender> Sending<S> {
         message: &Message,
     ) {
         self.queues
-            .refused(ctx.now, queue, session, message, Outcome::RateLimited);
+            .rejected(ctx.now, queue, session, message, Outcome::RateLimited);
     }
 
     /// Takes the next receipts for a sender.
@@ -142,7 +142,7 @@ impl<S: Sender> Sending<S> {
             }
             let owner = ctx.owner_of(&append.to);
             let awaited = Awaited {
-                payer: self.queues.sender_of(&ticket).and_then(S::payer).cloned(),
+                account: self.queues.sender_of(&ticket).and_then(S::account).cloned(),
                 ticket,
                 is_owner_here: owner == ctx.me(),
                 in_flight: (ctx.backlog_of)(owner).enter(append.messages.len(), ctx.now),

@@ -1,6 +1,6 @@
 //! What the outcome of a message means for its sender, and how it is counted.
 
-use ringpost_base::error::{ErrorCode, MessageState, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, MessageState, Outcome, Rejection};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_chat::Message;
 use ringpost_protocol::client::Receipt;
@@ -17,32 +17,32 @@ pub(super) fn of_stored<'a>(
     let code = error_of(counters, outcome, count);
     let (None, &Answer::Appended { copies, .. }) = (code, answer) else {
         let code = code.unwrap_or(ErrorCode::Unknown);
-        let mut refusal = Refusal::new(code, why(outcome, code));
+        let mut rejection = Rejection::new(code, why(outcome, code));
         if let Outcome::Closed(state) = outcome {
-            refusal.state = state;
+            rejection.state = state;
         }
-        return refusal.into();
+        return rejection.into();
     };
     let duplicate = outcome == Outcome::Repeated;
     if duplicate {
-        counters.repeats.add_many(count);
+        counters.repeats.inc_by(count);
     } else {
-        counters.accepted.add_many(count);
+        counters.accepted.inc_by(count);
         if let changes @ 1.. = messages.filter(|message| message.is_change()).count() {
-            counters.changes.add_many(changes as u64);
+            counters.changes.inc_by(changes as u64);
         }
     }
     Receipt::Accepted { copies, duplicate }
 }
 
 /// Returns the refusal of so many transient messages, or `None` if they were delivered. Counts it.
-pub fn refusal_of_transient(
+pub fn rejection_of_transient(
     counters: &Counters,
     outcome: Outcome,
     messages: u64,
-) -> Option<Refusal> {
+) -> Option<Rejection> {
     let code = error_of(counters, outcome, messages)?;
-    Some(Refusal::new(code, why_transient(outcome, code)))
+    Some(Rejection::new(code, why_transient(outcome, code)))
 }
 
 /// Returns the client's error code for an outcome, or `None` for success. Counts it as the error of `messages` messages.
@@ -71,7 +71,7 @@ fn error_of(counters: &Counters, outcome: Outcome, messages: u64) -> Option<Erro
         | Outcome::Busy
         | Outcome::OutOfOrder => (ErrorCode::Unreachable, &counters.unreachable),
     };
-    counter.add_many(messages);
+    counter.inc_by(messages);
     Some(code)
 }
 

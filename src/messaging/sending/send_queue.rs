@@ -58,7 +58,7 @@ struct SendQueue<S> {
     /// Time of the next attempt, if the send queue waits for it.
     retry_at: Option<Duration>,
     /// Time of the first refusal since the last success or new view.
-    refused_since: Option<Duration>,
+    rejected_since: Option<Duration>,
 }
 
 /// A message without a final outcome.
@@ -83,7 +83,7 @@ pub struct Ticket {
     numbers: Range<u64>,
     attempt: u32,
     /// Set if the first message is an append behind a gap: its outcome if the owner lacks a part of that.
-    refusal: Option<Outcome>,
+    rejection: Option<Outcome>,
 }
 
 impl Ticket {
@@ -127,7 +127,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 attempt: 0,
                 sent: 0,
                 retry_at: None,
-                refused_since: None,
+                rejected_since: None,
             }
         });
         for (sender, message) in messages {
@@ -147,7 +147,7 @@ impl<S: SenderHandle> SendQueues<S> {
     }
 
     /// Notes that this node has refused a message instead of queueing it. `session` is `None` for a backend.
-    pub fn refused(
+    pub fn rejected(
         &mut self,
         now: Duration,
         key: &(StreamKey, Source),
@@ -187,7 +187,7 @@ impl<S: SenderHandle> SendQueues<S> {
             let (mut messages, mut bytes) = (Vec::new(), 0);
             for item in send_queue.items.range_mut(index..) {
                 // A part that begins an attempt waits for all before it, which a trace is not worth.
-                let begins_anew = send_queue.refused_since.is_some()
+                let begins_anew = send_queue.rejected_since.is_some()
                     || (item.trace.is_some() && !is_part(&item.message))
                     || item.condition != condition;
                 let fits =
@@ -207,7 +207,7 @@ impl<S: SenderHandle> SendQueues<S> {
             let ticket = Ticket {
                 numbers: send_queue.sent + 1 - messages.len() as u64..send_queue.sent + 1,
                 attempt: send_queue.attempt,
-                refusal: gap.map(Predecessors::refusal),
+                rejection: gap.map(Predecessors::rejection),
                 send_queue: key,
             };
             let append = Append {
@@ -251,10 +251,10 @@ impl<S: SenderHandle> SendQueues<S> {
             let item = &mut send_queue.items[index];
             item.in_flight = item.in_flight.saturating_sub(1);
             item.maybe |= outcome == Outcome::Unknown;
-            let refusal = ticket
-                .refusal
+            let rejection = ticket
+                .rejection
                 .filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
-            let is_lasting = refusal.is_some() || outcome.is_lasting_refusal();
+            let is_lasting = rejection.is_some() || outcome.is_lasting_rejection();
             let is_final = match outcome {
                 Outcome::Done | Outcome::Repeated => true,
                 // A refusal is final only if no owner can have the message from another attempt.
@@ -269,9 +269,9 @@ impl<S: SenderHandle> SendQueues<S> {
             // An owner that is cut off may have accepted the message. But waiting for it would hold up the whole queue.
             let is_unsure = item.maybe && is_lasting;
             if is_final {
-                send_queue.refused_since = None;
+                send_queue.rejected_since = None;
                 if let Some(item) = send_queue.items.remove(index) {
-                    let outcome = refusal.unwrap_or(outcome);
+                    let outcome = rejection.unwrap_or(outcome);
                     let from = (&ticket.send_queue, Some(&item.sender));
                     self.gaps
                         .settle(now, from, (number, &item.message), outcome);
@@ -284,7 +284,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 // The message before this one has its outcome now, so this one is sent again at once.
                 send_queue.sent = send_queue.sent.min(number - 1);
             } else if is_current {
-                let since = *send_queue.refused_since.get_or_insert(now);
+                let since = *send_queue.rejected_since.get_or_insert(now);
                 let pause = (now.saturating_sub(since) / 4).clamp(RETRY_MIN, RETRY_MAX);
                 send_queue.retry_at.get_or_insert(now + pause);
             }
@@ -358,7 +358,7 @@ impl<S: SenderHandle> SendQueues<S> {
                 send_queue.attempt += 1;
                 send_queue.sent = 0;
                 if news {
-                    send_queue.refused_since = Some(now);
+                    send_queue.rejected_since = Some(now);
                 }
             }
             if send_queue.next().is_some() {
@@ -395,7 +395,7 @@ impl<S> SendQueue<S> {
     fn next(&self) -> Option<usize> {
         let index = self.items.partition_point(|item| item.number <= self.sent);
         let message = &self.items.get(index)?.message;
-        let may_follow = || self.refused_since.is_none() && !is_part(message);
+        let may_follow = || self.rejected_since.is_none() && !is_part(message);
         (self.retry_at.is_none() && (index == 0 || may_follow())).then_some(index)
     }
 }

@@ -15,7 +15,7 @@ impl Sender for char {
         None
     }
 
-    fn payer(&self) -> Option<&CpuCounter> {
+    fn account(&self) -> Option<&CpuCounter> {
         None
     }
 }

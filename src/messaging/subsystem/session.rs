@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::Position;
 use ringpost_protocol::client::presence::{ClientEntry, ProfileFields};
@@ -198,13 +198,13 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     }
 
     /// Answers the request `id` with an error.
-    fn fail(&self, id: &str, refusal: impl Into<Refusal>) {
-        let (id, refusal) = (id.into(), refusal.into());
-        self.send_reply(Reply::Failed { id, refusal });
+    fn fail(&self, id: &str, rejection: impl Into<Rejection>) {
+        let (id, rejection) = (id.into(), rejection.into());
+        self.send_reply(Reply::Failed { id, rejection });
     }
 
     /// Closes the session after an error for its client.
-    fn refuse(&self, code: ErrorCode, message: &str, close: CloseCode) {
+    fn reject(&self, code: ErrorCode, message: &str, close: CloseCode) {
         self.close(Close {
             error: Some(code),
             ..Close::new(close.number(), message)
@@ -237,14 +237,14 @@ impl<S: SessionHandle> OpenRequest<S> {
     }
 
     /// Queues an error.
-    pub fn fail(self, refusal: Refusal) {
-        self.session.fail(&self.id, refusal);
+    pub fn fail(self, rejection: Rejection) {
+        self.session.fail(&self.id, rejection);
         self.end();
     }
 
     /// Tells the client that another node did not answer.
     pub fn unanswered(self, message: &'static str) {
-        self.fail(Refusal::new(ErrorCode::Unreachable, message));
+        self.fail(Rejection::new(ErrorCode::Unreachable, message));
     }
 
     /// Ends a request whose reply is queued already.

@@ -7,7 +7,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set, secret_hash};
 use ringpost_chat::{Position, Resume};
@@ -428,18 +428,18 @@ impl Subscriptions {
     pub fn update_lease(
         &mut self,
         leased: &Leased,
-        change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Refusal>,
-    ) -> Option<Result<Lease, Refusal>> {
+        change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Rejection>,
+    ) -> Option<Result<Lease, Rejection>> {
         let status = match leased {
             Leased::Room(room) => self.has_room(room).then(|| self.member_status(room)),
             Leased::Presence(key) => self.is_watching(key).then_some(MemberStatus::NoMember),
         }?;
         let lease = self.leases.get(leased).copied().unwrap_or_default();
-        let changed = change(lease, status).or_else(|refusal| match leased {
+        let changed = change(lease, status).or_else(|rejection| match leased {
             Leased::Presence(key) if self.is_watched_member(key) => {
                 Ok(Lease::new(Basis::Membership, None))
             }
-            _ => Err(refusal),
+            _ => Err(rejection),
         });
         match changed {
             Ok(lease) => self.set_lease(leased, lease),

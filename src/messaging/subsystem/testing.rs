@@ -32,7 +32,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 3_600_000,
     ids_max: 1000,
-    when_full: ringpost_chat::WhenFull::Refuse,
+    when_full: ringpost_chat::WhenFull::Reject,
 };
 
 /// Returns the view that the node `me` has of these members.
@@ -49,7 +49,7 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     });

@@ -11,7 +11,7 @@ pub mod user;
 
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, UserId};
 
 /// Maximum number of messages in one request of a backend.
@@ -28,7 +28,7 @@ pub struct Fault {
     pub status: u16,
     pub code: ErrorCode,
     pub message: String,
-    /// See [`Refusal::retry_after`].
+    /// See [`Rejection::retry_after`].
     pub retry_after: Option<Duration>,
 }
 
@@ -64,11 +64,11 @@ pub fn room_name(name: &str) -> Result<RoomName, Fault> {
     RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
 }
 
-impl From<Refusal> for Fault {
-    fn from(refusal: Refusal) -> Self {
+impl From<Rejection> for Fault {
+    fn from(rejection: Rejection) -> Self {
         Self {
-            retry_after: refusal.retry_after,
-            ..Self::new(refusal.code, refusal.message)
+            retry_after: rejection.retry_after,
+            ..Self::new(rejection.code, rejection.message)
         }
     }
 }

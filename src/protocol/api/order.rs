@@ -16,14 +16,14 @@ pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order<'a> {
     /// A single message. The response is its receipt, with the matching HTTP status.
-    One(Result<Item<'a>, Refused>),
+    One(Result<Item<'a>, Rejected>),
     /// A list, with one item for each user of a message to several. The response is the list of receipts.
-    Many(Vec<Result<Item<'a>, Refused>>),
+    Many(Vec<Result<Item<'a>, Rejected>>),
 }
 
 impl<'a> Order<'a> {
     /// Returns the messages, whether they came in a list or not.
-    pub fn into_items(self) -> Vec<Result<Item<'a>, Refused>> {
+    pub fn into_items(self) -> Vec<Result<Item<'a>, Rejected>> {
         match self {
             Self::One(item) => vec![item],
             Self::Many(items) => items,
@@ -39,7 +39,7 @@ pub struct Item<'a> {
 }
 
 /// The id of a refused message, if it has a usable one, and the reason.
-pub type Refused = (Option<String>, Fault);
+pub type Rejected = (Option<String>, Fault);
 
 /// Parses a body. `message_bytes_max` bounds the text of each message.
 ///
@@ -116,12 +116,12 @@ fn json_of(body: &[u8]) -> Result<&RawValue, Fault> {
 }
 
 /// Parses a message. Also returns its JSON list of users, if it has one. That list does not count in its size.
-fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Refused>, Option<&str>) {
+fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Option<&str>) {
     let BackendMessage { users, message } = parse_of_backend(text);
     let item = match message {
         Err(invalid) => Err((
             invalid.id,
-            Fault::new(invalid.refusal.code, invalid.refusal.message),
+            Fault::new(invalid.rejection.code, invalid.rejection.message),
         )),
         Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
             Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
@@ -146,8 +146,8 @@ fn user_in(raw: &RawValue) -> Result<UserId, Fault> {
 /// # Errors
 /// See [`check_count`]. Nothing is appended then.
 pub fn push_for_users<'a>(
-    items: &mut Vec<Result<Item<'a>, Refused>>,
-    message: &Result<Item<'a>, Refused>,
+    items: &mut Vec<Result<Item<'a>, Rejected>>,
+    message: &Result<Item<'a>, Rejected>,
     users: impl ExactSizeIterator<Item = Result<UserId, Fault>>,
 ) -> Result<(), Fault> {
     check_count(items.len() + users.len())?;
@@ -186,14 +186,14 @@ mod tests {
     use super::*;
     use crate::client::Qos;
 
-    fn one(text: &str) -> Result<Item<'_>, Refused> {
+    fn one(text: &str) -> Result<Item<'_>, Rejected> {
         match parse(text.as_bytes(), 1000) {
             Ok(Order::One(item)) => item,
             other => panic!("{text}: {other:?}"),
         }
     }
 
-    fn refused(text: &str) -> (Option<String>, ErrorCode) {
+    fn rejected(text: &str) -> (Option<String>, ErrorCode) {
         let (id, fault) = one(text).unwrap_err();
         (id, fault.code)
     }
@@ -253,12 +253,12 @@ mod tests {
             ),
             (r"{}", (None, ErrorCode::BadRequest)),
         ] {
-            assert_eq!(refused(text), expected, "{text}");
+            assert_eq!(rejected(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn an_unknown_field_is_refused_by_name_also_in_the_recipient() {
+    fn an_unknown_field_is_rejected_by_name_also_in_the_recipient() {
         for (fields, name) in [
             (r#""to":{"user":"b"},"ttl":5"#, "ttl"),
             (r#""to":{"user":"b"},"Qos":null"#, "Qos"),
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_message_in_a_list_is_refused_for_each_of_its_users() {
+    fn an_invalid_message_in_a_list_is_rejected_for_each_of_its_users() {
         let list = format!("[{}]", to(r#"{"users":["b","c"]},"ttl":5"#));
         let Ok(Order::Many(items)) = parse(list.as_bytes(), 1000) else {
             panic!("not a list");
@@ -350,7 +350,7 @@ mod tests {
         };
         assert!(one(&text(1000)).is_ok());
         let too_large = (Some("1".to_owned()), ErrorCode::TooLarge);
-        assert_eq!(refused(&text(1001)), too_large);
+        assert_eq!(rejected(&text(1001)), too_large);
     }
 
     #[test]
@@ -360,18 +360,18 @@ mod tests {
             panic!("not a list");
         };
         assert!(items[0].is_ok());
-        let refused = items[1..].iter().map(|item| {
+        let rejected = items[1..].iter().map(|item| {
             let (id, fault) = item.as_ref().unwrap_err();
             (id.as_deref(), fault.code)
         });
         let bad = ErrorCode::BadRequest;
-        let refused: Vec<_> = refused.collect();
-        assert_eq!(refused, [(None, bad), (Some("3"), bad), (None, bad)]);
+        let rejected: Vec<_> = rejected.collect();
+        assert_eq!(rejected, [(None, bad), (Some("3"), bad), (None, bad)]);
         assert_eq!(parse(b"[]", 1000), Ok(Order::Many(Vec::new())));
     }
 
     #[test]
-    fn a_list_that_is_too_long_and_invalid_json_are_refused_as_a_whole() {
+    fn a_list_that_is_too_long_and_invalid_json_are_rejected_as_a_whole() {
         let list = |count: usize| format!("[{}]", vec!["1"; count].join(","));
         assert!(parse(list(BATCH_MESSAGES_MAX).as_bytes(), 1000).is_ok());
         let longer = list(BATCH_MESSAGES_MAX + 1);

@@ -54,7 +54,7 @@ pub fn error(fault: &Fault) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_base::error::{ErrorCode, Refusal};
+    use ringpost_base::error::{ErrorCode, Rejection};
     use ringpost_base::id::{RoomName, UserId};
 
     use super::*;
@@ -72,7 +72,7 @@ mod tests {
             duplicate: true,
         };
         let offline = Receipt::from(ErrorCode::Offline);
-        let bad = Receipt::from(Refusal::new(ErrorCode::BadRequest, "no"));
+        let bad = Receipt::from(Rejection::new(ErrorCode::BadRequest, "no"));
         let id = |id: &str| Some(id.to_owned());
         let all = [
             (id("a"), accepted),

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_with_a_waiting_time_has_it_in_whole_seconds_as_retry_after() {
+    fn a_rejection_with_a_waiting_time_has_it_in_whole_seconds_as_retry_after() {
         let mut fault = Fault::from(ErrorCode::RateLimited);
         assert_eq!(fault.clone().into_response().headers()["retry-after"], "1");
         fault.retry_after = Some(Duration::from_millis(2001));

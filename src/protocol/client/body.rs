@@ -3,7 +3,7 @@
 //! Without them one message could block an inbox: a recipient that cannot parse it
 //! never acknowledges it, and gets it first on every connection.
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::util::json_text::string_end;
 use serde_json::value::RawValue;
 
@@ -27,7 +27,7 @@ pub enum BodyError {
     LongName,
 }
 
-impl From<BodyError> for Refusal {
+impl From<BodyError> for Rejection {
     fn from(error: BodyError) -> Self {
         Self::new(ErrorCode::BadRequest, error.to_string())
     }

@@ -7,7 +7,7 @@ mod position;
 pub mod proto;
 mod tags;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::StreamKey;
 
 use super::request::{checked_room, checked_user};
@@ -33,7 +33,7 @@ pub fn channel_of(stream: &StreamKey) -> String {
 }
 
 /// Returns the stream of a channel. Fails if the name is not that of a user or room.
-pub fn stream_of(channel: &str) -> Result<StreamKey, Refusal> {
+pub fn stream_of(channel: &str) -> Result<StreamKey, Rejection> {
     match channel.strip_prefix(INBOX) {
         Some(user) => checked_user(user).map(StreamKey::Inbox),
         None => checked_room(channel).map(StreamKey::Room),

@@ -5,9 +5,9 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_chat::{Data, MEMBER_DATA_BYTES_MAX, Position, Prefs, Rights, Version};
+use ringpost_chat::{Data, MEMBER_DATA_BYTES_MAX, Permissions, Position, Prefs, Version};
 
 use super::message::StoredMessage;
 
@@ -27,8 +27,8 @@ pub(super) const START_BYTES: usize = 50;
 /// What a member may do and see. For a user who is already a member, `None` keeps the present value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberOptions {
-    /// Whether the member may send. Default for a new member: [`Rights::ReadWrite`].
-    pub rights: Option<Rights>,
+    /// Whether the member may send. Default for a new member: [`Permissions::ReadWrite`].
+    pub permissions: Option<Permissions>,
     /// Whether the member sees the messages from before its membership. Default for a new member: true.
     pub history: Option<bool>,
     /// What all members learn about this one, such as a name: at most 1 KiB. It replaces the present data as a whole.
@@ -53,10 +53,10 @@ impl MemberUpdate {
         mut add: Vec<UserId>,
         mut remove: Vec<UserId>,
         options: MemberOptions,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Rejection> {
         if add.len() + remove.len() > ENTRIES_MAX as usize {
             let message = format!("at most {ENTRIES_MAX} users in one request");
-            return Err(Refusal::new(ErrorCode::TooLarge, message));
+            return Err(Rejection::new(ErrorCode::TooLarge, message));
         }
         if options
             .data
@@ -65,13 +65,13 @@ impl MemberUpdate {
         {
             let message =
                 format!("the `data` of a member may have at most {MEMBER_DATA_BYTES_MAX} bytes");
-            return Err(Refusal::new(ErrorCode::TooLarge, message));
+            return Err(Rejection::new(ErrorCode::TooLarge, message));
         }
         for users in [&mut add, &mut remove] {
             users.sort_unstable();
             users.dedup();
         }
-        let bad = |message| Err(Refusal::new(ErrorCode::BadRequest, message));
+        let bad = |message| Err(Rejection::new(ErrorCode::BadRequest, message));
         if let Some(user) = add.iter().find(|user| user.is_reserved()) {
             return bad(format!(
                 "{user} cannot be a member: the id is reserved for anonymous clients or for backends"
@@ -104,10 +104,10 @@ impl MemberUpdate {
 }
 
 /// Returns the name of rights in JSON.
-pub const fn name_of(rights: Rights) -> &'static str {
-    match rights {
-        Rights::Read => "r",
-        Rights::ReadWrite => "rw",
+pub const fn name_of(permissions: Permissions) -> &'static str {
+    match permissions {
+        Permissions::Read => "r",
+        Permissions::ReadWrite => "rw",
     }
 }
 
@@ -117,7 +117,7 @@ pub struct Member {
     /// The member's id.
     pub user: UserId,
     /// Whether the member may send.
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The member has read the messages up to here.
     pub read: Position,
     /// What a backend has said about the member.
@@ -271,7 +271,7 @@ pub struct Conversation {
     /// The name of the room.
     pub room: RoomName,
     /// Whether the member may send.
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// Number of messages after `read`, also those that are no longer stored.
     pub unread: u64,
     /// Number of those that mention the member.
@@ -339,7 +339,7 @@ mod tests {
                 .collect()
         };
         let update = MemberUpdate::new(users(add), users(remove), MemberOptions::default());
-        update.map_err(|refusal| refusal.code)
+        update.map_err(|rejection| rejection.code)
     }
 
     #[test]

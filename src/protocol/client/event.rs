@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::{Data, Position, Prefs};
 use serde::Serialize;
@@ -126,12 +126,18 @@ pub enum Event {
         after_ms: Option<u64>,
     },
     /// A request without an id has failed.
-    Error(Refusal),
+    Error(Rejection),
     /// The session was removed from a room. With the code
     /// [`Unknown`](ringpost_base::error::ErrorCode::Unknown) it is still there, but may have missed messages.
-    RoomError { room: RoomName, refusal: Refusal },
+    RoomError {
+        room: RoomName,
+        rejection: Rejection,
+    },
     /// The session has lost a presence subscription.
-    PresenceError { key: StreamKey, refusal: Refusal },
+    PresenceError {
+        key: StreamKey,
+        rejection: Rejection,
+    },
     /// The client has all messages of a quiet stream up to a position, which stays valid for about `valid_ms` milliseconds.
     Position {
         stream: StreamKey,
@@ -176,9 +182,9 @@ impl Event {
             Self::TokenExpiring { .. } | Self::ExpiryChanged { .. } => 0,
             Self::KeptAsMember(room) => room.as_str().len(),
             Self::Redirect { url, .. } => url.len(),
-            Self::Error(refusal) => refusal.message.len(),
-            Self::RoomError { room, refusal } => room.as_str().len() + refusal.message.len(),
-            Self::PresenceError { key, refusal } => key.as_str().len() + refusal.message.len(),
+            Self::Error(rejection) => rejection.message.len(),
+            Self::RoomError { room, rejection } => room.as_str().len() + rejection.message.len(),
+            Self::PresenceError { key, rejection } => key.as_str().len() + rejection.message.len(),
             Self::Position { stream, .. } => stream.as_str().len(),
             Self::EventsDropped => EVENTS_DROPPED.len(),
         };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::UserId;
 use ringpost_chat::Mentions;
 
@@ -15,14 +15,14 @@ impl MentionList {
     ///
     /// # Errors
     /// [`ErrorCode::TooLarge`] for more than 50.
-    pub fn new(users: &[UserId]) -> Result<Self, Refusal> {
+    pub fn new(users: &[UserId]) -> Result<Self, Rejection> {
         let users: indexmap::IndexSet<_> = users.iter().map(UserId::as_str).collect();
         if users.len() > Mentions::USERS_MAX {
             let message = format!(
                 "a message may mention at most {} users",
                 Mentions::USERS_MAX
             );
-            return Err(Refusal::new(ErrorCode::TooLarge, message));
+            return Err(Rejection::new(ErrorCode::TooLarge, message));
         }
         Ok(Self(Vec::from_iter(users).join("\n").into()))
     }

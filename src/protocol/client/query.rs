@@ -7,7 +7,7 @@ use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{OFFSET_END, Resume, is_epoch};
 
 use super::redirect::RedirectMode;
-use crate::websocket::handshake::Rejection;
+use crate::websocket::handshake::HandshakeError;
 
 /// Parameters that a redirect drops: they are for one node only, or secret.
 const DROPPED: [&str; 4] = ["redirect", "token", "hop", "ticket"];
@@ -33,7 +33,7 @@ pub struct Query {
 impl Query {
     /// Parses the text after the `?`. Refuses a broken escape or UTF-8 in any parameter, and a known parameter that is
     /// repeated or has an invalid value. The message quotes no value, since it may be a token.
-    pub fn parse(raw: &str) -> Result<Self, Rejection> {
+    pub fn parse(raw: &str) -> Result<Self, HandshakeError> {
         let mut query = Self::default();
         let (mut epoch, mut offset) = (None, None);
         for pair in raw.split('&') {
@@ -76,7 +76,7 @@ impl Query {
     }
 
     /// Returns the decoded value of the first parameter with this name. Refuses a broken escape or UTF-8 in that value.
-    pub fn parameter(raw: &str, name: &str) -> Result<Option<Bytes>, Rejection> {
+    pub fn parameter(raw: &str, name: &str) -> Result<Option<Bytes>, HandshakeError> {
         let mut pairs = raw.split('&').filter_map(|pair| pair.split_once('='));
         let value = pairs.find_map(|(key, value)| (key == name).then(|| decode(value)));
         Ok(value.transpose()?.map(Bytes::from))
@@ -112,18 +112,18 @@ fn without(raw: &str, dropped: &[&str]) -> String {
     onward + "hop=1"
 }
 
-fn bad(message: impl Into<String>) -> Rejection {
-    Rejection::new(400, message)
+fn bad(message: impl Into<String>) -> HandshakeError {
+    HandshakeError::new(400, message)
 }
 
-fn read_offset(value: &str) -> Result<u64, Rejection> {
+fn read_offset(value: &str) -> Result<u64, HandshakeError> {
     let offset = value.parse().ok().filter(|_| !value.starts_with('+'));
     let offset = offset.filter(|offset| *offset < OFFSET_END);
     offset.ok_or_else(|| bad("`offset` must be a number below 2^53"))
 }
 
 /// Decodes a name or value. `percent_encoding` would keep broken escapes as they are, so they are refused here.
-fn decode(text: &str) -> Result<String, Rejection> {
+fn decode(text: &str) -> Result<String, HandshakeError> {
     let is_escape = |after: &str| {
         let digits = after.as_bytes().first_chunk::<2>();
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))

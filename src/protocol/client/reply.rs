@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, MessageState, Refusal};
+use ringpost_base::error::{ErrorCode, MessageState, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -46,9 +46,9 @@ pub enum Receipt {
         code: ErrorCode,
         /// Description for people.
         message: Cow<'static, str>,
-        /// See [`Refusal::retry_after`].
+        /// See [`Rejection::retry_after`].
         retry_after: Option<Duration>,
-        /// See [`Refusal::state`].
+        /// See [`Rejection::state`].
         state: Option<MessageState>,
     },
 }
@@ -63,20 +63,20 @@ impl Receipt {
     }
 }
 
-impl From<Refusal> for Receipt {
-    fn from(refusal: Refusal) -> Self {
+impl From<Rejection> for Receipt {
+    fn from(rejection: Rejection) -> Self {
         Self::Failed {
-            code: refusal.code,
-            message: refusal.message,
-            retry_after: refusal.retry_after,
-            state: refusal.state,
+            code: rejection.code,
+            message: rejection.message,
+            retry_after: rejection.retry_after,
+            state: rejection.state,
         }
     }
 }
 
 impl From<ErrorCode> for Receipt {
     fn from(code: ErrorCode) -> Self {
-        Refusal::from(code).into()
+        Rejection::from(code).into()
     }
 }
 
@@ -84,7 +84,7 @@ impl From<ErrorCode> for Receipt {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinedRoom {
     pub room: RoomName,
-    pub outcome: Result<Start, Refusal>,
+    pub outcome: Result<Start, Rejection>,
 }
 
 /// The answer to the request `id`. docs/reference/client-protocol.md describes the fields.
@@ -93,15 +93,15 @@ pub enum Reply {
     /// The same outcome for one or more messages.
     Receipts { ids: RequestIds, receipt: Receipt },
     /// Any request has failed.
-    Failed { id: RequestId, refusal: Refusal },
+    Failed { id: RequestId, rejection: Rejection },
     /// A call has failed. It must not be repeated after [`ErrorCode::Unknown`], because nothing recognises a repeat.
-    CallFailed { id: RequestId, refusal: Refusal },
+    CallFailed { id: RequestId, rejection: Rejection },
     /// The token in a request has expired. The client may get another one and try again.
-    TokenExpired { id: RequestId, refusal: Refusal },
+    TokenExpired { id: RequestId, rejection: Rejection },
     /// A `join` has failed, because the session or its user would be in too many rooms.
-    OverLimit { id: RequestId, refusal: Refusal },
+    OverLimit { id: RequestId, rejection: Rejection },
     /// A request for history or presence has failed, because a rule gives that to nobody.
-    TurnedOff { id: RequestId, refusal: Refusal },
+    TurnedOff { id: RequestId, rejection: Rejection },
     /// The session is in the one room that it has named.
     Joined { id: RequestId, start: Start },
     /// The outcomes for a list of rooms, in the order of the request.
@@ -196,11 +196,11 @@ impl Reply {
             | Self::Left { .. }
             | Self::Renewed { .. }
             | Self::Pong { .. } => 0,
-            Self::Failed { refusal, .. }
-            | Self::CallFailed { refusal, .. }
-            | Self::OverLimit { refusal, .. }
-            | Self::TurnedOff { refusal, .. }
-            | Self::TokenExpired { refusal, .. } => DETAIL_BYTES + refusal.message.len(),
+            Self::Failed { rejection, .. }
+            | Self::CallFailed { rejection, .. }
+            | Self::OverLimit { rejection, .. }
+            | Self::TurnedOff { rejection, .. }
+            | Self::TokenExpired { rejection, .. } => DETAIL_BYTES + rejection.message.len(),
             Self::Joined { .. } => DETAIL_BYTES,
             Self::JoinedAll {
                 rooms,
@@ -247,7 +247,7 @@ impl JoinedRoom {
             .outcome
             .as_ref()
             .err()
-            .map_or(0, |refusal| refusal.message.len());
+            .map_or(0, |rejection| rejection.message.len());
         ENTRY_BYTES + DETAIL_BYTES + self.room.as_str().len() + error
     }
 }

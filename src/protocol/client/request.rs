@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_base::util::json_text::unescaped;
@@ -373,7 +373,7 @@ impl<'a> SendRequest<'a> {
 pub(super) const NO_ADDITION: &str = "`text` must be a string, and `parts` a list of objects";
 
 /// Checks the `timeout_s` of an open message.
-pub fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Refusal> {
+pub fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Rejection> {
     let rule = || {
         bad(format!(
             "`timeout_s` must be 1 to {}",
@@ -384,7 +384,7 @@ pub fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Refusal> {
 }
 
 /// Checks the id of the message that a change is about.
-pub fn checked_target(id: &str) -> Result<RequestId, Refusal> {
+pub fn checked_target(id: &str) -> Result<RequestId, Rejection> {
     let rule = || {
         bad(format!(
             "`target` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes"
@@ -394,7 +394,7 @@ pub fn checked_target(id: &str) -> Result<RequestId, Refusal> {
 }
 
 /// Checks the sender and the id of the message that a page is to be around.
-pub fn checked_around(from: &str, id: &str) -> Result<MessageName, Refusal> {
+pub fn checked_around(from: &str, id: &str) -> Result<MessageName, Rejection> {
     if !is_request_id(id) {
         let rule = format!("the id of a message has 1 to {REQUEST_ID_BYTES_MAX} bytes");
         return Err(bad(rule));
@@ -403,7 +403,7 @@ pub fn checked_around(from: &str, id: &str) -> Result<MessageName, Refusal> {
 }
 
 /// Checks the name of a reaction, and returns the body of its request.
-pub fn checked_reaction(name: &str) -> Result<String, Refusal> {
+pub fn checked_reaction(name: &str) -> Result<String, Rejection> {
     let rule = || {
         bad(format!(
             "`name` must be a string of 1 to {REACTION_NAME_BYTES_MAX} bytes, without control characters"
@@ -485,7 +485,7 @@ pub struct JoinRoom {
     /// A JSON value of at most [`JOIN_DATA_BYTES_MAX`] bytes for the backend, if that decides who may join.
     pub data: Option<Arc<str>>,
     /// Why the client may not join the room. The access check sets it.
-    pub refused: Option<Refusal>,
+    pub rejected: Option<Rejection>,
     pub presence: JoinPresence,
     /// The client has not asked for the room, but gets it because its user is a member.
     pub is_conversation: bool,
@@ -498,7 +498,7 @@ impl JoinRoom {
             room,
             since,
             data: None,
-            refused: None,
+            rejected: None,
             presence: JoinPresence::default(),
             is_conversation: false,
         }
@@ -524,7 +524,7 @@ pub struct Call<'a> {
 }
 
 /// Checks the name of a [`Call`]'s method.
-pub fn checked_method(method: Cow<'_, str>) -> Result<Cow<'_, str>, Refusal> {
+pub fn checked_method(method: Cow<'_, str>) -> Result<Cow<'_, str>, Rejection> {
     if method.len() > METHOD_BYTES_MAX {
         return Err(bad(format!(
             "`method` must have at most {METHOD_BYTES_MAX} bytes"
@@ -539,17 +539,17 @@ pub struct InvalidRequest {
     /// The id for the answer, if there is a usable one.
     pub id: Option<String>,
     /// The answer.
-    pub refusal: Refusal,
+    pub rejection: Rejection,
     /// The message does not even look like a request, so the client may be speaking another protocol.
     pub is_malformed: bool,
 }
 
 impl InvalidRequest {
     /// Describes a request with a wrong field.
-    pub fn new(id: Option<String>, refusal: Refusal) -> Self {
+    pub fn new(id: Option<String>, rejection: Rejection) -> Self {
         Self {
             id,
-            refusal,
+            rejection,
             is_malformed: false,
         }
     }
@@ -558,7 +558,7 @@ impl InvalidRequest {
     pub fn malformed(message: &'static str) -> Self {
         Self {
             id: None,
-            refusal: bad(message),
+            rejection: bad(message),
             is_malformed: true,
         }
     }
@@ -590,17 +590,17 @@ pub fn check_qos(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static 
 }
 
 /// Checks the name of a user in a request.
-pub fn checked_user(name: &str) -> Result<UserId, Refusal> {
+pub fn checked_user(name: &str) -> Result<UserId, Rejection> {
     UserId::new(name).map_err(|why| bad(format!("not a user id: {why}")))
 }
 
 /// Checks the name of a room in a request.
-pub fn checked_room(name: &str) -> Result<RoomName, Refusal> {
+pub fn checked_room(name: &str) -> Result<RoomName, Rejection> {
     RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
 }
 
 /// Checks a position in a request.
-pub(crate) fn checked_position(epoch: &str, offset: u64) -> Result<Resume, Refusal> {
+pub(crate) fn checked_position(epoch: &str, offset: u64) -> Result<Resume, Rejection> {
     if !is_epoch(epoch) {
         return Err(bad(
             "`epoch` must be a string of 1 to 64 of A-Z a-z 0-9 _ -",
@@ -613,6 +613,6 @@ pub(crate) fn checked_position(epoch: &str, offset: u64) -> Result<Resume, Refus
 }
 
 /// Returns the refusal of a request that is not well formed.
-pub(super) fn bad(message: impl Into<Cow<'static, str>>) -> Refusal {
-    Refusal::new(ErrorCode::BadRequest, message)
+pub(super) fn bad(message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new(ErrorCode::BadRequest, message)
 }

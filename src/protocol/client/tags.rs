@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 
 /// Maximum size of a message's tags as a JSON object, in bytes. An estimate: tags
 /// name and classify a message, and its data is in the body.
@@ -21,18 +21,18 @@ impl Tags {
     ///
     /// # Errors
     /// [`ErrorCode::TooLarge`] above [`TAGS_BYTES_MAX`]. [`ErrorCode::BadRequest`] for a name that begins with `ringpost.`.
-    pub fn new(tags: &BTreeMap<String, String>) -> Result<Self, Refusal> {
+    pub fn new(tags: &BTreeMap<String, String>) -> Result<Self, Rejection> {
         if tags.is_empty() {
             return Ok(Self::default());
         }
         if tags.keys().any(|name| name.starts_with(RESERVED_PREFIX)) {
             let message = format!("names of tags that begin with `{RESERVED_PREFIX}` are reserved");
-            return Err(Refusal::new(ErrorCode::BadRequest, message));
+            return Err(Rejection::new(ErrorCode::BadRequest, message));
         }
         let json = serde_json::to_string(tags).expect("a map of strings has a JSON form");
         if json.len() > TAGS_BYTES_MAX {
             let message = format!("the tags may have at most {TAGS_BYTES_MAX} bytes");
-            return Err(Refusal::new(ErrorCode::TooLarge, message));
+            return Err(Rejection::new(ErrorCode::TooLarge, message));
         }
         Ok(Self(Some(json.into())))
     }
@@ -52,13 +52,13 @@ mod tests {
         let tags = |bytes| Tags::new(&[("a".to_owned(), "v".repeat(bytes))].into());
         assert_eq!(tags(1).unwrap().as_str(), r#"{"a":"v"}"#);
         assert!(tags(TAGS_BYTES_MAX - 8).is_ok());
-        let refusal = tags(TAGS_BYTES_MAX - 7).unwrap_err();
-        assert_eq!(refusal.code, ErrorCode::TooLarge);
+        let rejection = tags(TAGS_BYTES_MAX - 7).unwrap_err();
+        assert_eq!(rejection.code, ErrorCode::TooLarge);
         assert_eq!(Tags::new(&BTreeMap::new()), Ok(Tags::default()));
     }
 
     #[test]
-    fn the_names_of_the_nodes_own_tags_are_refused() {
+    fn the_names_of_the_nodes_own_tags_are_rejected() {
         let tags = Tags::new(&[("ringpost.type".to_owned(), "changed".to_owned())].into());
         assert_eq!(tags.unwrap_err().code, ErrorCode::BadRequest);
     }

@@ -25,7 +25,8 @@ pub enum ActivityKind {
     /// A transient message was sent on towards its recipients.
     Sent,
     /// A message, another request or a login has failed.
-    Refused,
+    #[serde(rename = "refused")]
+    Rejected,
     /// A message is being written to a client's connection.
     Delivered,
     /// A client has missed a transient message, because it reads too slowly.
@@ -81,7 +82,7 @@ impl<'a> Observation<'a> {
     }
 
     /// Adds the reason for a refusal.
-    pub fn with_refusal(self, code: ErrorCode, why: &'a str) -> Self {
+    pub fn with_rejection(self, code: ErrorCode, why: &'a str) -> Self {
         let (code, detail) = (Some(code), Some(why));
         Self {
             code,

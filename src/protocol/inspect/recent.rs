@@ -145,7 +145,7 @@ mod tests {
         StreamKey::Inbox(UserId::new(name).unwrap())
     }
 
-    fn refuse(recent: &mut RecentActivity, from: &str, to: &str, at: u64) {
+    fn reject(recent: &mut RecentActivity, from: &str, to: &str, at: u64) {
         let (to, node) = (user(to), NodeId::new("n1").unwrap());
         let seen = Observation {
             from: Some(from),
@@ -154,7 +154,7 @@ mod tests {
         };
         recent.push(
             user(from),
-            seen.to_activity(ActivityKind::Refused, &node, at),
+            seen.to_activity(ActivityKind::Rejected, &node, at),
             Duration::from_millis(at),
         );
     }
@@ -162,22 +162,24 @@ mod tests {
     #[test]
     fn repeats_are_counted_and_a_greedy_sender_replaces_only_its_own_entries() {
         let mut recent = RecentActivity::default();
-        (1..=3).for_each(|at| refuse(&mut recent, "alice", "bob", at));
-        (0..2 * ENTRIES_MAX).for_each(|to| refuse(&mut recent, "eve", &to.to_string(), 4));
+        (1..=3).for_each(|at| reject(&mut recent, "alice", "bob", at));
+        (0..2 * ENTRIES_MAX).for_each(|to| reject(&mut recent, "eve", &to.to_string(), 4));
         let found = recent.about(&user("bob"));
         assert_eq!((found.len(), found[0].at, found[0].count), (1, 3, Some(3)));
         assert_eq!(recent.about(&user("eve")).len(), ACCOUNT_ENTRIES_MAX);
     }
 
     #[test]
-    fn many_refusals_with_offline_hide_no_other_refusal_and_no_close() {
+    fn many_rejections_with_offline_hide_no_other_rejection_and_no_close() {
         let (node, seen) = (NodeId::new("n1").unwrap(), Observation::default());
-        let refusal = |code, at| {
-            let seen = seen.with_refusal(code, "why");
-            seen.to_activity(ActivityKind::Refused, &node, at)
+        let rejection = |code, at| {
+            let seen = seen.with_rejection(code, "why");
+            seen.to_activity(ActivityKind::Rejected, &node, at)
         };
-        let mut entries: Vec<_> = (2..100).map(|at| refusal(ErrorCode::Offline, at)).collect();
-        entries.push(refusal(ErrorCode::InboxFull, 1));
+        let mut entries: Vec<_> = (2..100)
+            .map(|at| rejection(ErrorCode::Offline, at))
+            .collect();
+        entries.push(rejection(ErrorCode::InboxFull, 1));
         entries.push(seen.to_activity(ActivityKind::Closed, &node, 0));
         keep_latest(&mut entries);
         let times: Vec<_> = entries.iter().map(|activity| activity.at).collect();
@@ -188,8 +190,8 @@ mod tests {
     fn entries_go_when_they_are_too_many_too_old_or_forgotten() {
         let mut recent = RecentActivity::default();
         let sizes = |recent: &RecentActivity| [recent.entries.len(), recent.accounts.len()];
-        (0..ENTRIES_MAX).for_each(|from| refuse(&mut recent, &from.to_string(), "bob", 0));
-        refuse(&mut recent, "alice", "carol", 1);
+        (0..ENTRIES_MAX).for_each(|from| reject(&mut recent, &from.to_string(), "bob", 0));
+        reject(&mut recent, "alice", "carol", 1);
         assert_eq!(sizes(&recent), [ENTRIES_MAX; 2]);
         assert_eq!(recent.about(&user("0")), []);
         assert_eq!(recent.about(&user("bob")).len(), REPORTED_MAX);

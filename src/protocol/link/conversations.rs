@@ -4,7 +4,7 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_chat::{Data, MessageKey, Position, Prefs, Rights, Version};
+use ringpost_chat::{Data, MessageKey, Permissions, Position, Prefs, Version};
 
 use crate::client::StoredMessage;
 use crate::client::conversation::{
@@ -137,7 +137,7 @@ pub struct IndexWrite {
     pub user: UserId,
     pub room: RoomName,
     /// `None` if the user was removed.
-    pub rights: Option<Rights>,
+    pub permissions: Option<Permissions>,
     /// The version of the membership in its room.
     pub version: Version,
 }
@@ -145,7 +145,7 @@ pub struct IndexWrite {
 /// A room as one of its members sees it; see [`Conversation`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoomSummary {
-    pub rights: Rights,
+    pub permissions: Permissions,
     pub unread: u64,
     pub mentions: u64,
     pub data: Data,
@@ -180,7 +180,7 @@ impl RoomSummary {
     pub fn into_conversation(self, room: RoomName) -> Conversation {
         Conversation {
             room,
-            rights: self.rights,
+            permissions: self.permissions,
             unread: self.unread,
             mentions: self.mentions,
             data: self.data,

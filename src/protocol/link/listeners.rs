@@ -1,13 +1,13 @@
 //! What the node of a member's session learns from the owners of the user and of the user's rooms.
 
 use ringpost_base::id::{RoomName, UserId};
-use ringpost_chat::{Data, Membership, Offset, Position, Prefs, Rights, Version};
+use ringpost_chat::{Data, Membership, Offset, Permissions, Position, Prefs, Version};
 use ringpost_replication::{MemberChange, MemberChangeKind};
 
 /// What a session needs to know of a membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberGrant {
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The version at which the membership began. A later one is another membership.
     pub since: Version,
     /// The member may not see the messages before `since`.
@@ -28,7 +28,7 @@ impl MemberGrant {
 impl From<Membership> for MemberGrant {
     fn from(membership: Membership) -> Self {
         Self {
-            rights: membership.rights,
+            permissions: membership.permissions,
             since: membership.since,
             hides_history: membership.hides_history,
         }
@@ -112,7 +112,7 @@ impl From<MemberChange> for MemberEvent {
     fn from(MemberChange { offset, user, kind }: MemberChange) -> Self {
         let kind = match kind {
             MemberChangeKind::Added(_) => UpdateKind::Added,
-            MemberChangeKind::Rights(_) => UpdateKind::Terms,
+            MemberChangeKind::Permissions(_) => UpdateKind::Terms,
             MemberChangeKind::Removed(_) => UpdateKind::Removed,
             MemberChangeKind::Read(read) => UpdateKind::Read(read),
             MemberChangeKind::Data => UpdateKind::Data,
@@ -148,7 +148,7 @@ pub struct Announcement {
     pub user: UserId,
     pub room: RoomName,
     /// `None` for a removal.
-    pub rights: Option<Rights>,
+    pub permissions: Option<Permissions>,
     /// The version of the change in the room.
     pub version: Version,
 }

@@ -386,12 +386,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_refuses_a_request() {
+    fn a_full_queue_rejects_a_request() {
         let mut link: Link<u8> = Link::new(1, 10);
         // An empty queue accepts a request of any size. Otherwise a large one could never be sent.
         link.push(ask("user"), Some(6), Instant::now()).unwrap();
-        let refused = link.push(ask("u"), Some(7), Instant::now());
-        assert_eq!(refused, Err(Some(7)));
+        let rejected = link.push(ask("u"), Some(7), Instant::now());
+        assert_eq!(rejected, Err(Some(7)));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
-use ringpost_chat::{MessageKey, Rights, Version};
+use ringpost_chat::{MessageKey, Permissions, Version};
 
 use super::field::{ensure, number, optional, required};
 use super::proto::{reply, step, step_answer};
@@ -36,15 +36,15 @@ impl Wire for Steps {
     }
 }
 
-fn may_write(rights: Rights) -> bool {
-    rights == Rights::ReadWrite
+fn may_write(permissions: Permissions) -> bool {
+    permissions == Permissions::ReadWrite
 }
 
-fn rights(may_write: bool) -> Rights {
+fn permissions(may_write: bool) -> Permissions {
     if may_write {
-        Rights::ReadWrite
+        Permissions::ReadWrite
     } else {
-        Rights::Read
+        Permissions::Read
     }
 }
 
@@ -69,7 +69,7 @@ impl Wire for Step {
                 room: room.into_proto(),
                 add: update.added().to_vec().into_proto(),
                 remove: update.removed().to_vec().into_proto(),
-                may_write: update.options().rights.map(may_write),
+                may_write: update.options().permissions.map(may_write),
                 shows_history: update.options().history,
                 data: update.options().data.clone().map(Wire::into_proto),
                 above: above.into_proto(),
@@ -124,7 +124,7 @@ impl Wire for Step {
         Ok(match proto.kind.ok_or(WireError::UnknownKind("step"))? {
             step::Kind::Update(request) => {
                 let options = MemberOptions {
-                    rights: request.may_write.map(rights),
+                    permissions: request.may_write.map(permissions),
                     history: request.shows_history,
                     data: optional(request.data)?,
                 };
@@ -196,7 +196,7 @@ impl Wire for IndexWrite {
         step::Index {
             user: self.user.into_proto(),
             room: self.room.into_proto(),
-            may_write: self.rights.map(may_write),
+            may_write: self.permissions.map(may_write),
             version: self.version.into_proto(),
         }
     }
@@ -205,7 +205,7 @@ impl Wire for IndexWrite {
         Ok(Self {
             user: Wire::from_proto(proto.user)?,
             room: Wire::from_proto(proto.room)?,
-            rights: proto.may_write.map(rights),
+            permissions: proto.may_write.map(permissions),
             version: Wire::from_proto(proto.version)?,
         })
     }
@@ -284,7 +284,7 @@ impl Wire for Member {
     fn into_proto(self) -> Self::Proto {
         step_answer::Member {
             user: self.user.into_proto(),
-            may_write: may_write(self.rights),
+            may_write: may_write(self.permissions),
             read: Some(self.read.into_proto()),
             data: self.data.into_proto(),
         }
@@ -293,7 +293,7 @@ impl Wire for Member {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             user: Wire::from_proto(proto.user)?,
-            rights: rights(proto.may_write),
+            permissions: permissions(proto.may_write),
             read: required(proto.read)?,
             data: Wire::from_proto(proto.data)?,
         })
@@ -312,7 +312,7 @@ impl Wire for RoomSummary {
             message: self.last.map(|last| last.message.into_proto()),
         });
         step_answer::Summary {
-            may_write: may_write(self.rights),
+            may_write: may_write(self.permissions),
             unread: self.unread,
             mentions: self.mentions,
             data: self.data.into_proto(),
@@ -327,7 +327,7 @@ impl Wire for RoomSummary {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let mut summary = Self {
-            rights: rights(proto.may_write),
+            permissions: permissions(proto.may_write),
             unread: number(proto.unread)?,
             mentions: number(proto.mentions)?,
             data: Wire::from_proto(proto.data)?,

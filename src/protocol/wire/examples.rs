@@ -11,9 +11,10 @@ use ringpost_chat::{
     Entry, Epoch, EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord,
     KeptOperation, Key, KeyedEntry, MemberDetails, MembershipRecord, Mentions, Message,
     MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset,
-    Operation, Part, Position, Prefs, Process, Reaction, Reactions, RecordLocation, Recount,
-    Resume, Rights, Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta,
-    Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
+    Operation, Part, Permissions, Position, Prefs, Process, Reaction, Reactions, RecordLocation,
+    Recount, Resume, Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped,
+    SnapshotMeta, Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version,
+    Versioned,
 };
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
@@ -238,7 +239,7 @@ fn steps() -> [(&'static str, Request); 3] {
     let room = || RoomName::new("lobby").unwrap();
     let options = MemberOptions {
         data: Some(data()),
-        rights: Some(Rights::Read),
+        permissions: Some(Permissions::Read),
         history: Some(false),
     };
     let update = MemberUpdate::new(vec![user("alice")], vec![user("bob")], options);
@@ -289,7 +290,7 @@ fn steps() -> [(&'static str, Request); 3] {
         Step::Index(IndexWrite {
             user: user("bob"),
             room: room(),
-            rights: Some(Rights::ReadWrite),
+            permissions: Some(Permissions::ReadWrite),
             version: VERSION,
         }),
         Step::Rooms(user("bob")),
@@ -327,11 +328,11 @@ fn inspections() -> [Inspection; 7] {
 }
 
 fn step_results() -> Answer {
-    let (rights, read) = (Rights::ReadWrite, position(4));
+    let (permissions, read) = (Permissions::ReadWrite, position(4));
     let member = Member {
         data: data(),
         user: user("bob"),
-        rights,
+        permissions,
         read,
     };
     let summary = RoomSummary {
@@ -339,7 +340,7 @@ fn step_results() -> Answer {
         data: data(),
         prefs: prefs(),
         data_bytes: 18,
-        rights,
+        permissions,
         unread: 300,
         read,
         top: position(21),
@@ -567,7 +568,7 @@ fn room_list() -> Answer {
 }
 
 const GRANT: MemberGrant = MemberGrant {
-    rights: Rights::ReadWrite,
+    permissions: Permissions::ReadWrite,
     since: VERSION,
     hides_history: true,
 };
@@ -624,11 +625,11 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         members: Some(Box::new(news)),
         ..delivery()
     };
-    let announce = |rights| {
+    let announce = |permissions| {
         Request::Announce(Box::new(Announcement {
             user: user("bob"),
             room: lobby(),
-            rights,
+            permissions,
             version: VERSION,
         }))
     };
@@ -655,7 +656,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
     };
     vec![
         ("delivery with members", Request::Deliver(delivery)),
-        ("announce a member", announce(Some(Rights::Read))),
+        ("announce a member", announce(Some(Permissions::Read))),
         ("announce a removal", announce(None)),
         ("history of a member", Request::Ask(page)),
         ("check a member", Request::Ask(check)),
@@ -1054,7 +1055,7 @@ pub fn follow() -> Follow {
         start: 8,
         earlier: kept(),
         forgotten: 5,
-        if_behind: IfBehind::Refuse,
+        if_behind: IfBehind::Reject,
     }
 }
 
@@ -1066,7 +1067,7 @@ pub fn stream() -> StreamState {
         key: room("lobby"),
         now_ms: 2000,
         read: 18,
-        floor: 17,
+        low_watermark: 17,
         whole_after: 15,
         last: 21,
         has_dropped: true,
@@ -1081,7 +1082,7 @@ pub fn stream() -> StreamState {
 pub fn meta() -> SnapshotMeta {
     SnapshotMeta {
         streams: vec![StreamHash(1), StreamHash(u64::MAX)],
-        floors: vec![(StreamHash(7), 16)],
+        low_watermarks: vec![(StreamHash(7), 16)],
         horizon: 15,
         feed: FeedOffsets::default(),
         clock: VERSION,
@@ -1191,7 +1192,7 @@ pub fn replicas() -> Vec<Request> {
         },
         Operation::RememberId(key, Some(user("bob"))),
         Operation::ForgetIds(20),
-        Operation::ForgetFloors(20),
+        Operation::ForgetLowWatermarks(20),
         Operation::Barrier,
         Operation::ForgetMarks(20),
         Operation::ForgetEpochs(20),
@@ -1227,7 +1228,7 @@ fn of_members() -> Vec<Operation> {
         awaits_members: true,
     };
     let member = MembershipRecord {
-        rights: Rights::Read,
+        permissions: Permissions::Read,
         hides_history: true,
         since: VERSION,
         read: 12,
@@ -1432,14 +1433,14 @@ fn control() -> Vec<ReplicaMessage> {
         is_last: true,
     };
     vec![
-        follow(IfBehind::Refuse),
+        follow(IfBehind::Reject),
         follow(IfBehind::Fill),
         follow(IfBehind::KeepFormer),
         ReplicaMessage::Confirm { attempt, question },
         ReplicaMessage::Confirmed { attempt, question },
         ReplicaMessage::Flush { attempt, offset },
         ReplicaMessage::Flushed { attempt, offset },
-        ReplicaMessage::Refused { attempt },
+        ReplicaMessage::Rejected { attempt },
         fetch(None),
         fetch(begin(0, None)),
         fetch(begin(8, Some(resume))),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringpost_chat::{
     Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, Key, Message, MessageRecord,
-    Operation, Reported, Rights, UnreadCount,
+    Operation, Permissions, Reported, UnreadCount,
 };
 
 use super::changes::read_change_message;
@@ -144,11 +144,11 @@ impl Wire for FeedEvent {
             }),
             EventKind::Member {
                 user,
-                rights,
+                permissions,
                 version,
             } => Kind::Member(feed_event::Member {
                 user: user.into_proto(),
-                is_read_only: rights.map(|rights| rights == Rights::Read),
+                is_read_only: permissions.map(|permissions| permissions == Permissions::Read),
                 version: version.into_proto(),
             }),
             EventKind::Read { user, position } => Kind::Read(feed_event::Read {
@@ -192,11 +192,11 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
         }
         Kind::Member(member) => EventKind::Member {
             user: Wire::from_proto(member.user)?,
-            rights: member.is_read_only.map(|is_read_only| {
+            permissions: member.is_read_only.map(|is_read_only| {
                 if is_read_only {
-                    Rights::Read
+                    Permissions::Read
                 } else {
-                    Rights::ReadWrite
+                    Permissions::ReadWrite
                 }
             }),
             version: Wire::from_proto(member.version)?,

@@ -8,7 +8,7 @@ use prost::Message as _;
 use ringpost_base::config::Config;
 use ringpost_base::id::{Generation, NodeId, ZoneName};
 use ringpost_cluster::membership::{Exchange, Identity, Opinion, Record};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
 
 use super::field::{ensure, number, required};
 use super::proto::gossip_header::{IndirectProbe, Kind};
@@ -117,10 +117,10 @@ impl Wire for Identity {
             draining: self.draining,
             leaving: self.leaving,
             restarts: self.restarts,
-            unsteady: i32::from(match self.unsteady {
-                None => proto::Unsteady::Unspecified,
-                Some(Unsteady::Slow) => proto::Unsteady::Slow,
-                Some(Unsteady::Flapping) => proto::Unsteady::Flapping,
+            unstable: i32::from(match self.unstable {
+                None => proto::Unstable::Unspecified,
+                Some(Unstable::Slow) => proto::Unstable::Slow,
+                Some(Unstable::Flapping) => proto::Unstable::Flapping,
             }),
             disk: self.disk.map(Disk::into_proto),
         }
@@ -129,10 +129,10 @@ impl Wire for Identity {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let zone = ZoneName::new(&proto.zone).ok();
         ensure(zone.is_some() || proto.zone.is_empty(), "zone")?;
-        let unsteady = match proto.unsteady() {
-            proto::Unsteady::Unspecified => None,
-            proto::Unsteady::Slow => Some(Unsteady::Slow),
-            proto::Unsteady::Flapping => Some(Unsteady::Flapping),
+        let unstable = match proto.unstable() {
+            proto::Unstable::Unspecified => None,
+            proto::Unstable::Slow => Some(Unstable::Slow),
+            proto::Unstable::Flapping => Some(Unstable::Flapping),
         };
         let member = Member {
             id: NodeId::from_proto(proto.id)?,
@@ -146,7 +146,7 @@ impl Wire for Identity {
             draining: proto.draining,
             leaving: proto.leaving,
             restarts: proto.restarts,
-            unsteady,
+            unstable,
             disk: proto.disk.map(Disk::from_proto).transpose()?,
             state: MemberState::Alive,
         };
@@ -166,7 +166,7 @@ impl Wire for Disk {
         let state = i32::from(match self.state {
             DiskState::Working => proto::DiskState::Working,
             DiskState::Failed => proto::DiskState::Failed,
-            DiskState::Refusing => proto::DiskState::Refusing,
+            DiskState::Rejecting => proto::DiskState::Rejecting,
         });
         proto::Disk { state }
     }
@@ -174,7 +174,7 @@ impl Wire for Disk {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let state = match proto.state() {
             proto::DiskState::Working => DiskState::Working,
-            proto::DiskState::Refusing => DiskState::Refusing,
+            proto::DiskState::Rejecting => DiskState::Rejecting,
             proto::DiskState::Failed => DiskState::Failed,
             proto::DiskState::Unspecified => return Err(WireError::UnknownKind("state of a disk")),
         };

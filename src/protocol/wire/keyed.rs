@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use ringpost_base::id::UserId;
 use ringpost_chat::{
-    Key, KeyedEntry, MemberDetails, MembershipRecord, MessageName, Milestone, NumberSet, Rights,
-    Run, TRAIL_MAX, Tally, Value, Version, Versioned,
+    Key, KeyedEntry, MemberDetails, MembershipRecord, MessageName, Milestone, NumberSet,
+    Permissions, Run, TRAIL_MAX, Tally, Value, Version, Versioned,
 };
 
 use super::field::{at_most, ensure, number, required};
@@ -148,7 +148,7 @@ impl Wire for MembershipRecord {
 
     fn into_proto(self) -> Self::Proto {
         proto::MembershipRecord {
-            is_read_only: self.rights == Rights::Read,
+            is_read_only: self.permissions == Permissions::Read,
             hides_history: self.hides_history,
             since: self.since.into_proto(),
             read: self.read,
@@ -173,10 +173,10 @@ impl Wire for MembershipRecord {
             prefs_version: Wire::from_proto(proto.prefs_version)?,
         };
         Ok(Self {
-            rights: if proto.is_read_only {
-                Rights::Read
+            permissions: if proto.is_read_only {
+                Permissions::Read
             } else {
-                Rights::ReadWrite
+                Permissions::ReadWrite
             },
             hides_history: proto.hides_history,
             since: Wire::from_proto(proto.since)?,

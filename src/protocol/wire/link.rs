@@ -40,14 +40,14 @@ pub type Replies = Batch<Reply>;
 pub struct Batch<T> {
     pub items: Vec<T>,
     /// Numbers of those that were received and are not valid.
-    pub refused: Vec<(u64, WireError)>,
+    pub rejected: Vec<(u64, WireError)>,
 }
 
 impl<T: Wire> Batch<T> {
     /// Returns a batch to send.
     pub fn new(items: Vec<T>) -> Self {
-        let refused = Vec::new();
-        Self { items, refused }
+        let rejected = Vec::new();
+        Self { items, rejected }
     }
 
     /// Sorts received items into the valid and the refused ones.
@@ -55,15 +55,15 @@ impl<T: Wire> Batch<T> {
         if items.len() > ITEMS_MAX {
             return Err(WireError::TooLong);
         }
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let check = |item| {
             let seq = number(seq_of(&item)).unwrap_or_default();
             T::from_proto(item)
-                .map_err(|error| refused.push((seq, error)))
+                .map_err(|error| rejected.push((seq, error)))
                 .ok()
         };
         let items = items.into_iter().filter_map(check).collect();
-        Ok(Self { items, refused })
+        Ok(Self { items, rejected })
     }
 }
 

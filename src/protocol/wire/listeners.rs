@@ -1,6 +1,6 @@
 //! The conversions of `listeners.proto`: what the sessions of members learn from owners.
 
-use ringpost_chat::{Prefs, Rights, Version};
+use ringpost_chat::{Permissions, Prefs, Version};
 
 use super::field::{ensure, list, number, optional, required};
 use super::proto::{member_check, member_event};
@@ -10,11 +10,11 @@ use crate::link::{
     PageReader, UpdateKind,
 };
 
-fn rights(may_write: bool) -> Rights {
+fn permissions(may_write: bool) -> Permissions {
     if may_write {
-        Rights::ReadWrite
+        Permissions::ReadWrite
     } else {
-        Rights::Read
+        Permissions::Read
     }
 }
 
@@ -28,7 +28,7 @@ impl Wire for MemberGrant {
 
     fn into_proto(self) -> Self::Proto {
         proto::MemberGrant {
-            may_write: self.rights == Rights::ReadWrite,
+            may_write: self.permissions == Permissions::ReadWrite,
             since: self.since.into_proto(),
             hides_history: self.hides_history,
         }
@@ -36,7 +36,7 @@ impl Wire for MemberGrant {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            rights: rights(proto.may_write),
+            permissions: permissions(proto.may_write),
             since: Wire::from_proto(proto.since)?,
             hides_history: proto.hides_history,
         })
@@ -176,7 +176,9 @@ impl Wire for Announcement {
         proto::Announcement {
             user: self.user.into_proto(),
             room: self.room.into_proto(),
-            may_write: self.rights.map(|rights| rights == Rights::ReadWrite),
+            may_write: self
+                .permissions
+                .map(|permissions| permissions == Permissions::ReadWrite),
             version: self.version.into_proto(),
         }
     }
@@ -185,7 +187,7 @@ impl Wire for Announcement {
         Ok(Self {
             user: Wire::from_proto(proto.user)?,
             room: Wire::from_proto(proto.room)?,
-            rights: proto.may_write.map(rights),
+            permissions: proto.may_write.map(permissions),
             version: Wire::from_proto(proto.version)?,
         })
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::map::founding::ANCESTORS_MAX;
+use ringpost_cluster::map::bootstrap::ANCESTORS_MAX;
 use ringpost_cluster::map::identity::ClusterIdentity;
 use ringpost_cluster::map::{
     AcceptedLoss, Coverage, DirectoryId, DirectoryToken, Entries, Entry, EntryChange,
-    EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Holder, Join, LOSSES_MAX,
-    MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy, Record, Removal,
-    Stamp, TOKENS_MAX, Token,
+    EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Incarnation, Join,
+    LOSSES_MAX, MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy,
+    Record, Removal, Stamp, TOKENS_MAX, Token,
 };
 use ringpost_cluster::ring::{PartitionId, Partitions};
 
@@ -89,7 +89,7 @@ impl Wire for (NodeId, MapMember) {
             node: node.into_proto(),
             process: member.process.0,
             token: member.token.0,
-            holder: member.holder.0,
+            incarnation: member.incarnation.0,
             directory: member.directory.0,
             place: Some(member.resources.into_proto()),
             has_disk: member.has_disk,
@@ -105,7 +105,7 @@ impl Wire for (NodeId, MapMember) {
         let member = MapMember {
             process: Generation(number(proto.process)?),
             token: Token(proto.token),
-            holder: Holder(proto.holder),
+            incarnation: Incarnation(proto.incarnation),
             directory: DirectoryId(proto.directory),
             resources: required(proto.place)?,
             has_disk: proto.has_disk,
@@ -195,14 +195,14 @@ impl Wire for Owner {
 
     fn into_proto(self) -> Self::Proto {
         proto::partition_entry::Owner {
-            holder: self.holder.0,
+            incarnation: self.incarnation.0,
             process: Some(self.process.into_proto()),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            holder: Holder(proto.holder),
+            incarnation: Incarnation(proto.incarnation),
             process: required(proto.process)?,
         })
     }
@@ -215,7 +215,7 @@ impl Wire for NamedCopy {
         proto::partition_entry::NamedCopy {
             node: self.node.into_proto(),
             directory: self.directory.0,
-            holder: self.holder.0,
+            incarnation: self.incarnation.0,
             first: self.first,
         }
     }
@@ -224,7 +224,7 @@ impl Wire for NamedCopy {
         Ok(Self {
             node: NodeId::from_proto(proto.node)?,
             directory: DirectoryId(proto.directory),
-            holder: Holder(proto.holder),
+            incarnation: Incarnation(proto.incarnation),
             first: number(proto.first)?,
         })
     }
@@ -235,14 +235,14 @@ impl Wire for ProposedCopy {
 
     fn into_proto(self) -> Self::Proto {
         proto::entry_change::Copy {
-            holder: self.holder.0,
+            incarnation: self.incarnation.0,
             first: self.first,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            holder: Holder(proto.holder),
+            incarnation: Incarnation(proto.incarnation),
             first: number(proto.first)?,
         })
     }
@@ -258,8 +258,8 @@ impl Wire for EntryChange {
             epoch: Some(self.epoch.into_proto()),
             version: self.version,
             kind: Some(match self.kind {
-                EntryChangeKind::Elect(holder) => Kind::Elect(holder.0),
-                EntryChangeKind::HandOver(holder) => Kind::HandOver(holder.0),
+                EntryChangeKind::Elect(incarnation) => Kind::Elect(incarnation.0),
+                EntryChangeKind::HandOver(incarnation) => Kind::HandOver(incarnation.0),
                 EntryChangeKind::Name(copies) => Kind::Name(Copies {
                     all: copies.into_proto(),
                 }),
@@ -278,8 +278,8 @@ impl Wire for EntryChange {
                 .kind
                 .ok_or(WireError::UnknownKind("change of an entry"))?
             {
-                Kind::Elect(holder) => EntryChangeKind::Elect(Holder(holder)),
-                Kind::HandOver(holder) => EntryChangeKind::HandOver(Holder(holder)),
+                Kind::Elect(incarnation) => EntryChangeKind::Elect(Incarnation(incarnation)),
+                Kind::HandOver(incarnation) => EntryChangeKind::HandOver(Incarnation(incarnation)),
                 Kind::Name(copies) => EntryChangeKind::Name(at_most(MEMBERS_MAX, copies.all)?),
                 Kind::Rebuilt(is_loss) => EntryChangeKind::Rebuilt { is_loss },
             },

@@ -5,6 +5,7 @@
 //! [`Wire::from_proto`] checks everything else that the node relies on: required fields, names, bounds and orders.
 
 mod backup;
+mod bootstrap;
 mod changes;
 mod codec;
 mod conversations;
@@ -13,7 +14,6 @@ mod data;
 pub mod examples;
 mod feed;
 pub mod field;
-mod founding;
 mod gossip;
 mod inspection;
 mod journal;

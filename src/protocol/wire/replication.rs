@@ -46,7 +46,7 @@ impl Wire for ReplicaMessage {
             Self::Flushed { attempt, offset } => {
                 Kind::Flushed(replication::Flush { attempt, offset })
             }
-            Self::Refused { attempt } => Kind::Refused(attempt),
+            Self::Rejected { attempt } => Kind::Rejected(attempt),
             Self::Fetch { attempt, id, begin } => Kind::Fetch(replication::Fetch {
                 attempt,
                 id,
@@ -105,7 +105,7 @@ impl Wire for ReplicaMessage {
                 attempt: flush.attempt,
                 offset: number(flush.offset)?,
             },
-            Kind::Refused(attempt) => Self::Refused { attempt },
+            Kind::Rejected(attempt) => Self::Rejected { attempt },
             Kind::Fetch(fetch) => Self::Fetch {
                 attempt: fetch.attempt,
                 id: fetch.id,
@@ -156,7 +156,7 @@ impl Wire for Follow {
 
     fn into_proto(self) -> Self::Proto {
         let if_behind = match self.if_behind {
-            IfBehind::Refuse => replication::IfBehind::Refuse,
+            IfBehind::Reject => replication::IfBehind::Reject,
             IfBehind::Fill => replication::IfBehind::Fill,
             IfBehind::KeepFormer => replication::IfBehind::KeepFormer,
         };
@@ -173,7 +173,7 @@ impl Wire for Follow {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let follow = Self {
             if_behind: match proto.if_behind() {
-                replication::IfBehind::Refuse => IfBehind::Refuse,
+                replication::IfBehind::Reject => IfBehind::Reject,
                 replication::IfBehind::Fill => IfBehind::Fill,
                 replication::IfBehind::KeepFormer => IfBehind::KeepFormer,
                 replication::IfBehind::Unspecified => return Err(WireError::UnknownKind("order")),

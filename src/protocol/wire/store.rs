@@ -402,7 +402,7 @@ impl Wire for Operation {
                 user: user.map(Wire::into_proto),
             }),
             Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
-            Self::ForgetFloors(through) => operation::Kind::ForgetFloors(through),
+            Self::ForgetLowWatermarks(through) => operation::Kind::ForgetLowWatermarks(through),
             Self::Put {
                 stream,
                 key,
@@ -500,7 +500,9 @@ impl Wire for Operation {
                 Self::RememberId(required(id.key)?, optional(id.user)?)
             }
             operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
-            operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
+            operation::Kind::ForgetLowWatermarks(through) => {
+                Self::ForgetLowWatermarks(number(through)?)
+            }
             operation::Kind::Put(put) => Self::Put {
                 stream: required(put.stream)?,
                 key: required(put.key)?,
@@ -536,7 +538,7 @@ impl Wire for StreamState {
             key: Some(self.key.into_proto()),
             now_ms: self.now_ms,
             read: self.read,
-            floor: self.floor,
+            low_watermark: self.low_watermark,
             whole_after: self.whole_after,
             last: self.last,
             has_dropped: self.has_dropped,
@@ -560,7 +562,7 @@ impl Wire for StreamState {
             key: required(proto.key)?,
             now_ms: number(proto.now_ms)?,
             read: number(proto.read)?,
-            floor: number(proto.floor)?,
+            low_watermark: number(proto.low_watermark)?,
             whole_after: number(proto.whole_after)?,
             last: number(proto.last)?,
             has_dropped: proto.has_dropped,
@@ -649,14 +651,15 @@ impl Wire for SnapshotMeta {
     type Proto = proto::SnapshotMeta;
 
     fn into_proto(self) -> Self::Proto {
-        let floor = |(StreamHash(stream), offset)| snapshot_meta::Floor { stream, offset };
+        let low_watermark =
+            |(StreamHash(stream), offset)| snapshot_meta::LowWatermark { stream, offset };
         let [webhook_events, archive_events, reader_events] = self.feed;
         proto::SnapshotMeta {
             webhook_events,
             archive_events,
             reader_events,
             streams: self.streams.into_proto(),
-            floors: self.floors.into_iter().map(floor).collect(),
+            low_watermarks: self.low_watermarks.into_iter().map(low_watermark).collect(),
             horizon: self.horizon,
             clock: self.clock.into_proto(),
             forgotten: Some(self.forgotten.into_proto()),
@@ -677,8 +680,11 @@ impl Wire for SnapshotMeta {
         Ok(Self {
             feed,
             streams: Vec::from_proto(proto.streams)?,
-            floors: list(proto.floors, |floor| {
-                Ok((StreamHash(floor.stream), number(floor.offset)?))
+            low_watermarks: list(proto.low_watermarks, |low_watermark| {
+                Ok((
+                    StreamHash(low_watermark.stream),
+                    number(low_watermark.offset)?,
+                ))
             })?,
             horizon: number(proto.horizon)?,
             clock: Wire::from_proto(proto.clock)?,

@@ -11,7 +11,7 @@ use ringpost_chat::{
     Operation, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
 use ringpost_cluster::membership::{Exchange, Identity, Opinion, Record};
-use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unstable};
 use ringpost_cluster::ring::{Digest, PartitionId, Partitions};
 use ringpost_replication::{Follow, ReplicaMessage};
 
@@ -61,12 +61,12 @@ fn requests_and_replies_survive_encoding() {
     let sent = Requests::new(requests.clone()).encode_to_vec();
     let received = Requests::decode(&sent).unwrap();
     assert_eq!(received.items, requests);
-    assert!(received.refused.is_empty(), "{:?}", received.refused);
+    assert!(received.rejected.is_empty(), "{:?}", received.rejected);
 
     let replies: Vec<_> = replies().into_iter().map(|(_, reply)| reply).collect();
     let sent = Replies::new(replies.clone()).encode_to_vec();
     let received = Replies::decode(&sent).unwrap();
-    assert_eq!((received.items, received.refused), (replies, Vec::new()));
+    assert_eq!((received.items, received.rejected), (replies, Vec::new()));
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn the_partition_map_and_its_records_survive_encoding() {
 }
 
 #[test]
-fn a_partition_map_with_an_invalid_member_is_refused() {
+fn a_partition_map_with_an_invalid_member_is_rejected() {
     let forgeries: [fn(&mut proto::map::PartitionMap); 5] = [
         |map| map.members.push(map.members[0].clone()),
         |map| map.members[0].node = "n 1".to_owned(),
@@ -202,7 +202,7 @@ fn the_nodes_of_version_0_3_0_are_accepted_as_peers() {
 }
 
 #[test]
-fn unknown_fields_are_skipped_and_an_unknown_request_is_refused_alone() {
+fn unknown_fields_are_skipped_and_an_unknown_request_is_rejected_alone() {
     // Field 15 with one byte.
     let unknown = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
     assert_eq!(Delivery::decode(&unknown), Ok(delivery()));
@@ -213,11 +213,11 @@ fn unknown_fields_are_skipped_and_an_unknown_request_is_refused_alone() {
     let requests = Requests::new(vec![known.clone()]).encode_to_vec();
     let received = Requests::decode(&[&unknown[..], &requests].concat()).unwrap();
     assert_eq!(received.items, [known]);
-    assert_eq!(received.refused, [(7, WireError::UnknownKind("request"))]);
+    assert_eq!(received.rejected, [(7, WireError::UnknownKind("request"))]);
 }
 
 #[test]
-fn a_malformed_or_too_long_batch_is_refused() {
+fn a_malformed_or_too_long_batch_is_rejected() {
     let request = (7, Request::UnderReplicated(1, Digest(7)));
     let batch = |count| Requests::new(vec![request.clone(); count]).encode_to_vec();
     assert!(Requests::decode(&batch(1024)).is_ok());
@@ -227,7 +227,7 @@ fn a_malformed_or_too_long_batch_is_refused() {
 }
 
 #[test]
-fn a_list_that_is_too_long_is_refused() {
+fn a_list_that_is_too_long_is_rejected() {
     let online = |count| Answer::Online(vec![false; count]);
     assert!(changed(online(1 << 24), |_| {}).is_ok());
     assert!(changed(online((1 << 24) + 1), |_| {}).is_err());
@@ -328,7 +328,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
 }
 
 #[test]
-fn invalid_requests_are_refused() {
+fn invalid_requests_are_rejected() {
     let with = |change: fn(&mut proto::TransientMessages)| {
         forged(envelope(), |proto| match &mut proto.payload {
             Some(proto::envelope::Payload::Messages(messages)) => change(messages),
@@ -391,7 +391,7 @@ fn registration() -> Registration {
 }
 
 #[test]
-fn invalid_names_are_refused() {
+fn invalid_names_are_rejected() {
     let key = |name: &[u8]| {
         let kind = Some(proto::stream_key::Kind::Inbox(Bytes::copy_from_slice(name)));
         StreamKey::from_proto(proto::StreamKey { kind })
@@ -420,7 +420,7 @@ fn invalid_names_are_refused() {
 }
 
 #[test]
-fn invalid_copies_are_refused() {
+fn invalid_copies_are_rejected() {
     let with = |change: fn(&mut StreamState)| changed(stream(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|state| state.read = 1 << 53).is_err());
@@ -452,7 +452,7 @@ fn invalid_copies_are_refused() {
     let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|meta| meta.horizon = 1 << 53).is_err());
-    assert!(with(|meta| meta.floors[0].0 = StreamHash(u64::MAX)).is_ok());
+    assert!(with(|meta| meta.low_watermarks[0].0 = StreamHash(u64::MAX)).is_ok());
 
     let with = |change: fn(&mut Follow)| changed(follow(), change);
     assert!(with(|_| {}).is_ok());
@@ -494,14 +494,14 @@ fn node(id: &str) -> Member {
         draining: true,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     }
 }
 
 fn disk() -> Disk {
-    let state = DiskState::Refusing;
+    let state = DiskState::Rejecting;
     Disk { state }
 }
 
@@ -518,7 +518,7 @@ fn record() -> Record {
 fn answer() -> Exchange {
     let (is_late, falls) = (true, 3);
     let from = Member {
-        unsteady: Some(Unsteady::Flapping),
+        unstable: Some(Unstable::Flapping),
         ..node("n1")
     };
     Exchange {
@@ -601,7 +601,7 @@ fn a_member_that_does_not_fit_leaves_the_buffer_unchanged() {
 }
 
 #[test]
-fn invalid_members_are_refused() {
+fn invalid_members_are_rejected() {
     let with = |change: fn(&mut Member)| {
         let mut member = node("n1");
         change(&mut member);
@@ -627,7 +627,7 @@ fn invalid_members_are_refused() {
 
 proptest! {
     #[test]
-    fn a_damaged_message_is_refused_or_decodes_to_a_valid_value(
+    fn a_damaged_message_is_rejected_or_decodes_to_a_valid_value(
         which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(),
         byte in any::<u8>(), cut in any::<bool>(),
     ) {
@@ -652,7 +652,7 @@ proptest! {
 }
 
 #[test]
-fn an_empty_reply_is_refused() {
+fn an_empty_reply_is_rejected() {
     let reply = Reply {
         cpu_us: 0,
         seq: 7,
@@ -665,7 +665,7 @@ fn an_empty_reply_is_refused() {
 }
 
 #[test]
-fn a_reply_with_an_unknown_kind_of_answer_is_refused() {
+fn a_reply_with_an_unknown_kind_of_answer_is_rejected() {
     // The number 7, the outcome `Done`, and an empty field 100.
     let unknown = Reply::decode(b"\x08\x07\x10\x01\xa2\x06\x00");
     assert_eq!(unknown, Err(WireError::UnknownKind("answer")));

@@ -6,7 +6,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_chat::{Cursor, Key, Part, PartitionLog, SavedStream, SentMark, Skipped};
 use ringpost_cluster::ring::PartitionId;
 
-use super::{Effect, PartitionSet, refusal, writable};
+use super::{Effect, PartitionSet, rejection, writable};
 use crate::context::Context;
 
 impl<T> PartitionSet<T> {
@@ -20,7 +20,7 @@ impl<T> PartitionSet<T> {
         let partition = cursor.partition;
         let machine = &self.all[self.index_of(partition)];
         let served = machine.served().filter(|_| ctx.has_majority);
-        let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
+        let (copy, committed) = served.ok_or_else(|| rejection(ctx, partition))?;
         self.listings.read(ctx, copy, committed, cursor)
     }
 

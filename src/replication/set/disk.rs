@@ -31,7 +31,7 @@ impl<T> PartitionSet<T> {
         if !needs_disk && !self.unwritten.iter().rev().any(is_before) {
             return self.effects.push_back(Effect::Send(to, partition, ack));
         }
-        if self.journal.iter().any(|journal| journal.refuses()) {
+        if self.journal.iter().any(|journal| journal.rejects()) {
             // With a failed disk the node acknowledges nothing. But it keeps the acknowledgement of
             // a copy that has just become whole, because that is given only once. It replaces the
             // earlier ones that wait.

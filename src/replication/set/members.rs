@@ -15,7 +15,7 @@ use ringpost_chat::{
 use ringpost_cluster::ring::PartitionId;
 
 use super::removal::{finish_removal, is_repeat};
-use super::{PartitionSet, refusal, writable};
+use super::{PartitionSet, rejection, writable};
 use crate::context::Context;
 use crate::conversation::Conversation;
 use crate::machine::Partition;
@@ -42,7 +42,7 @@ pub enum ReadError {
     /// The position is in no history that the owner knows, or it is ahead of it.
     UnknownPosition,
     /// The owner cannot write now; see the module's documentation.
-    Refused(Outcome),
+    Rejected(Outcome),
 }
 
 /// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not
@@ -138,7 +138,7 @@ impl<T> PartitionSet<T> {
     ) -> Result<Conversation<'_>, Outcome> {
         let partition = ctx.view.partition(room.as_str());
         let conversation = self.live_conversation(ctx, room);
-        conversation.ok_or_else(|| refusal(ctx, partition))
+        conversation.ok_or_else(|| rejection(ctx, partition))
     }
 
     /// Like [`Self::conversation`], for deliveries. It exists whenever [`Self::served`] does.
@@ -287,7 +287,7 @@ impl<T> PartitionSet<T> {
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
             let (copy, committed) =
-                writable(ctx, partition, machine).map_err(ReadError::Refused)?;
+                writable(ctx, partition, machine).map_err(ReadError::Rejected)?;
             let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
             let through = copy.read_at(copy.with_epoch(position), committed);
             let through = through.ok_or(ReadError::UnknownPosition)?;
@@ -379,7 +379,7 @@ impl<T> PartitionSet<T> {
     ) -> Result<UserIndex<'a>, Outcome> {
         let partition = ctx.view.partition(user.as_str());
         let served = self.of(partition).served();
-        let (copy, _) = served.ok_or_else(|| refusal(ctx, partition))?;
+        let (copy, _) = served.ok_or_else(|| rejection(ctx, partition))?;
         Ok(UserIndex { user, copy })
     }
 

@@ -8,7 +8,7 @@ use ringpost_chat::{
     next_messages,
 };
 
-use super::{PartitionSet, refusal};
+use super::{PartitionSet, rejection};
 use crate::context::Context;
 use crate::machine::Partition;
 
@@ -27,7 +27,7 @@ impl<T> PartitionSet<T> {
             .of(partition)
             .subscribe(millis(ctx.now), key, resume, is_reader);
         let resumed = resumed.filter(|_| !ctx.is_cut_off);
-        resumed.ok_or_else(|| refusal(ctx, partition))
+        resumed.ok_or_else(|| rejection(ctx, partition))
     }
 
     /// See [`crate::Partition::refresh`].
@@ -43,7 +43,7 @@ impl<T> PartitionSet<T> {
             if machine.served().is_some() && ctx.has_majority {
                 machine.confirm(step, waiter);
             } else {
-                machine.wait(step, waiter, vec![(0, refusal(ctx, partition))]);
+                machine.wait(step, waiter, vec![(0, rejection(ctx, partition))]);
             }
         });
     }
@@ -82,7 +82,7 @@ impl<T> PartitionSet<T> {
         (count, bytes_max): (usize, usize),
         viewer: Viewer<'_>,
     ) -> Result<StreamHistory, Outcome> {
-        let served = self.served_or_refusal(ctx, key)?;
+        let served = self.served_or_rejection(ctx, key)?;
         let wanted = before.map(|at| served.copy.with_epoch(at));
         let before = wanted.filter(|at| served.is_ahead(*at) || served.copy.history().knows(*at));
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
@@ -123,7 +123,7 @@ impl<T> PartitionSet<T> {
         (count, bytes_max): (usize, usize),
         viewer: Viewer<'_>,
     ) -> Result<StreamHistory, Outcome> {
-        let served = self.served_or_refusal(ctx, key)?;
+        let served = self.served_or_rejection(ctx, key)?;
         let is_visible = |version| version >= viewer.visible_from;
         let target = served.named(name).filter(|entry| is_visible(entry.version));
         let (stream, target) = served.stream.zip(target).ok_or(Outcome::NotFound)?;
@@ -141,13 +141,13 @@ impl<T> PartitionSet<T> {
 
     /// Like [`Self::served`], but returns the outcome for the request if this node does not serve
     /// the stream.
-    pub fn served_or_refusal(
+    pub fn served_or_rejection(
         &self,
         ctx: &Context<'_>,
         key: &StreamKey,
     ) -> Result<Served<'_>, Outcome> {
         self.served(ctx, key)
-            .ok_or_else(|| refusal(ctx, ctx.partition(key)))
+            .ok_or_else(|| rejection(ctx, ctx.partition(key)))
     }
 
     /// Returns a stream that this node serves, or `None` while its readers have to subscribe again.

@@ -30,7 +30,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 20_000,
     ids_max: 100,
-    when_full: WhenFull::Refuse,
+    when_full: WhenFull::Reject,
 };
 
 /// Returns the view of `n1`.
@@ -47,7 +47,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: *state,
     });
@@ -156,7 +156,7 @@ fn the_zones_of_the_view_decide_which_node_stands_in_for_a_silent_one() {
 }
 
 #[test]
-fn a_message_its_id_and_its_floor_are_forgotten_in_time() {
+fn a_message_its_id_and_its_low_watermark_are_forgotten_in_time() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     let user = UserId::new("alice").unwrap();
@@ -197,7 +197,7 @@ fn a_message_its_id_and_its_floor_are_forgotten_in_time() {
 }
 
 #[test]
-fn a_refused_message_stops_the_new_ones_behind_it() {
+fn a_rejected_message_stops_the_new_ones_behind_it() {
     let world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     let user = UserId::new("alice").unwrap();

@@ -11,7 +11,7 @@ use ringpost_cluster::ring::PartitionId;
 
 use super::changes::{self, ChangeTarget};
 use super::targets::{ArchivedTargets, Lookup};
-use super::{Effect, PartitionSet, can_age, check_copies, refusal};
+use super::{Effect, PartitionSet, can_age, check_copies, rejection};
 use crate::context::Context;
 use crate::machine::Partition;
 
@@ -104,7 +104,7 @@ impl<T> PartitionSet<T> {
                     // may pass it. The exception is an append that is too large: a shorter one
                     // after it would leave a hole in the text.
                     Err(outcome)
-                        if outcome.is_lasting_refusal()
+                        if outcome.is_lasting_rejection()
                             && !(outcome == Outcome::TooLarge && message.is_append()) =>
                     {
                         (0, outcome)
@@ -279,7 +279,7 @@ fn check<T>(
     condition: SendCondition,
 ) -> Result<Admission, Outcome> {
     let accepting = machine.accepting().filter(|_| ctx.has_majority);
-    let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
+    let (copy, copies) = accepting.ok_or_else(|| rejection(ctx, ctx.partition(stream)))?;
     if let Some(offset) = copy.original_of(stream, &key, message) {
         return Ok(Admission::Repeat(offset));
     }

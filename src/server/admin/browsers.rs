@@ -9,11 +9,11 @@ use ringpost_protocol::api::Fault;
 use ringpost_protocol::websocket::handshake::origin::host_and_port;
 use ringpost_protocol::websocket::handshake::single;
 
-use super::rights::OPEN_PATHS;
+use super::permissions::OPEN_PATHS;
 
 /// Refuses requests with an `Origin`: any web site can make a browser call loopback addresses, and even give them a
 /// name of its own. Backends send no `Origin`.
-pub(super) fn refuse_browsers<B>(request: &Request<B>) -> Result<(), Fault> {
+pub(super) fn reject_browsers<B>(request: &Request<B>) -> Result<(), Fault> {
     // A GET for an image has no `Origin`. Its page cannot read the answer, but could take all tails.
     let site = single(request.headers(), "sec-fetch-site").filter(|_| request.method().is_safe());
     if request.headers().contains_key(ORIGIN) || matches!(site, Some("cross-site" | "same-site")) {
@@ -25,7 +25,7 @@ pub(super) fn refuse_browsers<B>(request: &Request<B>) -> Result<(), Fault> {
 
 /// Refuses names other than `localhost` and addresses. A web site can point its own name at a loopback address, and a
 /// browser then treats the node as part of that site (DNS rebinding). HTTP/2 passes: browsers speak it only with TLS.
-pub(super) fn refuse_foreign_hosts<B>(request: &Request<B>) -> Result<(), Fault> {
+pub(super) fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), Fault> {
     if request.version() >= Version::HTTP_2
         || OPEN_PATHS.contains(&request.uri().path())
         // Some old programs send no Host; browsers always do.
@@ -59,7 +59,7 @@ mod tests {
         for host in hosts {
             request = request.header(HOST, *host);
         }
-        refuse_foreign_hosts(&request.body(()).unwrap()).is_ok()
+        reject_foreign_hosts(&request.body(()).unwrap()).is_ok()
     }
 
     #[test]

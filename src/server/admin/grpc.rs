@@ -9,7 +9,7 @@ use hyper::header::CONTENT_TYPE;
 use ringpost_base::id::StreamKey;
 use ringpost_protocol::api::grpc::api_server::{self, Api, ApiServer};
 use ringpost_protocol::api::grpc::{self as api, SendBatchRequest, SendBatchResponse, SendRequest};
-use ringpost_protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
+use ringpost_protocol::api::order::{Item, Rejected, check_count, push_for_users, too_large};
 use ringpost_protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use ringpost_protocol::client::json::objects::millis_rounded_up;
 use ringpost_protocol::client::{
@@ -45,7 +45,7 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
     let admin = Arc::clone(admin);
     Arc::new(move |request: hyper::Request<axum::body::Body>| -> Answer {
         let name = request.uri().path().split('/').nth(1);
-        let refused = match name.unwrap_or_default() {
+        let rejected = match name.unwrap_or_default() {
             api_server::SERVICE_NAME => match admin.check_has_cluster() {
                 Ok(()) => return api.clone().call(request),
                 Err(fault) => Status::from(fault),
@@ -53,7 +53,7 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
             health_server::SERVICE_NAME => return health.clone().call(request),
             _ => Status::unimplemented("there is no such service"),
         };
-        Box::pin(ready(Ok(refused.into_http())))
+        Box::pin(ready(Ok(rejected.into_http())))
     })
 }
 
@@ -129,7 +129,7 @@ fn users_of(message: &SendRequest) -> Option<&api::Users> {
 
 /// Checks a message. `bytes_max` bounds its encoded size without a list of users. With such a list, the recipient is a
 /// placeholder that the caller must replace.
-fn item_of(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Refused> {
+fn item_of(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Rejected> {
     let id = Some(&message.id).filter(|id| is_request_id(id));
     let users_bytes = users_of(message).map_or(0, prost::Message::encoded_len);
     let item = if prost::Message::encoded_len(message) - users_bytes > bytes_max {
@@ -204,7 +204,7 @@ fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
         .map(|seconds| client::checked_timeout(seconds.into()));
     let timeout = timeout
         .transpose()
-        .map_err(|refusal| bad(refusal.message.into_owned()))?;
+        .map_err(|rejection| bad(rejection.message.into_owned()))?;
     let Some(change) = &message.change else {
         return Ok(if message.open {
             SendKind::Open(timeout.unwrap_or_default())
@@ -213,7 +213,7 @@ fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
         });
     };
     let target =
-        checked_target(&change.target).map_err(|refusal| bad(refusal.message.into_owned()))?;
+        checked_target(&change.target).map_err(|rejection| bad(rejection.message.into_owned()))?;
     let author = (!change.author.is_empty()).then(|| user_id(&change.author));
     match (
         change.r#type(),
@@ -321,7 +321,7 @@ mod tests {
         }
     }
 
-    fn refused(change: impl FnOnce(&mut api::SendRequest)) -> (Option<String>, ErrorCode) {
+    fn rejected(change: impl FnOnce(&mut api::SendRequest)) -> (Option<String>, ErrorCode) {
         let mut message = message();
         change(&mut message);
         let (id, fault) = item_of(&message, 1000).unwrap_err();
@@ -350,44 +350,44 @@ mod tests {
     fn the_error_for_an_invalid_message_has_its_id() {
         use api::target::To;
         let bad = (Some("o1".to_owned()), ErrorCode::BadRequest);
-        assert_eq!(refused(|message| message.from = String::new()), bad);
-        assert_eq!(refused(|message| message.to = None), bad);
-        assert_eq!(refused(|message| message.qos = 7), bad);
+        assert_eq!(rejected(|message| message.from = String::new()), bad);
+        assert_eq!(rejected(|message| message.to = None), bad);
+        assert_eq!(rejected(|message| message.qos = 7), bad);
         assert_eq!(
-            refused(|message| message.to = Some(api::Target { to: None })),
+            rejected(|message| message.to = Some(api::Target { to: None })),
             bad
         );
-        assert_eq!(refused(|message| message.body = Bytes::new()), bad);
+        assert_eq!(rejected(|message| message.body = Bytes::new()), bad);
         assert_eq!(
-            refused(|message| message.body = Bytes::from_static(b"\xff")),
+            rejected(|message| message.body = Bytes::from_static(b"\xff")),
             bad
         );
         assert_eq!(
-            refused(|message| message.body = Bytes::from_static(b"1 2")),
+            rejected(|message| message.body = Bytes::from_static(b"1 2")),
             bad
         );
         let deep = "[".repeat(200) + &"]".repeat(200);
-        assert_eq!(refused(|message| message.body = deep.into()), bad);
+        assert_eq!(rejected(|message| message.body = deep.into()), bad);
         let transient_notice = |message: &mut api::SendRequest| {
             message.qos = api::Qos::AtMostOnce.into();
             message.notify = true;
         };
-        assert_eq!(refused(transient_notice), bad);
+        assert_eq!(rejected(transient_notice), bad);
         let to = |to| {
             move |message: &mut api::SendRequest| message.to = Some(api::Target { to: Some(to) })
         };
-        assert_eq!(refused(to(To::Room("a\n".into()))), bad);
+        assert_eq!(rejected(to(To::Room("a\n".into()))), bad);
         let stored_for_everyone = |message: &mut api::SendRequest| {
             to(To::Everyone(api::Everyone {}))(message);
             message.qos = api::Qos::AtLeastOnce.into();
         };
-        assert_eq!(refused(stored_for_everyone), bad);
+        assert_eq!(rejected(stored_for_everyone), bad);
         let nameless = (None, ErrorCode::BadRequest);
-        assert_eq!(refused(|message| message.id = String::new()), nameless);
-        assert_eq!(refused(|message| message.id = "m".repeat(65)), nameless);
+        assert_eq!(rejected(|message| message.id = String::new()), nameless);
+        assert_eq!(rejected(|message| message.id = "m".repeat(65)), nameless);
         let large = (Some("o1".to_owned()), ErrorCode::TooLarge);
         assert_eq!(
-            refused(|message| message.body = vec![b'1'; 1000].into()),
+            rejected(|message| message.body = vec![b'1'; 1000].into()),
             large
         );
     }

@@ -94,7 +94,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         members_suspect: members(|member| member.state == MemberState::Suspect),
         members_draining: members(|member| member.draining && member.state != MemberState::Down),
         members_unsteady: members(|member| {
-            member.unsteady.is_some() && member.state != MemberState::Down
+            member.unstable.is_some() && member.state != MemberState::Down
         }),
         members_absent: topology.placement.absent,
         min_copies: router.cluster.min_copies(),

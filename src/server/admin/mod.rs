@@ -16,9 +16,9 @@ mod http;
 mod keyless;
 mod metrics;
 mod page;
+mod permissions;
 mod request;
 mod response;
-mod rights;
 mod sending;
 
 use std::convert::Infallible;
@@ -43,7 +43,7 @@ use tokio_io_timeout::TimeoutStream;
 use tonic::Status;
 use tower_service::Service as _;
 
-use self::browsers::{refuse_browsers, refuse_foreign_hosts};
+use self::browsers::{reject_browsers, reject_foreign_hosts};
 pub(crate) use self::centrifugo::CallSlots;
 pub(crate) use self::http::MapWriter;
 pub use self::http::openapi_json;
@@ -55,7 +55,7 @@ use ringpost_protocol::api::{Fault, bad, body_bytes_max};
 use self::keyless::Keyless;
 use self::request::read_body_up_to;
 use self::response::Answer;
-use crate::credentials::{ApiKeys, KeyRights, Reloaded, ServerTls, speaks_plain_http};
+use crate::credentials::{ApiKeys, KeyPermissions, Reloaded, ServerTls, speaks_plain_http};
 use crate::net::accept::accept_all;
 use crate::net::pre_auth::SharedPreAuthBudget;
 use crate::router::Router;
@@ -100,7 +100,7 @@ impl Admin {
         let address = listener.local_addr();
         let is_loopback = address.is_ok_and(|address| address.ip().to_canonical().is_loopback());
         // Another site can point its own name at this address, and so pass for the dashboard. Keys and a certificate prevent
-        // that, and on a loopback address `refuse_foreign_hosts` does.
+        // that, and on a loopback address `reject_foreign_hosts` does.
         let trusts_dashboard = is_loopback || self.api_keys.is_some() || self.tls.is_some();
         let connection = Connection {
             admin: Arc::clone(&self),
@@ -113,7 +113,7 @@ impl Admin {
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
             let slot = Arc::clone(&slots).try_acquire_owned().ok();
             if slot.is_none() {
-                counters.admin_connections_over_limit.add();
+                counters.admin_connections_over_limit.inc();
                 tracing::debug!(%remote, "there are too many connections to the admin address");
                 if !strangers.evict_oldest() {
                     return;
@@ -186,7 +186,7 @@ impl Connection {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("not done in {TIMEOUT:?}"),
         };
-        self.admin.router.counters().admin_tls_errors.add();
+        self.admin.router.counters().admin_tls_errors.inc();
         tracing::debug!(%remote, error, "a TLS handshake at the admin address ended badly");
     }
 
@@ -210,9 +210,9 @@ impl Connection {
             has_request.store(true, Ordering::Relaxed);
             let connection = self.clone();
             async move {
-                let (version, rights) = (request.version(), connection.admit(&request));
+                let (version, permissions) = (request.version(), connection.admit(&request));
                 let response = async {
-                    let answer = connection.answer(request, lacks_tls, rights).await;
+                    let answer = connection.answer(request, lacks_tls, permissions).await;
                     answer.unwrap_or_else(Fault::into_response)
                 };
                 Ok::<_, Infallible>(match &connection.keyless {
@@ -252,37 +252,42 @@ impl Connection {
         }
     }
 
-    /// See [`Admin::rights_of`]. A valid key also lifts the limits of [`Keyless`] from the connection.
-    fn admit<B>(&self, request: &Request<B>) -> Option<KeyRights> {
-        let rights = self.admin.rights_of(request)?;
+    /// See [`Admin::permissions_of`]. A valid key also lifts the limits of [`Keyless`] from the connection.
+    fn admit<B>(&self, request: &Request<B>) -> Option<KeyPermissions> {
+        let permissions = self.admin.permissions_of(request)?;
         if let Some(keyless) = &self.keyless {
             keyless.admit();
         }
-        Some(rights)
+        Some(permissions)
     }
 
     /// Answers a request. `lacks_tls`: it came over plain HTTP although the node has a certificate.
-    async fn answer(&self, request: Request, lacks_tls: bool, rights: Option<KeyRights>) -> Answer {
+    async fn answer(
+        &self,
+        request: Request,
+        lacks_tls: bool,
+        permissions: Option<KeyPermissions>,
+    ) -> Answer {
         let admin = &self.admin;
         if lacks_tls && !admin.is_open(&request) {
             return Err(bad("this port speaks TLS: use https://"));
         }
         // With TLS, the browser has compared the name with the certificate.
         if self.is_loopback && admin.tls.is_none() && admin.api_keys.is_none() {
-            refuse_foreign_hosts(&request)?;
+            reject_foreign_hosts(&request)?;
         }
         if let Some(page) = page::answer(request.method(), request.uri().path()) {
             return Ok(page);
         }
         let is_grpc = grpc::is_grpc(&request);
-        if !admin.is_open(&request) && rights < Some(rights::needed(&request)) {
-            admin.router.counters().api_unauthorized.add();
-            return too_few_rights(rights, is_grpc);
+        if !admin.is_open(&request) && permissions < Some(permissions::needed(&request)) {
+            admin.router.counters().api_unauthorized.inc();
+            return too_few_permissions(permissions, is_grpc);
         }
         if !is_grpc && centrifugo::method_of(request.uri().path()).is_some() {
             return admin.call_centrifugo(request).await;
         }
-        let is_read = rights::needed(&request) < KeyRights::All;
+        let is_read = permissions::needed(&request) < KeyPermissions::All;
         let call = pin!(self.call(request));
         if is_read {
             return call.await;
@@ -290,15 +295,15 @@ impl Connection {
         let read_at = admin.router.since_start();
         match admin.service.unless_stale(read_at, call).await {
             Ok(answer) => answer,
-            Err(refusal) if is_grpc => Ok(Status::from(Fault::from(refusal)).into_http()),
-            Err(refusal) => Err(refusal.into()),
+            Err(rejection) if is_grpc => Ok(Status::from(Fault::from(rejection)).into_http()),
+            Err(rejection) => Err(rejection.into()),
         }
     }
 
     /// Carries out a call of Ringpost's own API, in gRPC or HTTP. The caller has checked its key.
     async fn call(&self, request: Request) -> Answer {
         if grpc::is_grpc(&request) {
-            refuse_browsers(&request)?;
+            reject_browsers(&request)?;
             let Ok(response) = (self.grpc)(request).await;
             return Ok(response.map(Body::new));
         }
@@ -313,8 +318,8 @@ impl Connection {
 }
 
 /// Refuses a request that has no valid key, or one with only these `rights`.
-fn too_few_rights(rights: Option<KeyRights>, is_grpc: bool) -> Answer {
-    let Some(rights) = rights else {
+fn too_few_permissions(permissions: Option<KeyPermissions>, is_grpc: bool) -> Answer {
+    let Some(permissions) = permissions else {
         if is_grpc {
             let message =
                 "a key of --api-keys-file is needed, as metadata authorization: Bearer KEY";
@@ -323,7 +328,7 @@ fn too_few_rights(rights: Option<KeyRights>, is_grpc: bool) -> Answer {
         let message = "a key of --api-keys-file is needed, as \"Authorization: Bearer KEY\"";
         return Err(Fault::with_status(401, ErrorCode::NotAllowed, message));
     };
-    let message = if rights == KeyRights::Metrics {
+    let message = if permissions == KeyPermissions::Metrics {
         "this key is for /metrics only"
     } else {
         "this key is read-only"

@@ -97,8 +97,8 @@ mod tests {
             answer(&Method::GET, "/").map(|response| response.status()),
             Some(StatusCode::OK)
         );
-        let refused = answer(&Method::POST, "/").map(|response| response.status());
-        assert_eq!(refused, Some(StatusCode::METHOD_NOT_ALLOWED));
+        let rejected = answer(&Method::POST, "/").map(|response| response.status());
+        assert_eq!(rejected, Some(StatusCode::METHOD_NOT_ALLOWED));
         assert!(answer(&Method::GET, "/dashboard/nothing.js").is_none());
     }
 }

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::util::trace::TraceContext;
-use ringpost_protocol::api::order::{Item, Refused};
+use ringpost_protocol::api::order::{Item, Rejected};
 use ringpost_protocol::client::Receipt;
 
 use super::Admin;
@@ -15,7 +15,7 @@ impl Admin {
     /// Like [`Self::send_all`], for one message.
     pub(super) async fn send_one(
         &self,
-        item: Result<Item<'_>, Refused>,
+        item: Result<Item<'_>, Rejected>,
         trace: Option<TraceContext>,
     ) -> IdAndReceipt {
         self.send_all(vec![item], trace).await.swap_remove(0)
@@ -24,15 +24,15 @@ impl Admin {
     /// Sends the messages of a call that are not refused already, or under overload none. Returns the receipt of each.
     pub(super) async fn send_all(
         &self,
-        items: Vec<Result<Item<'_>, Refused>>,
+        items: Vec<Result<Item<'_>, Rejected>>,
         trace: Option<TraceContext>,
     ) -> Vec<IdAndReceipt> {
         let valid = items.iter().flatten().map(|item| (&item.from, &item.send));
         let overload = self.service.admit(valid).err();
         let sent = items.into_iter().map(|item| match (item, &overload) {
-            (Ok(item), Some(refusal)) => {
-                let refused = (Some(item.send.id.into_owned()), refusal.clone().into());
-                self.begin_send(Err(refused), trace)
+            (Ok(item), Some(rejection)) => {
+                let rejected = (Some(item.send.id.into_owned()), rejection.clone().into());
+                self.begin_send(Err(rejected), trace)
             }
             (item, _) => self.begin_send(item, trace),
         });
@@ -42,7 +42,7 @@ impl Admin {
     /// Sends a message at once, unless it is already refused. The future waits for the receipt.
     fn begin_send(
         &self,
-        item: Result<Item<'_>, Refused>,
+        item: Result<Item<'_>, Rejected>,
         trace: Option<TraceContext>,
     ) -> impl Future<Output = IdAndReceipt> + use<> {
         let sent = item.map(|Item { from, send }| {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use reqwest::StatusCode;
 use ringpost_base::config::Config;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::UserId;
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
@@ -159,7 +159,7 @@ impl AccessBackend {
     }
 
     /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
-    pub fn fresh(&self, question: &Question) -> Option<Result<Lease, Refusal>> {
+    pub fn fresh(&self, question: &Question) -> Option<Result<Lease, Rejection>> {
         let now = Instant::now().into();
         let fresh = self
             .cached(question, now)
@@ -168,7 +168,7 @@ impl AccessBackend {
     }
 
     /// Like [`Backend::ask`], but always asks the backend.
-    pub async fn renew(&self, question: &Question, permit: Permit) -> Result<Lease, Refusal> {
+    pub async fn renew(&self, question: &Question, permit: Permit) -> Result<Lease, Rejection> {
         self.lease(question, self.answer(&permit, question).await)
     }
 
@@ -180,17 +180,17 @@ impl AccessBackend {
         &self,
         question: &Question,
         answered: Result<Answered, BackendError>,
-    ) -> Result<Lease, Refusal> {
+    ) -> Result<Lease, Rejection> {
         let answered = answered.map_err(|reason| {
             self.report_failure(&reason);
             question.unanswered()
         })?;
         let lease = answered.lease(Instant::now().into());
-        lease.ok_or_else(|| question.refused())
+        lease.ok_or_else(|| question.rejected())
     }
 
     fn report_failure(&self, reason: &BackendError) {
-        self.counters.access_unanswered.add();
+        self.counters.access_unanswered.inc();
         if let Some(times) = locked(&self.warnings).allow() {
             tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
         }
@@ -320,7 +320,7 @@ impl Backend for AccessBackend {
 
     /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
     /// or gives no valid answer in time.
-    async fn ask(&self, question: &Question) -> Result<Lease, Refusal> {
+    async fn ask(&self, question: &Question) -> Result<Lease, Rejection> {
         let answered = async {
             if let Some(cached) = self.cached(question, Instant::now().into()) {
                 return Ok(cached);
@@ -332,7 +332,7 @@ impl Backend for AccessBackend {
     }
 
     /// Caches nothing, because no two messages are the same.
-    async fn check(&self, question: &Question) -> Result<CheckAnswer, Refusal> {
+    async fn check(&self, question: &Question) -> Result<CheckAnswer, Rejection> {
         let permits = if question.user.is_anonymous() {
             &self.anonymous_checks
         } else {
@@ -354,12 +354,12 @@ impl Backend for AccessBackend {
     }
 
     /// Passes a client's call on to the backend. Returns the result, a JSON value.
-    async fn call(&self, question: &Question) -> Result<Box<str>, Refusal> {
+    async fn call(&self, question: &Question) -> Result<Box<str>, Rejection> {
         let permit = self.client_permit(&question.user, &self.calls).await;
         let permit = permit.map_err(|reason| {
             self.report_failure(&reason);
             let message = "too many calls wait for the backend; this one was not sent";
-            Refusal::new(ErrorCode::Unreachable, message)
+            Rejection::new(ErrorCode::Unreachable, message)
         })?;
         let answer = self.post(&permit, &question.body, RequestKind::Call).await;
         let called = answer.and_then(|answer| {
@@ -368,7 +368,7 @@ impl Backend for AccessBackend {
             let error = fields.get("error").map_or("null", |error| error.get());
             let error: Result<Option<String>, _> = serde_json::from_str(error);
             let called = match (error, fields.get("result")) {
-                (Ok(Some(message)), _) => Some(Err(Refusal::new(ErrorCode::NotAllowed, message))),
+                (Ok(Some(message)), _) => Some(Err(Rejection::new(ErrorCode::NotAllowed, message))),
                 (Ok(None), Some(result)) => {
                     check_body(result.get()).ok().map(|body| Ok(body.into()))
                 }
@@ -379,7 +379,7 @@ impl Backend for AccessBackend {
         called.unwrap_or_else(|reason| {
             self.report_failure(&reason);
             let message = "the backend gave no valid answer; it may have carried out the call";
-            Err(Refusal::new(ErrorCode::Unknown, message))
+            Err(Rejection::new(ErrorCode::Unknown, message))
         })
     }
 

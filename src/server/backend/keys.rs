@@ -181,14 +181,14 @@ impl KeyFetcher {
                 Ok(()) = reloads.changed() => {}
             }
             let (is_for_token, store) = (provider.begin_fetch(), unread_store.take());
-            counters.key_fetches.add();
+            counters.key_fetches.inc();
             let (keys, lifetime) = match self.fetch(is_for_token && !was_failing).await {
                 Ok(fetched) => (
                     Some((fetched.keys, fetched.published)),
                     Some(fetched.lifetime),
                 ),
                 Err(error) => {
-                    counters.key_fetch_errors.add();
+                    counters.key_fetch_errors.inc();
                     if errors.allow().is_some() {
                         tracing::error!(url, %error, "keys cannot be fetched; the last ones stay in use, if there are any");
                     }

@@ -142,7 +142,7 @@ impl Webhooks {
             }
             // The receiver may have the request, so one of its events may be the cause.
             Err(error @ (RequestError::Request { .. } | RequestError::Timeout { .. })) => {
-                settle(Response::Refused, &error.to_string());
+                settle(Response::Rejected, &error.to_string());
             }
         }
     }
@@ -157,7 +157,7 @@ impl Webhooks {
         let give_up = |shared| self.with_queue(shared, EventQueue::give_up);
         let left: usize = self.queues.iter().map(give_up).sum();
         if left > 0 {
-            self.counters.webhook_dropped.add_many(left as u64);
+            self.counters.webhook_dropped.inc_by(left as u64);
             tracing::warn!(node = %self.node,
                 "stopped before the webhook receiver accepted {left} events; they are lost");
         }
@@ -217,9 +217,9 @@ impl Webhooks {
 
     /// Counts and logs the outcome of any request.
     fn count(&self, settled: Settled, why: &str) {
-        self.counters.webhook_sent.add_many(settled.sent as u64);
+        self.counters.webhook_sent.inc_by(settled.sent as u64);
         let retried = u64::from(settled.again);
-        self.counters.webhook_requests_retried.add_many(retried);
+        self.counters.webhook_requests_retried.inc_by(retried);
         if settled.again && locked(&self.failure_warnings).allow().is_some() {
             tracing::warn!(node = %self.node, reason = why,
                 "the webhook receiver did not accept a request; it is sent again");
@@ -227,7 +227,7 @@ impl Webhooks {
     }
 
     fn count_dropped(&self, count: usize, why: &str) {
-        self.counters.webhook_dropped.add_many(count as u64);
+        self.counters.webhook_dropped.inc_by(count as u64);
         if locked(&self.drop_warnings).allow().is_some() {
             let dropped = self.counters.webhook_dropped.get();
             tracing::warn!(node = %self.node, reason = why, dropped, "webhook events are dropped");

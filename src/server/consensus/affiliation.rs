@@ -1,6 +1,6 @@
 //! Which cluster this process belongs to, and the tokens by which the map recognizes its directory.
 
-use ringpost_cluster::map::founding::Pledge;
+use ringpost_cluster::map::bootstrap::Pledge;
 use ringpost_cluster::map::identity::{ClusterIdentity, directory_in};
 use ringpost_cluster::map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
 

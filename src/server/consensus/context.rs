@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::founding::{Answer, Question};
+use ringpost_cluster::map::bootstrap::{Answer, Question};
 use ringpost_cluster::map::{MapId, Record, Standing};
 use ringpost_protocol::wire::Wire as _;
 use ringpost_protocol::wire::proto::map as proto;
@@ -125,7 +125,7 @@ impl Context {
 
     async fn serve(&self, request: Request) -> Result<Reply, Status> {
         match request {
-            Request::Founding(question) => {
+            Request::Bootstrap(question) => {
                 let (reply, answer) = oneshot::channel();
                 // If the driver has ended, `reply` is dropped and the next line fails.
                 let _ = self
@@ -133,7 +133,7 @@ impl Context {
                     .send(Command::Question { question, reply })
                     .await;
                 let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
-                Ok(Reply::Founding(answer))
+                Ok(Reply::Bootstrap(answer))
             }
             Request::RenewLease(map, lease_request) => {
                 self.instance_of(map)?.grant_lease(lease_request).await
@@ -165,9 +165,9 @@ impl MapService for Context {
         let request = Request::from_proto(request);
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let author = match &request {
-            Request::Founding(Question::Hello(report)) => Some(&report.voter),
+            Request::Bootstrap(Question::Hello(report)) => Some(&report.voter),
             Request::RenewLease(_, lease_request) => Some(&lease_request.voter),
-            Request::Founding(_) | Request::Submit(..) | Request::Raft { .. } => None,
+            Request::Bootstrap(_) | Request::Submit(..) | Request::Raft { .. } => None,
         };
         if author.is_some_and(|author| author.node != *caller) {
             return Err(Status::permission_denied(

@@ -88,7 +88,7 @@ async fn run(
     let report = |result: io::Result<()>| {
         match (&result, has_failed.swap(result.is_err(), Ordering::AcqRel)) {
             (Err(error), false) => {
-                router.counters().disk_errors.add();
+                router.counters().disk_errors.inc();
                 tracing::error!(node = %router.me(), %error, "cannot write the Raft log: this node stops voting until it can");
             }
             (Ok(()), true) => tracing::info!(node = %router.me(), "the Raft log is writable again"),

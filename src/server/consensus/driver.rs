@@ -8,8 +8,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::founding::{
-    Answer, Environment, Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
+use ringpost_cluster::map::bootstrap::{
+    Answer, Bootstrap, Environment, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
 };
 use ringpost_cluster::map::identity::ClusterIdentity;
 use ringpost_cluster::map::voters::Voter;
@@ -97,12 +97,12 @@ impl Log for RaftState {
     }
 }
 
-/// The task that runs the [`Founding`], and starts and stops Raft as that demands.
+/// The task that runs the [`Bootstrap`], and starts and stops Raft as that demands.
 pub(super) struct Driver {
     context: Arc<Context>,
     tasks: Tasks,
     seeds: watch::Receiver<SeedAddresses>,
-    founding: Founding,
+    bootstrap: Bootstrap,
     raft_state: RaftState,
     affiliation: Affiliation,
     /// `None` without a data directory.
@@ -131,7 +131,7 @@ impl Driver {
     ) -> Self {
         let router = &context.router;
         if found.condition == Condition::Damaged {
-            router.counters().disk_errors.add();
+            router.counters().disk_errors.inc();
             tracing::error!(node = %router.me(),
                 "the partition map in the data directory is damaged: this node keeps what it can read, as a new voter");
         }
@@ -147,9 +147,9 @@ impl Driver {
         });
         let min_members = usize::from(router.config.node.min_members)
             .max(1 + usize::from(affiliation.directory.has_peers));
-        let mut founding = Founding::new(context.now(), pledge, min_members, rand::random());
+        let mut bootstrap = Bootstrap::new(context.now(), pledge, min_members, rand::random());
         if found.condition != Condition::Whole {
-            founding.become_new_voter(router.unix_ms());
+            bootstrap.become_new_voter(router.unix_ms());
         }
         let mut driver = Self {
             affiliation,
@@ -160,7 +160,7 @@ impl Driver {
             context,
             tasks,
             seeds,
-            founding,
+            bootstrap,
             raft_state: found
                 .log
                 .map_or(RaftState::NoMap, |log| RaftState::Stopped(log.into())),
@@ -185,8 +185,8 @@ impl Driver {
         let mut views = self.context.network.views.clone();
         let mut confirmations = self.context.confirmed_at.subscribe();
         loop {
-            let has_coordinator = self.with_founding(|founding, env| {
-                founding.poll(env);
+            let has_coordinator = self.with_bootstrap(|bootstrap, env| {
+                bootstrap.poll(env);
                 env.has_coordinator
             });
             self.context.network.calls.close_idle();
@@ -212,7 +212,7 @@ impl Driver {
     }
 
     /// Calls `act` with the founding and with the present state of gossip and Raft.
-    fn with_founding<T>(&mut self, act: impl FnOnce(&mut Founding, &Environment) -> T) -> T {
+    fn with_bootstrap<T>(&mut self, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
         let (context, view) = (&self.context, self.context.network.view());
         let others = view.members.iter().filter(|member| member.id != view.me);
         let live = others.filter(|member| member.state != MemberState::Down);
@@ -250,12 +250,12 @@ impl Driver {
             has_coordinator: leads || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_LIFE),
             strangers: &strangers,
         };
-        act(&mut self.founding, &env)
+        act(&mut self.bootstrap, &env)
     }
 
     /// Returns true if a crash would lose nothing that this node has voted for or promised.
     fn is_saved(&self) -> bool {
-        self.saved.as_ref() == Some(self.founding.pledge())
+        self.saved.as_ref() == Some(self.bootstrap.pledge())
     }
 
     async fn obey(&mut self, command: Command) {
@@ -267,14 +267,15 @@ impl Driver {
                 if let Question::Prepare { .. } = question {
                     if !self.is_saved()
                         || !self
-                            .with_founding(|founding, env| founding.will_promise(env, &question))
+                            .with_bootstrap(|bootstrap, env| bootstrap.will_promise(env, &question))
                     {
-                        let refusal = self.with_founding(|founding, env| founding.refusal(env));
-                        return drop(reply.send(refusal));
+                        let rejection =
+                            self.with_bootstrap(|bootstrap, env| bootstrap.rejection(env));
+                        return drop(reply.send(rejection));
                     }
                     self.stop_raft().await;
                 }
-                let answer = self.with_founding(|founding, env| founding.answer(env, question));
+                let answer = self.with_bootstrap(|bootstrap, env| bootstrap.answer(env, question));
                 self.settle().await;
                 let is_binding = matches!(answer, Answer::Promise(_) | Answer::Accepted(_));
                 if self.is_saved() || !is_binding {
@@ -282,17 +283,17 @@ impl Driver {
                 }
             }
             Command::Answer { node, answer } => {
-                self.with_founding(|founding, env| founding.take_answer(env, &node, answer));
+                self.with_bootstrap(|bootstrap, env| bootstrap.take_answer(env, &node, answer));
                 self.settle().await;
             }
             Command::Force(nodes) => self.force(nodes),
-            Command::Bootstrap => self.founding.bootstrap(self.context.now()),
+            Command::Bootstrap => self.bootstrap.bootstrap(self.context.now()),
         }
     }
 
     fn force(&mut self, nodes: BTreeSet<NodeId>) {
         tracing::warn!(node = %self.context.router.me(), ?nodes, "an operator declares that nodes are gone for good");
-        self.founding.force(self.context.now(), nodes);
+        self.bootstrap.force(self.context.now(), nodes);
     }
 
     /// Makes the disk and Raft match the founding's state, and only then sends its questions. So no
@@ -305,7 +306,7 @@ impl Driver {
         } else if has_raft_failed {
             self.give_up_voter().await;
         }
-        let outputs = self.founding.take_outputs();
+        let outputs = self.bootstrap.take_outputs();
         for output in &outputs {
             if let Output::Adopt {
                 snapshot,
@@ -323,7 +324,7 @@ impl Driver {
             // The nodes that were forced out may still have a quorum among themselves.
             return self.stop_storing().await;
         }
-        if self.founding.votes() {
+        if self.bootstrap.votes() {
             self.start_raft().await;
         }
         for output in outputs {
@@ -350,11 +351,11 @@ impl Driver {
         }
         let (context, greeted) = (Arc::clone(&self.context), Arc::clone(&self.greeted));
         self.tasks.spawn(async move {
-            let reply = context.call(&node, Request::Founding(question)).await;
+            let reply = context.call(&node, Request::Bootstrap(question)).await;
             if is_hello {
                 locked(&greeted).remove(&node);
             }
-            if let Ok(Reply::Founding(answer)) = reply {
+            if let Ok(Reply::Bootstrap(answer)) = reply {
                 drop(
                     context
                         .commands
@@ -371,7 +372,7 @@ impl Driver {
         self.stop_raft().await;
         tracing::error!(node = %self.context.router.me(), "Raft has failed: this node continues as a new voter");
         tokio::time::sleep(RESTART_PAUSE).await;
-        self.founding
+        self.bootstrap
             .become_new_voter(self.context.router.unix_ms());
     }
 
@@ -396,7 +397,7 @@ impl Driver {
                 .write(self.raft_state.read(RaftLog::clone).as_ref())
                 .await
         {
-            self.saved = Some(self.founding.pledge().clone());
+            self.saved = Some(self.bootstrap.pledge().clone());
         } else {
             self.save_at = self.context.now() + WRITE_RETRY;
         }
@@ -405,7 +406,7 @@ impl Driver {
     /// Replaces the files of the map, if there is a disk. Returns false if that has failed.
     async fn write(&self, log: Option<&RaftLog>) -> bool {
         let Some(disk) = &self.disk else { return true };
-        let records = to_file(self.founding.pledge(), log);
+        let records = to_file(self.bootstrap.pledge(), log);
         let write = Write::Everything(self.affiliation.directory.clone(), records);
         disk.write(write).await.is_ok()
     }
@@ -427,9 +428,9 @@ impl Driver {
         let router = &self.context.router;
         let map = self.raft_state.committed().map(|state| state.map);
         let before = self.affiliation.directory.clone();
-        let identity = self
-            .affiliation
-            .identity(router, self.founding.pledge(), map.as_deref())?;
+        let identity =
+            self.affiliation
+                .identity(router, self.bootstrap.pledge(), map.as_deref())?;
         if let Some(disk) = &self.disk
             && self.affiliation.directory != before
         {
@@ -464,7 +465,7 @@ impl Driver {
             return;
         }
         self.leave_cluster(seed.cluster);
-        self.founding.dissolve(router.unix_ms());
+        self.bootstrap.dissolve(router.unix_ms());
         self.raft_state = RaftState::NoMap;
         let maps_given_up = self.affiliation.maps_given_up;
         self.context.publish(|standing| {
@@ -498,7 +499,8 @@ impl Driver {
 
     /// Tells operators what this node is waiting for, in its standing and in the log.
     fn publish_obstacles(&mut self) {
-        let without_directory = self.with_founding(|founding, env| founding.without_directory(env));
+        let without_directory =
+            self.with_bootstrap(|bootstrap, env| bootstrap.without_directory(env));
         let (context, view) = (&self.context, self.context.network.view());
         let live = || {
             view.members
@@ -513,7 +515,7 @@ impl Driver {
         let min_members = if has_map {
             0
         } else {
-            self.founding.min_members()
+            self.bootstrap.min_members()
         };
         let obstacles = Obstacles {
             missing_seeds: seeds.into_iter().map(|(address, _)| address).collect(),
@@ -535,7 +537,7 @@ impl Driver {
         self.stop_raft().await;
         let (router, generation) = (&self.context.router, snapshot.map.stamp.map.generation);
         let (node, voters) = (router.me(), snapshot.head.electorate.voting_nodes());
-        let lineage = self.founding.pledge().lineage.as_ref();
+        let lineage = self.bootstrap.pledge().lineage.as_ref();
         match succession {
             Succession::First => {
                 let cluster_id = format!("{:016x}", snapshot.map.cluster);
@@ -583,7 +585,7 @@ impl Driver {
         let RaftState::Stopped(log) = &self.raft_state else {
             return;
         };
-        let (context, pledge) = (Arc::clone(&self.context), self.founding.pledge().clone());
+        let (context, pledge) = (Arc::clone(&self.context), self.bootstrap.pledge().clone());
         let (map, mut voter) = (log.applied.map.stamp.map, pledge.voter.clone());
         let voter_tag = self.disk.as_ref().map(|_| voter.tag);
         let paused = (!self.is_saved()).then(|| log.clone());
@@ -647,7 +649,7 @@ impl Driver {
         let reported = || {
             self.raft_state
                 .instance()
-                .and(self.founding.coordinator())
+                .and(self.bootstrap.coordinator())
                 .cloned()
         };
         let coordinator = self.raft_state.leadership().coordinator.or_else(reported);
@@ -656,7 +658,7 @@ impl Driver {
             .filter(|_| coordinator != self.logged_coordinator)
         {
             tracing::info!(node = %self.context.router.me(), "{new} is the coordinator");
-            self.context.router.counters().coordinator_changes.add();
+            self.context.router.counters().coordinator_changes.inc();
             self.logged_coordinator.clone_from(&coordinator);
         }
         self.context.coordinator.send_if_modified(|known| {

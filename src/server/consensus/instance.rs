@@ -233,7 +233,7 @@ impl RaftInstance {
         let map = Arc::clone(&self.store.applied().borrow().map);
         let has_lease = map.members.get(node).is_some_and(|member| {
             let is_same = member.token == lease_request.token && member.has_joined;
-            is_same && Some(member.holder) == lease_request.holder
+            is_same && Some(member.incarnation) == lease_request.incarnation
         });
         self.lease_clients.send_if_modified(|lease_clients| {
             if let Some(client) = lease_clients.get_mut(node).filter(|_| has_lease) {

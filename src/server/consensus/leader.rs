@@ -9,7 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{ChangeMembers, Instant as _, ServerState};
 use rand::seq::IteratorRandom as _;
 use ringpost_base::id::NodeId;
-use ringpost_cluster::map::founding::MapSnapshot;
+use ringpost_cluster::map::bootstrap::MapSnapshot;
 use ringpost_cluster::map::voters::{
     Candidate, Electorate, Eligibility, Health, Voter, choose_voters,
 };
@@ -301,7 +301,7 @@ impl LeaderTerm<'_> {
         let changing = self.instance.raft.change_membership(change, true);
         let is_done = quietly(Box::pin(changing)).await.is_ok();
         if let Some(line) = line.filter(|_| is_done) {
-            self.context.router.counters().voter_changes.add();
+            self.context.router.counters().voter_changes.inc();
             tracing::info!(node = %self.context.router.me(), "{line}");
         }
         is_done

@@ -76,16 +76,16 @@ impl MemberTask {
     /// Publishes the standing for the map that Raft has applied, and returns that map.
     fn publish_map(&self, instance: &RaftInstance) -> Arc<PartitionMap> {
         let state = instance.store.applied().borrow().clone();
-        let holder = self.applicant.holder(&state.map);
+        let incarnation = self.applicant.incarnation(&state.map);
         let coordinator = self.context.coordinator.borrow().clone();
         self.context.publish(|standing| {
-            if holder != standing.holder {
+            if incarnation != standing.incarnation {
                 // A lease is given to one holder.
                 standing.lease_until = Duration::ZERO;
             }
             *standing = Standing {
                 map: Arc::clone(&state.map),
-                holder,
+                incarnation,
                 lease_until: standing.lease_until,
                 coordinator,
                 voters: state.head.electorate.voting_nodes(),
@@ -146,7 +146,7 @@ impl MemberTask {
         }
         applicant.is_leaving = departure >= Departure::Drains;
         applicant.has_drained = departure == Departure::RemovesItself;
-        if applicant.holder(map).is_none() {
+        if applicant.incarnation(map).is_none() {
             return;
         }
         // From now on this process may get copies. If it has to join again, it must say so.
@@ -165,9 +165,9 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
         .has_found_coordinator
         .store(false, Ordering::Relaxed);
     loop {
-        let (holder, coordinator) = {
+        let (incarnation, coordinator) = {
             let standing = standings.borrow_and_update();
-            (standing.holder, standing.coordinator.clone())
+            (standing.incarnation, standing.coordinator.clone())
         };
         // A node that can call the coordinator but cannot be called has a stale map. It asks for no
         // lease, so it stops serving and is not elected as an owner.
@@ -180,7 +180,7 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
                 .me()
                 .map_or(instance.voter.since, |me| me.generation),
             token: instance.token,
-            holder: holder.filter(|_| gets_log),
+            incarnation: incarnation.filter(|_| gets_log),
             is_temporary: instance.is_temporary,
             resigns: *departures.borrow_and_update() >= Departure::GivesUpVote,
         };
@@ -194,7 +194,7 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
                 .send_replace(has_lease.map(|_| asked_at));
             if has_lease == Some(true) {
                 context.publish(|standing| {
-                    if standing.holder == holder {
+                    if standing.incarnation == incarnation {
                         standing.lease_until = asked_at + LEASE;
                     }
                 });
@@ -207,7 +207,8 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
                 retry = RETRY_MAX.min(2 * retry);
             }
         };
-        let is_news = |now: &Standing| now.holder != holder || now.coordinator != coordinator;
+        let is_news =
+            |now: &Standing| now.incarnation != incarnation || now.coordinator != coordinator;
         tokio::select! {
             () = renewing => {}
             () = async { drop(standings.wait_for(is_news).await) } => retry = RETRY_MIN,
@@ -226,8 +227,8 @@ async fn ask(
 ) -> Option<bool> {
     let request = Request::RenewLease(instance.map, lease_request);
     let answer = context.call(coordinator?, request).await;
-    let is_refusal = |status: &Status| status.code() == Code::FailedPrecondition;
-    if answer.as_ref().err().is_none_or(is_refusal) {
+    let is_rejection = |status: &Status| status.code() == Code::FailedPrecondition;
+    if answer.as_ref().err().is_none_or(is_rejection) {
         context
             .has_found_coordinator
             .store(answer.is_ok(), Ordering::Relaxed);

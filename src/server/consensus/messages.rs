@@ -9,9 +9,9 @@ use openraft::raft::{
     VoteResponse,
 };
 use ringpost_base::id::Generation;
-use ringpost_cluster::map::founding::{Answer, LogPosition, MapSnapshot, Question};
+use ringpost_cluster::map::bootstrap::{Answer, LogPosition, MapSnapshot, Question};
 use ringpost_cluster::map::voters::{Electorate, Voter};
-use ringpost_cluster::map::{Holder, MapId, Record, Token};
+use ringpost_cluster::map::{Incarnation, MapId, Record, Token};
 use ringpost_protocol::wire::field::{at_most, ensure, number, required};
 use ringpost_protocol::wire::proto::map::{self as proto, entry, reply, request};
 use ringpost_protocol::wire::{Wire, WireError};
@@ -26,7 +26,7 @@ pub(super) const RECORDS_MAX: usize = 64;
 /// A call from one node to another.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
-    Founding(Question),
+    Bootstrap(Question),
     /// To the coordinator of a generation.
     RenewLease(MapId, LeaseRequest),
     Submit(MapId, Vec<Record>),
@@ -44,7 +44,7 @@ pub(super) struct LeaseRequest {
     pub process: Generation,
     pub token: Token,
     /// `None` until the process has joined.
-    pub holder: Option<Holder>,
+    pub incarnation: Option<Incarnation>,
     /// It is leaving for good, and gives up its vote.
     pub resigns: bool,
     /// See [`super::instance::RaftInstance::is_temporary`].
@@ -64,7 +64,7 @@ pub(super) enum RaftCall {
 /// The answer to a [`Request`].
 #[derive(Debug, Clone)]
 pub(super) enum Reply {
-    Founding(Answer),
+    Bootstrap(Answer),
     /// The coordinator has heard from a majority since the request came.
     Lease {
         has_lease: bool,
@@ -250,7 +250,7 @@ impl Wire for LeaseRequest {
             voter: Some(self.voter.into_proto()),
             process: self.process.0,
             token: self.token.0,
-            holder: self.holder.map(|holder| holder.0),
+            incarnation: self.incarnation.map(|incarnation| incarnation.0),
             resigns: self.resigns,
             is_temporary: self.is_temporary,
         }
@@ -261,7 +261,7 @@ impl Wire for LeaseRequest {
             voter: required(proto.voter)?,
             process: Generation(number(proto.process)?),
             token: Token(proto.token),
-            holder: proto.holder.map(Holder),
+            incarnation: proto.incarnation.map(Incarnation),
             resigns: proto.resigns,
             is_temporary: proto.is_temporary,
         })
@@ -274,7 +274,7 @@ impl Wire for Request {
     fn into_proto(self) -> Self::Proto {
         use request::Kind;
         let (map, voter, kind) = match self {
-            Self::Founding(question) => (None, None, Kind::Founding(question.into_proto())),
+            Self::Bootstrap(question) => (None, None, Kind::Bootstrap(question.into_proto())),
             Self::RenewLease(map, lease_request) => {
                 (Some(map), None, Kind::Attend(lease_request.into_proto()))
             }
@@ -295,7 +295,9 @@ impl Wire for Request {
         use request::Kind;
         let map = required(proto.map);
         let call = match proto.kind.ok_or(WireError::UnknownKind("request"))? {
-            Kind::Founding(question) => return Question::from_proto(question).map(Self::Founding),
+            Kind::Bootstrap(question) => {
+                return Question::from_proto(question).map(Self::Bootstrap);
+            }
             Kind::Attend(attend) => {
                 return Ok(Self::RenewLease(map?, LeaseRequest::from_proto(attend)?));
             }
@@ -356,7 +358,7 @@ impl Wire for Reply {
     fn into_proto(self) -> Self::Proto {
         use reply::Kind;
         let kind = match self {
-            Self::Founding(answer) => Kind::Founding(answer.into_proto()),
+            Self::Bootstrap(answer) => Kind::Bootstrap(answer.into_proto()),
             Self::Lease { has_lease } => Kind::Attended(has_lease),
             Self::Taken => Kind::Taken(proto::Empty {}),
             Self::Appended(result) => Kind::Appended(result.into_raft_proto()),
@@ -373,7 +375,7 @@ impl Wire for Reply {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         use reply::Kind;
         Ok(match proto.kind.ok_or(WireError::UnknownKind("reply"))? {
-            Kind::Founding(answer) => Self::Founding(Answer::from_proto(answer)?),
+            Kind::Bootstrap(answer) => Self::Bootstrap(Answer::from_proto(answer)?),
             Kind::Attended(has_lease) => Self::Lease { has_lease },
             Kind::Taken(proto::Empty {}) => Self::Taken,
             Kind::Appended(result) => Self::Appended(RaftWire::from_raft_proto(result)?),

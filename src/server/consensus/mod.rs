@@ -261,7 +261,7 @@ impl MapHandle {
             self.depart(Departure::RemovesItself);
             drop(
                 standings
-                    .wait_for(|now| now.holder.is_none() || is_futile(now))
+                    .wait_for(|now| now.incarnation.is_none() || is_futile(now))
                     .await,
             );
         };

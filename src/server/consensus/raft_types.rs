@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
-use ringpost_cluster::map::founding::{Head, LogPosition, MapSnapshot};
+use ringpost_cluster::map::bootstrap::{Head, LogPosition, MapSnapshot};
 use ringpost_cluster::map::voters::{Electorate, Voter};
 use ringpost_cluster::map::{MapChange, PartitionMap, Record};
 use tracing::instrument::{WithDispatch, WithSubscriber as _};

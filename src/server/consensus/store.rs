@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMach
 use openraft::{LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
-use ringpost_cluster::map::founding::{MapSnapshot, Pledge};
+use ringpost_cluster::map::bootstrap::{MapSnapshot, Pledge};
 use ringpost_cluster::map::{MapChange, PartitionMap};
 use ringpost_protocol::wire::proto::map::saved::Kind;
 use tokio::sync::watch;
@@ -234,14 +234,14 @@ impl RaftStateMachine<Types> for Store {
             changes
         })?;
         let count = changes.iter().flatten().count();
-        self.0.counters.map_changes.add_many(count as u64);
+        self.0.counters.map_changes.inc_by(count as u64);
         for change in changes.iter().flatten() {
             if let MapChange::Entries(summary) = change {
                 let counters = &self.0.counters;
                 counters
                     .partition_elections
-                    .add_many(summary.elections() as u64);
-                counters.partition_losses.add_many(summary.losses as u64);
+                    .inc_by(summary.elections() as u64);
+                counters.partition_losses.inc_by(summary.losses as u64);
             }
         }
         // Publish before the writers are answered, so that the coordinator's next decision sees the

@@ -7,13 +7,13 @@ use openraft::raft::{
 };
 use prost::Message as _;
 use ringpost_base::id::Generation;
-use ringpost_cluster::map::fixture::node;
-use ringpost_cluster::map::founding::{
+use ringpost_cluster::map::bootstrap::{
     Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge, Promise,
     Proposed, Question, Report,
 };
+use ringpost_cluster::map::fixture::node;
 use ringpost_cluster::map::voters::{Electorate, Voter};
-use ringpost_cluster::map::{Holder, MapId, PartitionMap, Record, Token, tokens_with};
+use ringpost_cluster::map::{Incarnation, MapId, PartitionMap, Record, Token, tokens_with};
 use ringpost_protocol::wire::Wire;
 use ringpost_protocol::wire::proto::map::saved::Kind;
 use ringpost_protocol::wire::proto::map::{self as proto, Saved};
@@ -173,7 +173,7 @@ fn requests() -> Vec<Request> {
         voter: voter("b"),
         process: Generation(302),
         token: Token(10),
-        holder: Some(Holder(11)),
+        incarnation: Some(Incarnation(11)),
         resigns: true,
         is_temporary: true,
     };
@@ -181,7 +181,7 @@ fn requests() -> Vec<Request> {
         Request::RenewLease(MAP, lease_request),
         Request::Submit(MAP, vec![Record::LeasesOver { index: 1 }]),
     ];
-    [&questions.map(Request::Founding)[..], &calls, &others].concat()
+    [&questions.map(Request::Bootstrap)[..], &calls, &others].concat()
 }
 
 fn replies() -> Vec<Reply> {
@@ -210,7 +210,7 @@ fn replies() -> Vec<Reply> {
         Reply::Voted(VoteResponse::new(vote(), Some(id(2, 7)), true)),
         Reply::Installed(vote()),
     ];
-    [&answers.map(Reply::Founding)[..], &others].concat()
+    [&answers.map(Reply::Bootstrap)[..], &others].concat()
 }
 
 /// Returns a file whose last entry was dropped again.
@@ -252,7 +252,7 @@ fn all_messages_survive_encoding_and_it_is_unchanged() {
 }
 
 #[test]
-fn entries_that_raft_cannot_take_are_refused() {
+fn entries_that_raft_cannot_take_are_rejected() {
     fn electorate(append: &mut proto::request::Append) -> &mut proto::Electorate {
         match &mut append.entries[1].kind {
             Some(proto::entry::Kind::Electorate(electorate)) => electorate,

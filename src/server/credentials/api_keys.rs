@@ -8,7 +8,7 @@ const KEY_CHARS_MIN: usize = 16;
 
 /// What a key allows. Each variant includes the rights of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum KeyRights {
+pub(crate) enum KeyPermissions {
     /// Only `/metrics`.
     Metrics,
     /// All calls that change nothing.
@@ -17,7 +17,7 @@ pub(crate) enum KeyRights {
 }
 
 /// The SHA-256 hashes of the keys in `--api-keys-file`, with their rights.
-pub(crate) struct ApiKeys(Vec<(digest::Digest, KeyRights)>);
+pub(crate) struct ApiKeys(Vec<(digest::Digest, KeyPermissions)>);
 
 impl ApiKeys {
     /// Parses a file with a key on each line, which `read-only` or `metrics` may follow. The error quotes nothing of it.
@@ -25,10 +25,10 @@ impl ApiKeys {
         let (mut keys, kind, chars_min) = (Vec::new(), "key", KEY_CHARS_MIN);
         for (line, text) in secrets(file, kind, chars_min)? {
             let (key, mark) = text.split_once([' ', '\t']).unwrap_or((text, ""));
-            let rights = match mark.trim_start() {
-                "" => KeyRights::All,
-                "read-only" => KeyRights::ReadOnly,
-                "metrics" => KeyRights::Metrics,
+            let permissions = match mark.trim_start() {
+                "" => KeyPermissions::All,
+                "read-only" => KeyPermissions::ReadOnly,
+                "metrics" => KeyPermissions::Metrics,
                 _ => return Err(SecretsError::UnknownMark { line }),
             };
             if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -41,27 +41,27 @@ impl ApiKeys {
                     kind,
                 });
             }
-            keys.push((digest::digest(&SHA256, key.as_bytes()), rights));
+            keys.push((digest::digest(&SHA256, key.as_bytes()), permissions));
         }
         Ok(Self(keys))
     }
 
     /// Returns the rights of the bearer token in an `Authorization` header, if it is a key.
-    pub fn admit(&self, authorization: &str) -> Option<KeyRights> {
+    pub fn admit(&self, authorization: &str) -> Option<KeyPermissions> {
         let (scheme, key) = authorization.split_once(' ').unwrap_or_default();
-        self.rights_of(key)
+        self.permissions_of(key)
             .filter(|_| scheme.eq_ignore_ascii_case("bearer"))
     }
 
     /// Returns the rights of a key. If the key is listed twice, the lesser rights count.
     /// All hashes are compared, so that the time taken reveals nothing about a key.
-    pub fn rights_of(&self, key: &str) -> Option<KeyRights> {
+    pub fn permissions_of(&self, key: &str) -> Option<KeyPermissions> {
         let hash = digest::digest(&SHA256, key.trim().as_bytes());
         let known = self
             .0
             .iter()
             .filter(|(known, _)| known.as_ref() == hash.as_ref());
-        known.map(|(_, rights)| *rights).min()
+        known.map(|(_, permissions)| *permissions).min()
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
             "bearer second-key-0123456789",
             "BEARER  second-key-0123456789 ",
         ] {
-            assert_eq!(keys.admit(good), Some(KeyRights::All), "{good}");
+            assert_eq!(keys.admit(good), Some(KeyPermissions::All), "{good}");
         }
         for bad in [
             "",
@@ -95,8 +95,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_valid_key_is_refused_and_not_quoted() {
-        let refused = |file: &[u8], words: &str| {
+    fn a_file_without_a_valid_key_is_rejected_and_not_quoted() {
+        let rejected = |file: &[u8], words: &str| {
             let reason = ApiKeys::parse(file)
                 .err()
                 .expect("the file is refused")
@@ -104,11 +104,11 @@ mod tests {
             assert!(reason.contains(words), "{reason}");
             assert!(!reason.contains("secret"), "{reason}");
         };
-        refused(b" \n", "no key");
-        refused(b"long-enough-0123456789\nsecret-15-chars", "line 2");
-        refused("secret-with-an-\u{e9}-0123456".as_bytes(), "visible ASCII");
-        refused(b"secret-with-a gap-012345", "read-only");
-        refused(b"secret-15-chars read-only", "fewer than 16");
-        refused(b"\xff", "UTF-8");
+        rejected(b" \n", "no key");
+        rejected(b"long-enough-0123456789\nsecret-15-chars", "line 2");
+        rejected("secret-with-an-\u{e9}-0123456".as_bytes(), "visible ASCII");
+        rejected(b"secret-with-a gap-012345", "read-only");
+        rejected(b"secret-15-chars read-only", "fewer than 16");
+        rejected(b"\xff", "UTF-8");
     }
 }

@@ -47,12 +47,12 @@ impl LoadedFile {
         parse: impl FnOnce(&'a [u8]) -> Result<T, E>,
     ) -> Result<T, ConfigError> {
         let content = self.content.as_ref();
-        let content = content.map_err(|error| self.refuse(error.to_string()))?;
-        parse(content).map_err(|reason| self.refuse(reason.to_string()))
+        let content = content.map_err(|error| self.reject(error.to_string()))?;
+        parse(content).map_err(|reason| self.reject(reason.to_string()))
     }
 
     /// Returns an error that names the setting and the path.
-    pub fn refuse(&self, reason: impl Into<String>) -> ConfigError {
+    pub fn reject(&self, reason: impl Into<String>) -> ConfigError {
         ConfigError::new(self.key, self.path.display(), reason)
     }
 }
@@ -158,10 +158,10 @@ impl Followed {
             .key_files_unusable
             .replace(was_stale.into(), self.is_stale.into());
         if let Err(error) = &renewed {
-            counters.key_reload_errors.add();
+            counters.key_reload_errors.inc();
             tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
         } else {
-            counters.key_reloads.add();
+            counters.key_reloads.inc();
             let files = self.seen.iter().map(|file| &file.path);
             tracing::info!(files = ?files.collect::<Vec<_>>(), "changed files are in use");
         }
@@ -264,12 +264,12 @@ mod tests {
         let found = of(two.as_bytes()).unwrap();
         assert_eq!(found, [(2, SECRET), (4, longer.as_str())]);
         let short = format!("{SECRET}\n{}", &SECRET[1..]);
-        let refused = of(short.as_bytes()).unwrap_err().to_string();
+        let rejected = of(short.as_bytes()).unwrap_err().to_string();
         assert!(
-            refused.contains("line 2") && refused.contains("32"),
-            "{refused}"
+            rejected.contains("line 2") && rejected.contains("32"),
+            "{rejected}"
         );
-        assert!(!refused.contains(&SECRET[1..]), "{refused}");
+        assert!(!rejected.contains(&SECRET[1..]), "{rejected}");
         assert!(of(b"\n \n").unwrap_err().to_string().contains("no secret"));
         assert!(of(b"\xff").is_err());
     }

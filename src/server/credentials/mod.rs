@@ -13,7 +13,7 @@ mod tokens;
 
 use std::sync::Arc;
 
-pub(crate) use self::api_keys::{ApiKeys, KeyRights};
+pub(crate) use self::api_keys::{ApiKeys, KeyPermissions};
 pub(crate) use self::certificates::check_certificates;
 pub(crate) use self::files::{Files, Reloaded};
 pub(crate) use self::peers::{Admitted, PeerTls, reason};

@@ -200,22 +200,22 @@ impl Credentials {
     ) -> Result<Self, ConfigError> {
         let mut roots = RootCertStore::empty();
         for root in ca.parse(certificates)? {
-            let refused = |error| ca.refuse(format!("a certificate in it is no CA's ({error})"));
-            roots.add(root).map_err(refused)?;
+            let rejected = |error| ca.reject(format!("a certificate in it is no CA's ({error})"));
+            roots.add(root).map_err(rejected)?;
         }
         let chain = certificate.parse(certificates)?;
         let names = Names::of(&chain[0]).map_err(|error| {
-            certificate.refuse(format!("its first certificate is invalid ({error})"))
+            certificate.reject(format!("its first certificate is invalid ({error})"))
         })?;
         if !names.has(node.as_str()) {
-            return Err(certificate.refuse(format!(
+            return Err(certificate.reject(format!(
                 "it is for {names}; it must be for this node, {node}: as common name, DNS name, or first label of one"
             )));
         }
         let private = key.parse(private_key)?;
         Self::new(roots, chain, private).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => key.refuse("it is not the key of --peer-cert"),
-            error => certificate.refuse(format!("it cannot be used ({error})")),
+            rustls::Error::InconsistentKeys(_) => key.reject("it is not the key of --peer-cert"),
+            error => certificate.reject(format!("it cannot be used ({error})")),
         })
     }
 

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_certificate_and_another_one_with_the_same_names_are_refused() {
+    fn an_expired_certificate_and_another_one_with_the_same_names_are_rejected() {
         let [own, other, expired] =
             [2999, 2999, 2001].map(|year| self_signed("db.example", &["db.example"], year));
         assert!(!trusts(&own, &other, false));

@@ -37,17 +37,17 @@ impl ServerTls {
             let (cert, key) = (&files[0], &files[1]);
             let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
                 .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-                .map_err(|error| cert.refuse(error.to_string()))?
+                .map_err(|error| cert.reject(error.to_string()))?
                 .with_no_client_auth()
                 .with_single_cert(cert.parse(certificates)?, key.parse(private_key)?)
                 .map_err(|error| match error {
                     rustls::Error::InvalidCertificate(_) => {
-                        cert.refuse(format!("its first certificate: {error}"))
+                        cert.reject(format!("its first certificate: {error}"))
                     }
                     rustls::Error::InconsistentKeys(_) => {
-                        key.refuse(format!("it does not belong to the certificate ({error})"))
+                        key.reject(format!("it does not belong to the certificate ({error})"))
                     }
-                    _ => key.refuse(format!(
+                    _ => key.reject(format!(
                         "it must be RSA with at least 2,048 bits, P-256, P-384 or Ed25519 ({error})"
                     )),
                 })?;

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_beyond_the_bound_of_waiting_ones_is_refused_for_now() {
+    async fn a_token_beyond_the_bound_of_waiting_ones_is_rejected_for_now() {
         let (keys, wanted) = (token_keys(), UserTrust::default());
         let (known, unknown) = (token_of(1), token_of(2));
         let check = |token| keys.check_signature(token, &wanted, 0);

@@ -10,7 +10,7 @@ use ringpost_base::util::lock::locked;
 use ringpost_base::util::networks::is_in;
 use ringpost_messaging::limits::admission::{Admission, AdmissionVerdict, Limit};
 use ringpost_protocol::inspect::{ClientInfo, cut};
-use ringpost_protocol::websocket::handshake::{Rejection, forwarded};
+use ringpost_protocol::websocket::handshake::{HandshakeError, forwarded};
 
 use super::server::Server;
 
@@ -43,7 +43,7 @@ impl Admitted {
         let tls = server.tls.is_some();
         let verdict = server.admission(|admission, now| admission.open(remote.ip(), tls, now));
         if let AdmissionVerdict::Dropped(limit) = verdict {
-            server.refuse(remote, limit);
+            server.reject(remote, limit);
             return None;
         }
         let client = remote;
@@ -100,7 +100,7 @@ impl Admitted {
     }
 
     /// Counts a handshake or a request for `/locate`, or refuses it because of a limit.
-    pub fn count_handshake(&self) -> Result<(), Rejection> {
+    pub fn count_handshake(&self) -> Result<(), HandshakeError> {
         let Counted { client, verdict } = *locked(&self.counted);
         if is_in(&self.server.config.trusted_proxies, client.ip()) {
             self.server.warned_of_unnamed_clients.call_once(|| {
@@ -122,7 +122,7 @@ impl Admitted {
                 Limit::Rate
             }
         };
-        Err(self.server.refuse(client, limit))
+        Err(self.server.reject(client, limit))
     }
 }
 
@@ -141,7 +141,7 @@ impl Server {
     }
 
     /// Counts a refusal, logs some of them, and returns the answer.
-    pub(super) fn refuse(&self, remote: SocketAddr, limit: Limit) -> Rejection {
+    pub(super) fn reject(&self, remote: SocketAddr, limit: Limit) -> HandshakeError {
         let (counters, limits) = (self.router.counters(), &self.config.limits);
         let per_address = limits.connections_per_address_max;
         let (counter, setting, status, message) = match limit {
@@ -164,13 +164,13 @@ impl Server {
                 "too many handshakes or lookups from this address: try again in a second",
             ),
         };
-        counter.add();
-        if let Some(refused) = locked(&self.refused_clients_log).allow() {
+        counter.inc();
+        if let Some(rejected) = locked(&self.rejected_clients_log).allow() {
             let address = remote.ip().to_canonical();
-            tracing::warn!(%address, limit = setting, refused,
+            tracing::warn!(%address, limit = setting, rejected,
                 "clients are refused because of a limit; if this is a proxy's address, add it to --trusted-proxies, \
                  and let the proxy name its clients");
         }
-        Rejection::new(status, message)
+        HandshakeError::new(status, message)
     }
 }

@@ -7,7 +7,7 @@ use ringpost_messaging::auth::login::{
     BadTicket, ConnectionToken, LoginDetails, LoginHeaders, Principal, TokenError,
 };
 use ringpost_protocol::inspect::Observation;
-use ringpost_protocol::websocket::handshake::Rejection;
+use ringpost_protocol::websocket::handshake::HandshakeError;
 
 use super::admitted::Admitted;
 use crate::session::KeySource as _;
@@ -53,7 +53,7 @@ pub(super) enum AuthError {
     #[error("`user` is not the user of the token")]
     OtherUser,
     #[error("not logged in: the backend refuses the client")]
-    Refused,
+    Rejected,
     /// The client has no token, so it must not be told to get another one.
     #[error("not logged in: the backend's claims count as a token, and {0}")]
     Claims(TokenError),
@@ -74,7 +74,7 @@ impl AuthError {
     }
 }
 
-impl From<AuthError> for Rejection {
+impl From<AuthError> for HandshakeError {
     fn from(error: AuthError) -> Self {
         match error {
             AuthError::NoToken => Self::new(
@@ -110,7 +110,7 @@ impl Admitted {
             .as_ref()
             .is_err_and(|error| !error.is_temporary())
         {
-            self.server.router.counters().unauthorized.add();
+            self.server.router.counters().unauthorized.inc();
         }
         identified
     }
@@ -139,7 +139,7 @@ impl Admitted {
             .check_signature(token, wanted, router.unix_ms())
             .await;
         if matches!(claims, Err(TokenError::KeysUnavailable)) {
-            router.counters().tokens_deferred.add();
+            router.counters().tokens_deferred.inc();
         }
         let claims = claims?;
         let token = claims.of_connection(wanted, router.unix_ms());
@@ -153,7 +153,7 @@ impl Admitted {
                 ..Observation::default()
             };
             let why = format!("a login has failed: {error}");
-            router.observer.refused(&seen, ErrorCode::NotAllowed, &why);
+            router.observer.rejected(&seen, ErrorCode::NotAllowed, &why);
         }
         Ok(self.principal_of(token?)?.into())
     }
@@ -177,7 +177,7 @@ impl Admitted {
             "cannot log you in now: the backend does not answer",
         ))?;
         if !answer.allow {
-            return Err(AuthError::Refused);
+            return Err(AuthError::Rejected);
         }
         let token = ConnectionToken::of(&answer.claims, users, server.router.unix_ms());
         let principal = token.and_then(|token| self.principal_of(token));

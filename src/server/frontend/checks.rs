@@ -5,7 +5,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Response};
 use ringpost_base::id::{Quoted, UserId};
 use ringpost_base::util::lock::locked;
-use ringpost_protocol::websocket::handshake::{self, Rejection, origin, set_headers};
+use ringpost_protocol::websocket::handshake::{self, HandshakeError, origin, set_headers};
 
 use super::admitted::Admitted;
 use super::response::{Body, preflight, rejected};
@@ -23,18 +23,18 @@ const ORIGIN_CHARS_MAX: usize = 128;
 
 impl Admitted {
     /// Refuses a new session while the node starts or stops, or has too many logins.
-    pub fn check_serving(&self) -> Result<(), Rejection> {
+    pub fn check_serving(&self) -> Result<(), HandshakeError> {
         let router = &self.server.router;
         let why_not = match (router.cluster.is_draining(), router.cluster.has_joined()) {
             (true, _) => STOPPING,
             (_, false) => STARTING,
             _ if router.slots.is_overloaded() => {
-                router.counters().requests_shed.add();
+                router.counters().requests_shed.inc();
                 OVERLOADED
             }
             _ => return Ok(()),
         };
-        Err(Rejection::new(503, why_not))
+        Err(HandshakeError::new(503, why_not))
     }
 
     /// Waits for a [`Slot`], which limits how many logins the node works on at a time. An error is the reason why the client
@@ -42,7 +42,7 @@ impl Admitted {
     pub async fn take_slot(&self, user: &UserId) -> Result<Slot, &'static str> {
         let router = &self.server.router;
         let Some(slot) = router.slots.take_for_login(user).await else {
-            router.counters().requests_shed.add();
+            router.counters().requests_shed.inc();
             return Err(OVERLOADED);
         };
         // The node may have begun to drain during the wait. That drain has listed its sessions already, and would miss this one.
@@ -53,20 +53,20 @@ impl Admitted {
     }
 
     /// Refuses a request from a web page whose origin is not allowed. Returns the origin, if the request has one.
-    pub fn check_origin(&self, headers: &HeaderMap) -> Result<Option<String>, Rejection> {
+    pub fn check_origin(&self, headers: &HeaderMap) -> Result<Option<String>, HandshakeError> {
         let topology = self.server.router.topology();
         let urls = topology.view.members.iter().map(|member| &*member.url);
         let allowed = &self.server.allowed_origins;
         let mut checked = origin::allowed(allowed, handshake::host(headers), urls, headers);
         if self.server.config.users.has_logins() && origin::is_cross_site_without_origin(headers) {
-            checked = Err(Rejection::new(
+            checked = Err(HandshakeError::new(
                 403,
                 "a page of another origin must name its Origin",
             ));
         }
         checked.inspect_err(|reason| {
             // Browsers do not tell the page's developer why the connection failed, so the log does.
-            if let Some(pages) = locked(&self.server.refused_origins_log).allow() {
+            if let Some(pages) = locked(&self.server.rejected_origins_log).allow() {
                 let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
                 let origin = Quoted::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
                 tracing::warn!(%origin, %reason, pages, "a page is refused");
@@ -115,14 +115,14 @@ impl Admitted {
     }
 
     /// Counts a refused handshake, and logs it.
-    pub fn count_refusal(&self, rejection: &Rejection) {
-        self.server.router.counters().handshakes_refused.add();
+    pub fn count_rejection(&self, rejection: &HandshakeError) {
+        self.server.router.counters().handshakes_refused.inc();
         tracing::debug!(status = rejection.status, reason = %rejection.message, "refused");
     }
 
-    /// Like [`Self::count_refusal`], and returns the response.
-    pub fn refuse_handshake(&self, rejection: Rejection) -> Response<Body> {
-        self.count_refusal(&rejection);
+    /// Like [`Self::count_rejection`], and returns the response.
+    pub fn reject_handshake(&self, rejection: HandshakeError) -> Response<Body> {
+        self.count_rejection(&rejection);
         rejected(rejection)
     }
 }

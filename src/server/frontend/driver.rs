@@ -61,7 +61,7 @@ pub(super) fn spawn(
     deflate: Option<Deflate>,
 ) {
     let tasks = client.server.tasks.clone();
-    let session = client.server.sessions.rights.open_session(config);
+    let session = client.server.sessions.permissions.open_session(config);
     session
         .client
         .get_or_init(|| client.take_info(protocol_name));
@@ -170,14 +170,14 @@ impl<T: Transport> ConnectionDriver<'_, T> {
 
     /// Serves the session until its end is written. An error means that the connection is of no more use.
     async fn serve(&mut self) -> io::Result<()> {
-        let (clock, payer) = (self.io.server.router.clock(), self.io.session.cpu());
+        let (clock, account) = (self.io.server.router.clock(), self.io.session.cpu());
         loop {
             match poll_fn(|cx| self.poll_wakeup(cx)).await? {
                 Wakeup::Opened => {
                     let mut open = Box::pin(self.open());
-                    clock.charge_polls(payer, open.as_mut()).await;
+                    clock.charge_polls(account, open.as_mut()).await;
                 }
-                Wakeup::Read => clock.charge_polls(payer, pin!(self.take_unread())).await,
+                Wakeup::Read => clock.charge_polls(account, pin!(self.take_unread())).await,
                 Wakeup::Deadline => self.on_deadline(Instant::now())?,
                 Wakeup::Closed => return Ok(()),
             }
@@ -316,7 +316,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             }
             Err(violation) => {
                 self.stop_reading();
-                self.io.server.router.counters().protocol_errors.add();
+                self.io.server.router.counters().protocol_errors.inc();
                 session.outbox().finish(violation.code, violation.reason);
             }
         }
@@ -357,9 +357,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
         match self.io.stage {
             Stage::Waiting { .. } => {
-                self.io.server.router.counters().handshakes_refused.add();
+                self.io.server.router.counters().handshakes_refused.inc();
                 let (code, message) = (ErrorCode::Unreachable, "the user's node cannot be reached");
-                self.io.session.refuse(code, message, CloseCode::TryLater);
+                self.io.session.reject(code, message, CloseCode::TryLater);
             }
             Stage::Open(_) => {
                 self.session.on_deadline(now);
@@ -445,7 +445,7 @@ impl<T: Transport> ConnectionIo<'_, T> {
             None => {}
             Some(HeartbeatAction::Ping) => _ = self.session.push(Outgoing::Ping),
             Some(HeartbeatAction::Missed) => {
-                self.server.router.counters().heartbeats_missed.add();
+                self.server.router.counters().heartbeats_missed.inc();
                 let reason = "no answer to a ping within the heartbeat timeout";
                 self.session
                     .outbox()

@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use ringpost_base::config::address;
 use ringpost_base::util::lock::locked;
 use ringpost_protocol::websocket::frame::Decoder;
-use ringpost_protocol::websocket::handshake::{Rejection, set_headers};
+use ringpost_protocol::websocket::handshake::{HandshakeError, set_headers};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admitted::Admitted;
@@ -25,7 +25,7 @@ use super::endpoint::{AfterUpgrade, Answer, Endpoint, Upgraded};
 use super::http_stream::SessionEnd;
 use super::response::{TEXT, rejected, response};
 use super::socket::{self, Stream, WebSocket};
-use super::unfinished::REFUSED_FRAMES;
+use super::unfinished::REJECTED_FRAMES;
 use super::{driver, login, native};
 
 /// The endpoints of all client protocols. A new protocol adds its own here.
@@ -56,7 +56,7 @@ pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline:
         AfterUpgrade::Close(frames) => {
             let mut decoder = Decoder::of_client(deflate.is_some());
             drop(already_read);
-            socket::close_websocket(&mut stream, &frames, &mut decoder, &REFUSED_FRAMES).await;
+            socket::close_websocket(&mut stream, &frames, &mut decoder, &REJECTED_FRAMES).await;
         }
         AfterUpgrade::Session(session) => {
             let socket = WebSocket::new(stream, already_read, deflate);
@@ -122,7 +122,7 @@ async fn serve_requests<S: Stream>(
     let ended = ended.inspect_err(|error| {
         // A connection that stays idle after an answer times out, too, but that is no refused handshake.
         if error.is_parse() || error.is_timeout() && !is_answered.load(Ordering::Relaxed) {
-            client.server.router.counters().handshakes_refused.add();
+            client.server.router.counters().handshakes_refused.inc();
         }
         tracing::debug!(%error, "a handshake failed");
     });
@@ -159,11 +159,11 @@ async fn answer(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Answer 
         }
         "/healthz" => match server.readiness.liveness().why_not_healthy() {
             None => Ok(response(200, &[TEXT], "ok\n")),
-            Some(why) => Err(Rejection::new(503, why)),
+            Some(why) => Err(HandshakeError::new(503, why)),
         },
         "/readyz" => match server.readiness.why_not_ready() {
             None => Ok(response(200, &[TEXT], "ready\n")),
-            Some(why) => Err(Rejection::new(503, why)),
+            Some(why) => Err(HandshakeError::new(503, why)),
         },
         _ => Err(no_such_path()),
     };
@@ -176,11 +176,11 @@ pub fn client_paths() -> Vec<&'static str> {
     of_endpoints.copied().chain([LOCATE]).collect()
 }
 
-fn no_such_path() -> Rejection {
+fn no_such_path() -> HandshakeError {
     let message = format!(
         "this address is for clients: it has {}, /healthz and /readyz; the API, the metrics and the dashboard \
          are at the admin address (--admin-listen)",
         client_paths().join(", ")
     );
-    Rejection::new(404, message)
+    HandshakeError::new(404, message)
 }

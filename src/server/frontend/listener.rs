@@ -28,7 +28,7 @@ impl Server {
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
         let counters = self.router.counters();
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
-            counters.connections.add();
+            counters.connections.inc();
             limit_unsent_bytes(&stream);
             if let Some(client) = Admitted::new(&self, remote) {
                 self.tasks.spawn(client.serve(stream));
@@ -46,11 +46,11 @@ impl Server {
     }
 
     /// Counts a refused PROXY header, and logs some of them.
-    fn refuse_proxy_header(&self, remote: SocketAddr, reason: &dyn Display) {
-        self.router.counters().proxy_headers_refused.add();
-        if let Some(refused) = locked(&self.refused_proxy_headers_log).allow() {
+    fn reject_proxy_header(&self, remote: SocketAddr, reason: &dyn Display) {
+        self.router.counters().proxy_headers_refused.inc();
+        if let Some(rejected) = locked(&self.rejected_proxy_headers_log).allow() {
             let address = remote.ip().to_canonical();
-            tracing::warn!(%address, %reason, refused, "a PROXY header is refused");
+            tracing::warn!(%address, %reason, rejected, "a PROXY header is refused");
         }
     }
 }
@@ -61,8 +61,8 @@ impl Admitted {
         let deadline = Instant::now() + server.config.limits.handshake_timeout;
         if let Ok(true) = timeout_at(deadline, has_proxy_header(&stream)).await {
             if !is_in(&server.config.trusted_proxies, self.remote.ip()) {
-                server.refuse_proxy_header(self.remote, &UNTRUSTED);
-                return refuse(stream, UNTRUSTED).await;
+                server.reject_proxy_header(self.remote, &UNTRUSTED);
+                return reject(stream, UNTRUSTED).await;
             }
             let header = timeout_at(deadline, read_proxy_header(&mut stream)).await;
             match header.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
@@ -71,12 +71,12 @@ impl Admitted {
                     if let AdmissionVerdict::Dropped(limit) =
                         self.count_for(client, server.tls.is_some())
                     {
-                        server.refuse(client, limit);
+                        server.reject(client, limit);
                         return;
                     }
                 }
                 Ok(None) => {}
-                Err(error) => return server.refuse_proxy_header(self.remote, &error),
+                Err(error) => return server.reject_proxy_header(self.remote, &error),
             }
         }
         let Some(tls) = &server.tls else {
@@ -84,8 +84,8 @@ impl Admitted {
         };
         let tls_errors = &server.router.counters().tls_errors;
         if timeout_at(deadline, speaks_plain_http(&stream)).await == Ok(true) {
-            tls_errors.add();
-            return refuse(stream, PLAIN_HTTP).await;
+            tls_errors.inc();
+            return reject(stream, PLAIN_HTTP).await;
         }
         let error = match timeout_at(deadline, tls.accept(stream)).await {
             // Boxed because a session keeps its socket in its task.
@@ -93,13 +93,13 @@ impl Admitted {
             Ok(Err(error)) => error.to_string(),
             Err(late) => late.to_string(),
         };
-        tls_errors.add();
+        tls_errors.inc();
         tracing::debug!(remote = %self.remote, error, "a TLS handshake failed");
     }
 }
 
 /// Answers 400 to a connection that is refused before its first request, and ends it.
-async fn refuse(mut stream: TcpStream, sentence: &str) {
+async fn reject(mut stream: TcpStream, sentence: &str) {
     let answer = format!(
         "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n{sentence}\n"
     );

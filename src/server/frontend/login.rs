@@ -11,7 +11,7 @@ use tokio_util::io::InspectReader;
 use super::admitted::Admitted;
 use super::driver::{self, NewSession};
 use super::socket::{self, Stream, WebSocket};
-use super::unfinished::{EVICTED, REFUSED_FRAMES, UnfinishedRequest};
+use super::unfinished::{EVICTED, REJECTED_FRAMES, UnfinishedRequest};
 
 /// A protocol's part in the login of one client.
 #[async_trait::async_trait]
@@ -24,7 +24,7 @@ pub(super) trait Login: Send + Sync {
     fn first_limits(&self, others: &FrameLimits) -> FrameLimits;
 
     /// Returns the last bytes for a client from which there is no first message.
-    fn refuse(&self, failure: NoFirstMessage) -> Bytes;
+    fn reject(&self, failure: NoFirstMessage) -> Bytes;
 }
 
 /// Why there is no first message.
@@ -61,7 +61,7 @@ pub(super) async fn serve<S: Stream>(
             .accept(&client, first.clone())
             .await
             .map(|session| (session, first)),
-        Some(Err(failure)) => Err(login.refuse(failure)),
+        Some(Err(failure)) => Err(login.reject(failure)),
     };
     let last = match accepted {
         Ok((session, first)) => {
@@ -81,11 +81,11 @@ pub(super) async fn serve<S: Stream>(
         }
         Err(last) => last,
     };
-    client.server.router.counters().handshakes_refused.add();
+    client.server.router.counters().handshakes_refused.inc();
     // Closing may take seconds, and the memory of the first message is not counted any more.
     drop(received);
     if decoder.is_idle() {
-        socket::close_websocket(&mut stream, &last, &mut decoder, &REFUSED_FRAMES).await;
+        socket::close_websocket(&mut stream, &last, &mut decoder, &REJECTED_FRAMES).await;
     } else {
         drop(decoder);
         socket::end(&mut stream, &last).await;

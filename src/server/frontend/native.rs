@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper::http::request::Parts;
 use ringpost_base::config::{Redirect, address};
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::NodeId;
 use ringpost_base::util::hidden::Hidden;
 use ringpost_base::util::lock::locked;
@@ -19,7 +19,7 @@ use ringpost_protocol::client::query::Query;
 use ringpost_protocol::client::raw::RawProtocol;
 use ringpost_protocol::client::redirect::{self, RedirectMode};
 use ringpost_protocol::client::{ClientProtocol, Close, Event, Reason};
-use ringpost_protocol::websocket::handshake::{self, Rejection, SUBPROTOCOL_JSON};
+use ringpost_protocol::websocket::handshake::{self, HandshakeError, SUBPROTOCOL_JSON};
 
 use super::admitted::Admitted;
 use super::authenticate::Credentials;
@@ -47,7 +47,7 @@ impl Endpoint for Native {
     async fn answer(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> Answer {
         websocket(client, head)
             .await
-            .unwrap_or_else(|refused| client.refuse_handshake(refused).into())
+            .unwrap_or_else(|rejected| client.reject_handshake(rejected).into())
     }
 }
 
@@ -62,7 +62,7 @@ enum Destination {
 }
 
 /// Answers a WebSocket handshake.
-async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection> {
+async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeError> {
     let upgrade = handshake::check_upgrade(head, &[SUBPROTOCOL_JSON])?;
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
     let mode = redirect::mode(query.redirect, &head.headers);
@@ -73,7 +73,7 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection>
         Ok(_) => destination(client, head, &query, mode).await,
     };
     // A browser does not show a page the HTTP status of a handshake. So it gets a WebSocket, and the refusal as a message.
-    let refuses_in_frames = mode == RedirectMode::Frame
+    let rejects_in_frames = mode == RedirectMode::Frame
         || mode == RedirectMode::Never && redirect::is_browser(&head.headers);
     let next = match destination {
         Ok(Destination::Here(config, slot)) => {
@@ -110,17 +110,17 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection>
             return Ok(response(307, &headers, body).into());
         }
         // Another node may serve the client. A proxy tries the next one by itself if it sees the status.
-        Err(refused) if refused.status == 503 || !refuses_in_frames => return Err(refused),
-        Err(refused) => {
-            client.count_refusal(&refused);
-            let (code, close) = match refused.final_close_code() {
+        Err(rejected) if rejected.status == 503 || !rejects_in_frames => return Err(rejected),
+        Err(rejected) => {
+            client.count_rejection(&rejected);
+            let (code, close) = match rejected.final_close_code() {
                 Some(close) => (ErrorCode::NotAllowed, close),
                 None => (ErrorCode::RateLimited, CloseCode::TryLater),
             };
-            let close = Close::new(close.number(), &refused.message);
-            let mut refusal = Refusal::new(code, refused.message);
-            refusal.retry_after = code.retry().then_some(handshake::RETRY_AFTER);
-            let error = json::encode(&Event::Error(refusal).into());
+            let close = Close::new(close.number(), &rejected.message);
+            let mut rejection = Rejection::new(code, rejected.message);
+            rejection.retry_after = code.retry().then_some(handshake::RETRY_AFTER);
+            let error = json::encode(&Event::Error(rejection).into());
             AfterUpgrade::Close([error, close.frame()].concat().into())
         }
     };
@@ -133,7 +133,7 @@ async fn destination(
     head: &Parts,
     query: &Query,
     mode: RedirectMode,
-) -> Result<Destination, Rejection> {
+) -> Result<Destination, HandshakeError> {
     client.count_handshake()?;
     let may_redirect = !query.hop && mode != RedirectMode::Never;
     if !may_redirect {
@@ -160,7 +160,7 @@ async fn destination(
         && let Some(url) =
             redirects.onward_url(&topology, &principal, owner, &Query::onward(raw_query), 0)
     {
-        router.counters().redirects.add();
+        router.counters().redirects.inc();
         let node = owner.id.clone();
         return Ok(Destination::Elsewhere { node, url });
     }
@@ -170,7 +170,7 @@ async fn destination(
     let slot = client
         .take_slot(&principal.user)
         .await
-        .map_err(|why| Rejection::new(503, why))?;
+        .map_err(|why| HandshakeError::new(503, why))?;
     let config = SessionConfig {
         principal,
         onward: Query::onward_later(raw_query).into_boxed_str(),
@@ -190,11 +190,11 @@ async fn authenticate(
     client: &Admitted,
     headers: &HeaderMap,
     query: &Query,
-) -> Result<Principal, Rejection> {
+) -> Result<Principal, HandshakeError> {
     let token = match handshake::token(headers, query.token.as_ref()) {
         Err(several) if query.ticket.is_none() && client.server.tokens.is_some() => {
-            client.server.router.counters().unauthorized.add();
-            return Err(Rejection::new(401, several));
+            client.server.router.counters().unauthorized.inc();
+            return Err(HandshakeError::new(401, several));
         }
         token => token.unwrap_or_default(),
     };
@@ -221,14 +221,14 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     match head.method.as_str() {
         "OPTIONS" => return Ok(client.preflight("GET", "Authorization")),
         "GET" | "HEAD" => {}
-        _ => return Err(Rejection::new(405, "only GET is allowed here")),
+        _ => return Err(HandshakeError::new(405, "only GET is allowed here")),
     }
     let (router, config) = (&client.server.router, &client.server.config);
     let rate = Rate::new(config.limits.locate_rate, config.limits.locate_rate);
     let now = client.server.started.elapsed();
     if !rate.take(&mut locked(&client.server.locates), now) {
-        router.counters().locates_over_rate.add();
-        return Err(Rejection::new(429, "too many lookups"));
+        router.counters().locates_over_rate.inc();
+        return Err(HandshakeError::new(429, "too many lookups"));
     }
     let raw_query = head.uri.query().unwrap_or_default();
     let mut query = Query::parse(raw_query)?;
@@ -240,7 +240,7 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     let view = &topology.view;
     let owner = topology.destination(user.as_str()).or_else(|| view.me());
     let Some(owner) = owner.filter(|_| router.cluster.has_joined()) else {
-        return Err(Rejection::new(503, STARTING));
+        return Err(HandshakeError::new(503, STARTING));
     };
     // The URL needs a ticket. Without a URL, the client stays at the node that it connects to.
     let has_url = principal.fits_into_ticket()
@@ -249,7 +249,7 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     let entrance = redirects.entrance_to(owner, view).filter(|_| has_url);
     let url = entrance.map(|member| {
         let url = redirects.onward_url(&topology, &principal, member, &Query::onward(raw_query), 0);
-        url.ok_or_else(|| Rejection::new(503, NO_TICKET))
+        url.ok_or_else(|| HandshakeError::new(503, NO_TICKET))
     });
     let digest = view.ring.digest.to_string();
     let body = redirect::locate_body(user, &owner.id, url.transpose()?.as_deref(), &digest);

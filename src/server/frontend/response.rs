@@ -7,7 +7,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{Either, Full};
 use hyper::{Response, StatusCode};
 use ringpost_base::upgrade::CLOSE_CODE_HEADER;
-use ringpost_protocol::websocket::handshake::{self, Rejection, set_headers};
+use ringpost_protocol::websocket::handshake::{self, HandshakeError, set_headers};
 
 /// The header of a response in plain text.
 pub(super) const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
@@ -17,10 +17,10 @@ pub(super) const JSON: (&str, &str) = ("content-type", "application/json");
 /// The body of a response: complete, or sent in pieces.
 pub(super) type Body = Either<Full<Bytes>, UnsyncBoxBody<Bytes, Infallible>>;
 /// The response to a request, or why it is refused.
-pub(super) type HttpResult = Result<Response<Body>, Rejection>;
+pub(super) type HttpResult = Result<Response<Body>, HandshakeError>;
 
 /// Returns the response to a refused request.
-pub(super) fn rejected(rejection: Rejection) -> Response<Body> {
+pub(super) fn rejected(rejection: HandshakeError) -> Response<Body> {
     // After a bad handshake the connection is not read any further.
     let (status, close) = (rejection.status, [TEXT, ("connection", "close")]);
     let headers = [&close, handshake::headers_of(status)].concat();

@@ -45,11 +45,11 @@ pub(crate) struct Server {
     /// Memory for unfinished requests of clients that are not authenticated yet.
     pub strangers: SharedPreAuthBudget,
     /// Limits how often refused origins are logged.
-    pub refused_origins_log: Mutex<LogThrottle>,
+    pub rejected_origins_log: Mutex<LogThrottle>,
     /// Limits how often clients refused for a limit are logged.
-    pub refused_clients_log: Mutex<LogThrottle>,
+    pub rejected_clients_log: Mutex<LogThrottle>,
     /// Limits how often refused PROXY headers are logged.
-    pub refused_proxy_headers_log: Mutex<LogThrottle>,
+    pub rejected_proxy_headers_log: Mutex<LogThrottle>,
     /// Logs once that a trusted proxy does not name its clients.
     pub warned_of_unnamed_clients: Once,
     /// `None` if clients speak plain HTTP.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use ringpost_protocol::websocket::frame::FrameLimits;
-use ringpost_protocol::websocket::handshake::Rejection;
+use ringpost_protocol::websocket::handshake::HandshakeError;
 use tokio::time::timeout;
 
 use super::admitted::Admitted;
@@ -18,7 +18,7 @@ const FREE_BYTES: usize = 4096;
 /// What a client is told if its request is dropped to make room in the budget for newer ones.
 pub(super) const EVICTED: &str = "too many large requests are unfinished: try again";
 /// Limits for the frames of a client that was refused. The node only looks for its Close frame.
-pub(super) const REFUSED_FRAMES: FrameLimits = FrameLimits {
+pub(super) const REJECTED_FRAMES: FrameLimits = FrameLimits {
     message_bytes_max: FREE_BYTES,
     fragments_max: 16,
 };
@@ -57,7 +57,7 @@ impl<'a> UnfinishedRequest<'a> {
         reservation.resize(bytes);
         let next = reservation.evicted.run_until_cancelled(next).await;
         if next.is_none() {
-            server.router.counters().unfinished_evicted.add();
+            server.router.counters().unfinished_evicted.inc();
         }
         next
     }
@@ -68,23 +68,27 @@ pub(super) async fn read_body(
     client: &Admitted,
     mut body: Incoming,
     bytes_max: usize,
-) -> Result<Bytes, Rejection> {
+) -> Result<Bytes, HandshakeError> {
     let reading = async {
         let (mut read, mut unfinished) = (Vec::new(), UnfinishedRequest::new(client));
         while !body.is_end_stream() {
             let next = unfinished.wait(read.capacity(), body.frame()).await;
-            let Some(frame) = next.ok_or_else(|| Rejection::new(429, EVICTED))? else {
+            let Some(frame) = next.ok_or_else(|| HandshakeError::new(429, EVICTED))? else {
                 break;
             };
-            let frame = frame.map_err(|_| Rejection::new(400, "the request has broken off"))?;
+            let frame =
+                frame.map_err(|_| HandshakeError::new(400, "the request has broken off"))?;
             let data = frame.into_data().unwrap_or_default();
             if read.len() + data.len() > bytes_max {
-                return Err(Rejection::new(413, format!("more than {bytes_max} bytes")));
+                return Err(HandshakeError::new(
+                    413,
+                    format!("more than {bytes_max} bytes"),
+                ));
             }
             read.extend_from_slice(&data);
         }
         Ok(read.into())
     };
     let read = timeout(client.server.config.limits.handshake_timeout, reading).await;
-    read.map_err(|_| Rejection::new(408, "the request did not arrive in time"))?
+    read.map_err(|_| HandshakeError::new(408, "the request did not arrive in time"))?
 }

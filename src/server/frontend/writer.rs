@@ -155,8 +155,8 @@ impl<'a> Writer<'a> {
 
     /// Runs `work` on the current batch, and charges the user if that has requested it.
     fn charge<R>(&mut self, work: impl FnOnce(&mut Self) -> R) -> R {
-        let payer = self.is_requested.then_some(self.session.cpu());
-        self.router.clock().charge(payer, || work(self))
+        let account = self.is_requested.then_some(self.session.cpu());
+        self.router.clock().charge(account, || work(self))
     }
 
     /// Encodes a batch into `buffers`. Returns whether it has compressed any of it.

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_chat::{Addition, Data, OpenTimeout, Prefs, PrefsPatch};
 use ringpost_protocol::api::query::ROOM_USERS_MAX;
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::Body;
 use crate::router::{BackendReceipt, Router};
 use crate::service::BackendService;
-use crate::session::Rights;
+use crate::session::Permissions;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.
@@ -31,7 +31,7 @@ use crate::session::Rights;
 pub struct Handle {
     pub(crate) router: Arc<Router>,
     pub(crate) service: Arc<BackendService>,
-    pub(crate) rights: Arc<Rights>,
+    pub(crate) permissions: Arc<Permissions>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -85,7 +85,7 @@ pub enum Change {
 pub struct Sent {
     handle: Handle,
     /// `Err` if the message was refused at once.
-    receipt: Result<oneshot::Receiver<BackendReceipt>, Refusal>,
+    receipt: Result<oneshot::Receiver<BackendReceipt>, Rejection>,
 }
 
 impl IntoFuture for Sent {
@@ -98,7 +98,7 @@ impl IntoFuture for Sent {
                 Ok(receipt) => receipt
                     .map_ok(|answer| answer.receipt)
                     .map_err(|_| ErrorCode::Unknown),
-                Err(refusal) => return refusal.into(),
+                Err(rejection) => return rejection.into(),
             };
             let receipt = self.handle.unless_stopped(receipt, ErrorCode::Unknown);
             receipt.await.unwrap_or_else(Receipt::from)
@@ -175,7 +175,7 @@ impl Handle {
     ) -> Sent {
         let target = match checked_target(target) {
             Ok(target) => target,
-            Err(refusal) => return self.sent(Err(refusal)),
+            Err(rejection) => return self.sent(Err(rejection)),
         };
         let done = matches!(change, Change::Finish(_));
         let (kind, body) = match change {
@@ -207,13 +207,13 @@ impl Handle {
                     },
                     Body::checked(&name),
                 ),
-                Err(refusal) => return self.sent(Err(refusal)),
+                Err(rejection) => return self.sent(Err(rejection)),
             },
         };
         self.sent(self.try_send(kind, from, to.into(), &body, options))
     }
 
-    fn sent(&self, receipt: Result<oneshot::Receiver<BackendReceipt>, Refusal>) -> Sent {
+    fn sent(&self, receipt: Result<oneshot::Receiver<BackendReceipt>, Rejection>) -> Sent {
         let handle = self.clone();
         Sent { handle, receipt }
     }
@@ -225,8 +225,8 @@ impl Handle {
         to: Recipient,
         body: &Body,
         options: SendOptions,
-    ) -> Result<oneshot::Receiver<BackendReceipt>, Refusal> {
-        let bad = |why: &'static str| Refusal::new(ErrorCode::BadRequest, why);
+    ) -> Result<oneshot::Receiver<BackendReceipt>, Rejection> {
+        let bad = |why: &'static str| Rejection::new(ErrorCode::BadRequest, why);
         if self.stop.is_cancelled() {
             return Err(ErrorCode::Unreachable.into());
         }
@@ -335,7 +335,7 @@ impl Handle {
         &self,
         user: &UserId,
         query: RoomsQuery,
-    ) -> Result<Conversations, Refusal> {
+    ) -> Result<Conversations, Rejection> {
         let page = self.service.conversations(user, query);
         self.unless_stopped(page, ErrorCode::Unreachable).await
     }
@@ -344,7 +344,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`ErrorCode::Unreachable`] or [`ErrorCode::Unknown`] if a part has not finished in time. A repeat does the rest.
-    pub async fn erase_user(&self, user: &UserId) -> Result<u64, Refusal> {
+    pub async fn erase_user(&self, user: &UserId) -> Result<u64, Rejection> {
         let removed = self.service.erase_user(user, None);
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
@@ -409,7 +409,11 @@ impl Room {
     ///
     /// # Errors
     /// See [`MemberUpdate::new`] and [`Self::update_members`].
-    pub async fn add_member(&self, user: &UserId, options: MemberOptions) -> Result<u64, Refusal> {
+    pub async fn add_member(
+        &self,
+        user: &UserId,
+        options: MemberOptions,
+    ) -> Result<u64, Rejection> {
         let update = MemberUpdate::new(vec![user.clone()], Vec::new(), options)?;
         self.update_members(update).await
     }
@@ -418,7 +422,7 @@ impl Room {
     ///
     /// # Errors
     /// See [`Self::update_members`].
-    pub async fn remove_member(&self, user: &UserId) -> Result<u64, Refusal> {
+    pub async fn remove_member(&self, user: &UserId) -> Result<u64, Rejection> {
         let update = MemberUpdate::new(Vec::new(), vec![user.clone()], MemberOptions::default())?;
         self.update_members(update).await
     }
@@ -430,7 +434,7 @@ impl Room {
     /// Nothing has changed after [`ErrorCode::TooLarge`] (too many members, or too many rooms for a user),
     /// [`ErrorCode::InboxFull`] (no memory) and [`ErrorCode::RateLimited`]. After [`ErrorCode::Unreachable`] and
     /// [`ErrorCode::Unknown`] the call should be repeated.
-    pub async fn update_members(&self, update: MemberUpdate) -> Result<u64, Refusal> {
+    pub async fn update_members(&self, update: MemberUpdate) -> Result<u64, Rejection> {
         let count = self.handle.service.update_members(&self.name, update);
         self.handle.unless_stopped(count, ErrorCode::Unknown).await
     }
@@ -439,7 +443,7 @@ impl Room {
     ///
     /// # Errors
     /// [`ErrorCode::NotFound`] if the room has no members, and those of [`Self::memberships`].
-    pub async fn data(&self) -> Result<Data, Refusal> {
+    pub async fn data(&self) -> Result<Data, Rejection> {
         let data = self.handle.service.room_data(&self.name);
         self.handle
             .unless_stopped(data, ErrorCode::Unreachable)
@@ -450,7 +454,7 @@ impl Room {
     ///
     /// # Errors
     /// [`ErrorCode::NotFound`] if the room has no members, [`ErrorCode::TooLarge`] above 8 KiB, and those of a message.
-    pub async fn patch_data(&self, patch: &Data) -> Result<Data, Refusal> {
+    pub async fn patch_data(&self, patch: &Data) -> Result<Data, Rejection> {
         let data = self.handle.service.patch_room_data(&self.name, patch, None);
         self.handle.unless_stopped(data, ErrorCode::Unknown).await
     }
@@ -459,7 +463,7 @@ impl Room {
     ///
     /// # Errors
     /// [`ErrorCode::NotFound`] if the user is no member, [`ErrorCode::TooLarge`] above 1 KiB, and those of a message.
-    pub async fn patch_prefs(&self, user: &UserId, patch: &PrefsPatch) -> Result<Prefs, Refusal> {
+    pub async fn patch_prefs(&self, user: &UserId, patch: &PrefsPatch) -> Result<Prefs, Rejection> {
         let prefs = self
             .handle
             .service
@@ -472,7 +476,7 @@ impl Room {
     /// # Errors
     /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::RateLimited`] if the node has too many such
     /// calls.
-    pub async fn memberships(&self, query: MembersQuery) -> Result<MemberPage, Refusal> {
+    pub async fn memberships(&self, query: MembersQuery) -> Result<MemberPage, Rejection> {
         let page = self.handle.service.members(&self.name, query);
         self.handle
             .unless_stopped(page, ErrorCode::Unreachable)
@@ -483,7 +487,7 @@ impl Room {
     ///
     /// # Errors
     /// See [`Handle::clear_inbox`].
-    pub async fn erase(&self) -> Result<u64, Refusal> {
+    pub async fn erase(&self) -> Result<u64, Rejection> {
         let removed = self.handle.service.erase_room(&self.name, None);
         self.handle
             .unless_stopped(removed, ErrorCode::Unknown)

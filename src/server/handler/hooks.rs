@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::RoomName;
 use ringpost_protocol::client::{RawMessage, SendRequest};
 
@@ -58,16 +58,16 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
                 to,
                 body: body.into_text(),
             },
-            Verdict::Refuse(refusal) => Decision::Refuse(refusal),
+            Verdict::Reject(rejection) => Decision::Reject(rejection),
             Verdict::Taken => Decision::Taken,
         }
     }
 
-    async fn on_join(&self, room: &RoomName) -> Result<(), Refusal> {
+    async fn on_join(&self, room: &RoomName) -> Result<(), Rejection> {
         self.handler.on_join(&self.session, room).await
     }
 
-    async fn on_call(&self, method: &str, argument: &str) -> Option<Result<Box<str>, Refusal>> {
+    async fn on_call(&self, method: &str, argument: &str) -> Option<Result<Box<str>, Rejection>> {
         let argument = Body::checked(argument);
         let result = self.handler.on_call(&self.session, method, &argument);
         Some(result.await?.map(Body::into_text))

@@ -48,10 +48,10 @@ pub use self::handle::{Change, Handle, Room, SendOptions, Sent};
 pub(crate) use self::hooks::Program;
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::traits::{Handler, RawHandler};
-pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SendKind, SessionError, Verdict};
+pub use self::verdict::{Body, Incoming, InvalidBody, Rejection, SendKind, SessionError, Verdict};
 pub use ringpost_chat::{
-    Alerts, Data, EpochId as EpochNumber, Message as MessageContent, MessageName, Position, Prefs,
-    PrefsPatch, Rights,
+    Alerts, Data, EpochId as EpochNumber, Message as MessageContent, MessageName, Permissions,
+    Position, Prefs, PrefsPatch,
 };
 pub use ringpost_protocol::api::user::UserSession;
 pub use ringpost_protocol::client::conversation::{

@@ -151,7 +151,9 @@ impl Session {
             return Err(ErrorCode::Unknown);
         }
         let handle = self.handle();
-        let joined = handle.rights.join_for_handler(&self.0.0.session, room)?;
+        let joined = handle
+            .permissions
+            .join_for_handler(&self.0.0.session, room)?;
         let joined = async { joined.await.unwrap_or(Err(ErrorCode::Unknown)) };
         handle.unless_stopped(joined, ErrorCode::Unknown).await
     }
@@ -160,7 +162,7 @@ impl Session {
     pub fn leave(&self, room: &RoomName) -> bool {
         let (handle, session) = (self.handle(), &self.0.0.session);
         let was_there = handle.router.leave(session, room);
-        handle.rights.after_leaving(session, room);
+        handle.permissions.after_leaving(session, room);
         was_there
     }
 }

@@ -4,7 +4,7 @@ use ringpost_base::id::RoomName;
 use ringpost_protocol::client::RawMessage as Message;
 
 use super::session::{RawSession, Session};
-use super::verdict::{Body, Incoming, Refusal, SessionError, Verdict};
+use super::verdict::{Body, Incoming, Rejection, SessionError, Verdict};
 
 /// A program's logic for the sessions of its node; see [the module](super). The default methods change nothing.
 #[allow(unused_variables, reason = "default methods")]
@@ -23,8 +23,8 @@ pub trait Handler: Send + Sync + 'static {
     /// rooms. [`Session::join`] does not call this.
     ///
     /// # Errors
-    /// The [`Refusal`] for the client.
-    async fn on_join(&self, session: &Session, room: &RoomName) -> Result<(), Refusal> {
+    /// The [`Rejection`] for the client.
+    async fn on_join(&self, session: &Session, room: &RoomName) -> Result<(), Rejection> {
         Ok(())
     }
 
@@ -32,13 +32,13 @@ pub trait Handler: Send + Sync + 'static {
     /// backend the call fails with `unsupported`. Clients do not repeat calls.
     ///
     /// # Errors
-    /// The [`Refusal`] for the client.
+    /// The [`Rejection`] for the client.
     async fn on_call(
         &self,
         session: &Session,
         method: &str,
         argument: &Body,
-    ) -> Option<Result<Body, Refusal>> {
+    ) -> Option<Result<Body, Rejection>> {
         None
     }
 

@@ -7,7 +7,7 @@ use clap::ValueEnum as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use ringpost_base::error::Refusal;
+pub use ringpost_base::error::Rejection;
 use ringpost_base::error::{CloseCode, ErrorCode};
 pub use ringpost_protocol::client::SendKind;
 use ringpost_protocol::client::{Qos, Recipient, SendRequest, check_body};
@@ -123,15 +123,15 @@ pub enum Verdict {
         body: Body,
     },
     /// Refuse the message. The sender gets the receipt `failed`.
-    Refuse(Refusal),
+    Reject(Rejection),
     /// The handler has dealt with the message itself. The sender gets the receipt `sent`.
     Taken,
 }
 
 impl Verdict {
     /// Refuses a message with `not_allowed` and this text.
-    pub fn refuse(message: impl Into<Cow<'static, str>>) -> Self {
-        Self::Refuse(Refusal::new(ErrorCode::NotAllowed, message))
+    pub fn reject(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::Reject(Rejection::new(ErrorCode::NotAllowed, message))
     }
 
     /// Replaces the body, the recipient or both.
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_or_deeply_nested_json_is_refused() {
+    fn invalid_or_deeply_nested_json_is_rejected() {
         assert!(Body::from_json_text("{").is_err());
         assert!(Body::from_json_text("1 2").is_err());
         let nested = |levels: usize| [vec!["["; levels], vec!["]"; levels]].concat().concat();

@@ -38,7 +38,7 @@ pub(crate) async fn accept_all(
                 }
             }
             Err(error) => {
-                counters.accept_errors.add();
+                counters.accept_errors.inc();
                 if let Some(failures) = failures.allow() {
                     let at = listener.local_addr().ok();
                     tracing::warn!(?at, %error, failures, "cannot accept connections");

@@ -128,7 +128,7 @@ mod tests {
     // Other systems do not answer at all.
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_client_is_refused_at_once_until_the_node_listens() {
+    fn a_client_is_rejected_at_once_until_the_node_listens() {
         let bound = BoundSocket::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
         let error = std::net::TcpStream::connect(bound.address).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);

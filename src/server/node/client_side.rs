@@ -35,7 +35,7 @@ impl ClientSide {
         let (me, counters) = (router.me().clone(), Arc::clone(router.counters()));
         let supervisor = Arc::new(Supervisor::new(me, counters, CancellationToken::new()));
         let (tasks, parts) = (Tasks::supervised(&supervisor), Parts::around(router, None));
-        let enforcing = leases::enforce(Arc::clone(&parts.rights), None, tasks.clone());
+        let enforcing = leases::enforce(Arc::clone(&parts.permissions), None, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&parts.orders);
         tasks.spawn_essential("orders", async move { orders.keep_ordering().await });

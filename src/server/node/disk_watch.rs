@@ -85,11 +85,11 @@ impl DiskWatch {
         let (now, before) = (router.clock().since_start(), probation.announced);
         let state = probation.update(now, state, !router.cluster.others_can_store());
         match (before, state) {
-            (DiskState::Working, DiskState::Refusing) => {
+            (DiskState::Working, DiskState::Rejecting) => {
                 tracing::warn!(node = %router.me(), probation = ?probation.time,
                     "this node leaves its partitions to others until its disk works again");
             }
-            (DiskState::Refusing, DiskState::Working) => {
+            (DiskState::Rejecting, DiskState::Working) => {
                 tracing::info!(node = %router.me(), "the disk works again: this node takes its share of the partitions");
             }
             _ => {}
@@ -104,7 +104,7 @@ impl DiskWatch {
 
 #[cfg(test)]
 mod tests {
-    use ringpost_cluster::ring::view::DiskState::{Refusing, Working};
+    use ringpost_cluster::ring::view::DiskState::{Rejecting, Working};
 
     use super::*;
     use crate::router::TICK;
@@ -112,7 +112,7 @@ mod tests {
     /// Lets the disk fail for a moment at `at` seconds. Returns the seconds until it is announced to work.
     fn wait_after_failure(probation: &mut Probation, at: u64) -> u64 {
         let mut update = |time, state| probation.update(Duration::from_secs(time), state, false);
-        assert_eq!(update(at, Refusing), Refusing);
+        assert_eq!(update(at, Rejecting), Rejecting);
         let wait = (1..9999).find(|wait| update(at + wait, Working) == Working);
         wait.unwrap()
     }
@@ -128,9 +128,9 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_which_messages_are_refused_does_not_wait() {
+    fn a_disk_without_which_messages_are_rejected_does_not_wait() {
         let mut probation = Probation::new();
-        assert_eq!(probation.update(Duration::ZERO, Refusing, true), Refusing);
+        assert_eq!(probation.update(Duration::ZERO, Rejecting, true), Rejecting);
         assert_eq!(probation.update(TICK, Working, true), Working);
     }
 }

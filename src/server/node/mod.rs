@@ -142,9 +142,9 @@ impl Node {
     /// The first setting with which the node would fail to start, or be of no use.
     pub fn check_environment(config: &Config) -> Result<(), ConfigError> {
         if let Some(path) = &config.data_dir {
-            let refused =
+            let rejected =
                 |reason| ConfigError::new("data-dir", path.display(), format!("{reason}"));
-            storage::check(path, config).map_err(refused)?;
+            storage::check(path, config).map_err(rejected)?;
         }
         credentials::check_certificates(config)
     }
@@ -256,7 +256,10 @@ impl Node {
         let _inside = sessions.enter();
         let tasks = &node.tasks;
         let probed = Arc::clone(&router);
-        tasks.spawn_essential("probe", async move { probed.door.keep_probing().await });
+        tasks.spawn_essential(
+            "probe",
+            async move { probed.load_shedder.keep_probing().await },
+        );
         tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
         tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
@@ -291,7 +294,7 @@ impl Node {
         let router = Arc::clone(&parts.router);
         self.tasks.spawn_essential("beats", async move {
             loop {
-                tokio::time::sleep(router.standstills.beat()).await;
+                tokio::time::sleep(router.pause_detector.beat()).await;
             }
         });
         self.tasks
@@ -308,16 +311,17 @@ impl Node {
             Arc::clone(router.counters()),
             Arc::clone(&self.parts.gauges),
         );
-        let rights = Arc::clone(&self.parts.rights);
+        let permissions = Arc::clone(&self.parts.permissions);
         let reloads = self.reloads.subscribe();
         tasks.spawn_essential("files", async move {
-            let on_new_rules = || rights.rules_changed();
+            let on_new_rules = || permissions.rules_changed();
             files
                 .follow(&counters, &gauges, reloads, on_new_rules)
                 .await;
         });
         let backend = self.parts.access_backend.clone();
-        let enforcing = leases::enforce(Arc::clone(&self.parts.rights), backend, tasks.clone());
+        let enforcing =
+            leases::enforce(Arc::clone(&self.parts.permissions), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&self.parts.orders);
         tasks.spawn_essential("orders", async move { orders.keep_ordering().await });
@@ -729,7 +733,7 @@ fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member 
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: config.data_dir.is_some().then_some(Disk {
             state: DiskState::Working,
         }),

@@ -23,7 +23,7 @@ use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, Orders, Rights, SessionContext};
+use crate::session::{CommandRelay, Orders, Permissions, SessionContext};
 use crate::storage::{self, JournalWriter};
 
 /// The state that the listeners and the tasks of a node share. Each of them gets only the parts that it needs.
@@ -43,7 +43,7 @@ pub(super) struct Parts {
     pub archive_requests: Mutex<Option<mpsc::Receiver<ArchiveRequest>>>,
 
     // These call the router.
-    pub rights: Arc<Rights>,
+    pub permissions: Arc<Permissions>,
     pub orders: Arc<Orders>,
     pub service: Arc<BackendService>,
     pub readiness: Arc<Readiness>,
@@ -90,12 +90,12 @@ impl Parts {
 
     /// Creates the parts around a router that has no hooks: it sends no webhooks, and passes no commands to the relay.
     pub fn around(router: Arc<Router>, access_backend: Option<Arc<AccessBackend>>) -> Self {
-        let rights = Arc::new(Rights::new(Arc::clone(&router)));
+        let permissions = Arc::new(Permissions::new(Arc::clone(&router)));
         let access_cache = access_backend.clone().map(|backend| backend as _);
         let queue_bytes_max = router.config.node.limits.peer_queue_bytes_max;
         Self {
-            orders: Orders::start(&router, Arc::clone(&rights), access_cache),
-            rights,
+            orders: Orders::start(&router, Arc::clone(&permissions), access_cache),
+            permissions,
             service: Arc::new(BackendService::new(Arc::clone(&router))),
             readiness: Arc::new(Readiness::new(Arc::clone(&router))),
             router,
@@ -111,7 +111,7 @@ impl Parts {
     pub fn handle(&self, tasks: &Tasks) -> Handle {
         Handle {
             router: Arc::clone(&self.router),
-            rights: Arc::clone(&self.rights),
+            permissions: Arc::clone(&self.permissions),
             service: Arc::clone(&self.service),
             stop: tasks.stop.clone(),
         }
@@ -130,7 +130,7 @@ impl Parts {
         let limits = &config.limits;
         let sessions = SessionContext::new(
             Arc::clone(&self.router),
-            Arc::clone(&self.rights),
+            Arc::clone(&self.permissions),
             Arc::clone(&config),
             tokens.clone().map(|keys| keys as _),
             self.access_backend.clone().map(|backend| backend as _),
@@ -147,12 +147,12 @@ impl Parts {
             relay: Arc::clone(&self.relay),
             allowed_origins,
             compressor: Compressor::default(),
-            refused_origins_log: Mutex::default(),
+            rejected_origins_log: Mutex::default(),
             locates: Mutex::default(),
             admission: Admission::new(&config).into(),
             strangers: frontend::unfinished_budget(limits.message_bytes_max),
-            refused_clients_log: Mutex::default(),
-            refused_proxy_headers_log: Mutex::default(),
+            rejected_clients_log: Mutex::default(),
+            rejected_proxy_headers_log: Mutex::default(),
             warned_of_unnamed_clients: Once::new(),
             tls,
             started: Instant::now(),

@@ -54,7 +54,7 @@ pub(crate) fn spawn(
             let is_stalled = detector.observe(sample(), || activity.count_active());
             match (liveness.set_stalled(is_stalled), is_stalled) {
                 (false, true) => {
-                    counters.network_stalls.add();
+                    counters.network_stalls.inc();
                     tracing::error!(%node, "the network threads stand still: this node leaves its users to the others");
                 }
                 (true, false) => tracing::warn!(%node, "the network threads run again"),

@@ -192,7 +192,7 @@ pub(super) async fn connect_tcp(
         && let Some(outside) = outside.first()
     {
         let reason = "it is not in --peer-networks, and not called";
-        gate.refuse(outside, reason);
+        gate.reject(outside, reason);
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
     }
     let stream = timeout(limit, TcpStream::connect(inside.as_slice())).await??;
@@ -274,7 +274,7 @@ impl Connector {
                     && !names.has(wanted.as_str())
                 {
                     let reason = format!("its certificate is for {names}, and {wanted} was called");
-                    self.gate.refuse(remote, &reason);
+                    self.gate.reject(remote, &reason);
                     return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
                 }
                 *locked(&self.last_peer) = Some(Arc::clone(&admitted));

@@ -174,7 +174,7 @@ impl GossipDriver {
             && !known
             && let Some(reason) = clocks_differ(&caller.id, caller_ms, me, own_ms)
         {
-            self.pool.gate.refuse(&caller.peer, &reason);
+            self.pool.gate.reject(&caller.peer, &reason);
             return Err(Status::new(CLOCKS_DIFFER, reason));
         }
         Ok(MemberList {
@@ -196,8 +196,8 @@ impl GossipDriver {
     /// Carries out all outputs of the membership.
     fn carry_out(&mut self) {
         let gate = &self.pool.gate;
-        if let Some(refused) = self.membership.take_refused() {
-            gate.count_invalid_records(refused.count, refused.node, refused.reason);
+        if let Some(rejected) = self.membership.take_rejected() {
+            gate.count_invalid_records(rejected.count, rejected.node, rejected.reason);
         }
         while let Some(output) = self.membership.poll_output() {
             match output {
@@ -206,7 +206,7 @@ impl GossipDriver {
                 Output::ViewChanged(view) => {
                     let before = self.views.send_replace(Arc::clone(&view));
                     log_changes(&before, &view);
-                    log_unsteady(&before, &view);
+                    log_unstable(&before, &view);
                     self.zone_log.note(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
@@ -304,12 +304,12 @@ fn log_changes(before: &View, now: &View) {
 }
 
 /// Logs which members, this node included, have become unsteady or steady again, and whether they give up their partitions.
-fn log_unsteady(before: &View, now: &View) {
+fn log_unstable(before: &View, now: &View) {
     for member in now.members.iter().filter(|member| member.takes_copies()) {
         let (node, id) = (&now.me, &member.id);
         let state = |view: &View| {
             let member = view.member(id)?;
-            Some((member.unsteady?.name(), view.stands_aside(member)))
+            Some((member.unstable?.name(), view.stands_aside(member)))
         };
         let was = before.member(id);
         let is_same_process = was.is_some_and(|was| was.generation == member.generation);
@@ -440,7 +440,7 @@ impl GossipPool {
         let has_answered = is_us || nodes.any(|node| node != router.me());
         let failures = || answers.iter().filter_map(|answer| answer.as_ref().err());
         // Report a refusal if there is one: it tells the operator more than an address where nobody listens.
-        let failure = failures().min_by_key(|status| !super::is_refusal(status));
+        let failure = failures().min_by_key(|status| !super::is_rejection(status));
         let failure = failure.filter(|_| !has_answered).map(|status| Failure {
             reason: super::reason(status, self.gate.tls.is_none()),
             clocks: failures()
@@ -470,7 +470,7 @@ impl GossipPool {
             peer.packets.try_send(packet).is_ok()
         });
         if !matches!(sent, Ok(true)) {
-            self.gate.router.counters().gossip_dropped.add();
+            self.gate.router.counters().gossip_dropped.inc();
         }
     }
 
@@ -507,7 +507,7 @@ impl GossipPool {
             return Ok(answer);
         }
         let reason = "its certificate is not for the node that it says it is";
-        self.gate.refuse(address, reason);
+        self.gate.reject(address, reason);
         Err(Status::permission_denied(reason))
     }
 

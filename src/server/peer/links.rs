@@ -97,10 +97,10 @@ impl OutgoingLink {
     async fn run(self) {
         let pause_min = Duration::from_millis(20);
         let mut backoff = Backoff::spread(pause_min, pause_min, Duration::from_secs(1));
-        let mut refused = LogThrottle::default();
+        let mut rejected = LogThrottle::default();
         let mut policy = RoutePolicy::default();
         loop {
-            if let Some(call) = self.connect(policy, &mut refused).await {
+            if let Some(call) = self.connect(policy, &mut rejected).await {
                 self.carry(call, &mut policy).await;
                 backoff.reset();
             } else {
@@ -116,7 +116,7 @@ impl OutgoingLink {
     }
 
     /// Tries the routes of one round. Returns the call on the first one that works.
-    async fn connect(&self, policy: RoutePolicy, refused: &mut LogThrottle) -> Option<Call> {
+    async fn connect(&self, policy: RoutePolicy, rejected: &mut LogThrottle) -> Option<Call> {
         let paths = self.paths();
         for route in policy.round(paths.relays()) {
             let path = paths.open(route.clone(), policy.tcp_timeout());
@@ -125,8 +125,8 @@ impl OutgoingLink {
                 Err(error) => error,
             };
             self.link.set_reachable(false);
-            if route == Route::Direct && super::is_refusal(&error) {
-                if refused.allow().is_some() {
+            if route == Route::Direct && super::is_rejection(&error) {
+                if rejected.allow().is_some() {
                     let reason = Quoted::up_to(REASON_CHARS_MAX, error.message());
                     tracing::warn!(%reason, "a peer refuses this node");
                 }
@@ -264,7 +264,7 @@ impl OutgoingLink {
         let mut warnings = LogThrottle::default();
         while let Some(batch) = replies.message().await? {
             let batch: Replies = checked(batch)?;
-            let invalid = batch.refused.into_iter().map(|(seq, error)| {
+            let invalid = batch.rejected.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.allow() {
                     tracing::warn!(%error, count,
                         "a peer sent an invalid reply");
@@ -414,7 +414,7 @@ impl IncomingLink {
                 // This waits for the first batch, because the peer drops its answers until it knows that the stream is open.
                 router.peer_opened(&peer.node);
             }
-            for (seq, error) in batch.refused {
+            for (seq, error) in batch.rejected {
                 if let Some(count) = warnings.allow() {
                     tracing::warn!(%error, count,
                         "a peer sent an invalid request");

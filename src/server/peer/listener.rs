@@ -34,7 +34,7 @@ pub(crate) fn serve(socket: TcpListener, server: Server) {
                 let slot = slots.reserve(remote.ip());
                 tasks.spawn(Arc::clone(&listener).accept(stream, remote, slot));
             } else {
-                gate.refuse(remote, "it is not in --peer-networks");
+                gate.reject(remote, "it is not in --peer-networks");
             }
         };
         accept_all(socket, gate.router.counters(), &tasks.stop, take).await;
@@ -51,7 +51,7 @@ impl Listener {
         let gate = &self.server.gate;
         let handshake = tokio::select! {
             handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)) => handshake,
-            reason = slot.evicted() => return gate.refuse(remote, reason),
+            reason = slot.evicted() => return gate.reject(remote, reason),
         };
         match handshake {
             Ok(Some(stream)) => self.server.serve(stream, slot).await,
@@ -60,7 +60,7 @@ impl Listener {
             Err(_) => {
                 let limit = HANDSHAKE_TIMEOUT;
                 let reason = format!("it has not completed its handshake within {limit:?}");
-                gate.refuse(remote, reason);
+                gate.reject(remote, reason);
             }
         }
     }
@@ -78,7 +78,7 @@ impl Listener {
                 let stream = accepted.map_err(|error| gate.tls_failed(remote, &error));
                 let stream = stream.ok()?;
                 let admitted = credentials.admit(stream.get_ref().1.peer_certificates());
-                let admitted = admitted.map_err(|reason| gate.refuse(remote, reason));
+                let admitted = admitted.map_err(|reason| gate.reject(remote, reason));
                 (Socket::Right(Box::new(stream.into())), Some(admitted.ok()?))
             }
         };
@@ -94,7 +94,7 @@ impl Listener {
             } else {
                 "it does not speak HTTP/2"
             };
-            gate.refuse(remote, reason);
+            gate.reject(remote, reason);
             return None;
         }
         stream.head = PREFACE;

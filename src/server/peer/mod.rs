@@ -87,7 +87,7 @@ pub(crate) struct PeerGate {
     /// Has a permit for each tunnel that this node may carry.
     tunnels: Arc<Semaphore>,
     /// Throttles for the three kinds of warnings: refused peers, failed TLS handshakes, and invalid records of members.
-    refused: Mutex<LogThrottle>,
+    rejected: Mutex<LogThrottle>,
     failed: Mutex<LogThrottle>,
     invalid_records: Mutex<LogThrottle>,
 }
@@ -108,7 +108,7 @@ impl PeerGate {
             session_key,
             newest: NewestCalls::default(),
             tunnels: Arc::new(Semaphore::new(tunnel::TUNNELS_MAX)),
-            refused: Mutex::default(),
+            rejected: Mutex::default(),
             failed: Mutex::default(),
             invalid_records: Mutex::default(),
         }
@@ -140,7 +140,7 @@ impl PeerGate {
         let node = Quoted::new(&caller.node);
         let names = info.admitted.as_ref().map(|admitted| &admitted.names);
         let partitions = u32::from(Partitions::DEFAULT.count());
-        let refused = if !names.map_or(self.tls.is_none(), |names| names.has(&caller.node)) {
+        let rejected = if !names.map_or(self.tls.is_none(), |names| names.has(&caller.node)) {
             let names = names.map(ToString::to_string).unwrap_or_default();
             let reason = format!("it says it is node {node}, and its certificate is for {names}");
             Status::permission_denied(reason)
@@ -162,8 +162,8 @@ impl PeerGate {
         } else {
             return self.check_identity(&info.remote.ip(), caller, false);
         };
-        self.refuse(info.remote, refused.message());
-        Err(refused)
+        self.reject(info.remote, rejected.message());
+        Err(rejected)
     }
 
     /// Checks that a peer belongs to this node's cluster. `is_seed` means that it has responded at
@@ -203,7 +203,7 @@ impl PeerGate {
             return Ok(PeerId { node, generation });
         };
         if rejection != Rejection::NotJoined {
-            self.refuse(format_args!("{node} at {address}"), rejection);
+            self.reject(format_args!("{node} at {address}"), rejection);
         }
         // With this node's identity, the peer can report the conflict, too, or join this cluster.
         let mut status = Status::failed_precondition(rejection.to_string());
@@ -212,16 +212,16 @@ impl PeerGate {
     }
 
     /// Counts a peer that was refused or not called, and logs some of them.
-    fn refuse(&self, peer: impl Display, reason: impl Display) {
-        self.router.counters().peers_refused.add();
-        if locked(&self.refused).allow().is_some() {
+    fn reject(&self, peer: impl Display, reason: impl Display) {
+        self.router.counters().peers_refused.inc();
+        if locked(&self.rejected).allow().is_some() {
             tracing::warn!(%peer, %reason, "a peer is refused");
         }
     }
 
     /// Counts a failed TLS handshake. Returns the error with a reason that names the settings.
     fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
-        self.router.counters().peer_tls_errors.add();
+        self.router.counters().peer_tls_errors.inc();
         let reason = crate::credentials::reason(error);
         if locked(&self.failed).allow().is_some() {
             tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
@@ -231,7 +231,7 @@ impl PeerGate {
 
     /// Counts `count` implausible records of members, and logs some of them.
     fn count_invalid_records(&self, count: u64, node: impl Display, reason: impl Display) {
-        self.router.counters().records_refused.add_many(count);
+        self.router.counters().records_refused.inc_by(count);
         if locked(&self.invalid_records).allow().is_some() {
             tracing::warn!(%node, %reason, "ignored invalid information about a member");
         }
@@ -253,7 +253,7 @@ fn endpoint(address: &str) -> Result<Endpoint, Status> {
 }
 
 /// Returns true if a node answered and refuses this one as a member.
-fn is_refusal(status: &Status) -> bool {
+fn is_rejection(status: &Status) -> bool {
     use tonic::Code::{FailedPrecondition, PermissionDenied};
     [FailedPrecondition, PermissionDenied, gossip::CLOCKS_DIFFER].contains(&status.code())
 }
@@ -265,7 +265,7 @@ fn reason(status: &Status, is_plain: bool) -> String {
     let message: String = status.message().chars().take(REASON_CHARS_MAX).collect();
     let is_connected =
         !matches!(status.code(), Unavailable | DeadlineExceeded) || message == "transport error";
-    if is_refusal(status) {
+    if is_rejection(status) {
         format!("it refuses this node: {message}")
     } else if is_connected && is_plain {
         "no node without TLS answers there: either it is not a --peer-listen address, or that node has a cluster \
@@ -288,8 +288,8 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_not_from_a_node_suggests_settings_to_check() {
-        let refused = Status::unavailable("transport error: refused");
-        assert_eq!(reason(&refused, true), "refused");
+        let rejected = Status::unavailable("transport error: refused");
+        assert_eq!(reason(&rejected, true), "refused");
         for answer in [
             Status::unknown("h2 protocol error: http2 error"),
             Status::unavailable("transport error"),

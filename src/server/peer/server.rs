@@ -159,7 +159,7 @@ impl Connection {
             served = serving => if let Err(error) = served {
                 tracing::debug!(%remote, %error, "the connection of a peer has failed");
             },
-            reason = connection.slot.evicted() => connection.gate.refuse(remote, reason),
+            reason = connection.slot.evicted() => connection.gate.reject(remote, reason),
         }
     }
 
@@ -168,7 +168,7 @@ impl Connection {
         let peer = self.gate.check(&self.info, caller, author)?;
         if !self.slot.admit() {
             let reason = "there are too many connections of peers";
-            self.gate.refuse(self.info.remote, reason);
+            self.gate.reject(self.info.remote, reason);
             return Err(Status::unavailable(reason));
         }
         Ok(peer)
@@ -215,7 +215,7 @@ impl Peer for Connection {
             // If the queue is full, the packet is lost as on any network, which the failure detector tolerates.
             let packet = Command::Input(Input::Packet(packet.packet));
             if self.commands.try_send(packet).is_err() {
-                self.gate.router.counters().gossip_dropped.add();
+                self.gate.router.counters().gossip_dropped.inc();
             }
         }
         Ok(Response::new(GossipEnd {}))

@@ -76,7 +76,7 @@ pub(super) async fn answer(
     let target = target_of(gate, caller, call.metadata())?;
     let Ok(permit) = Arc::clone(&gate.tunnels).try_acquire_owned() else {
         let reason = "the relay carries too many tunnels";
-        gate.refuse(&caller.node, reason);
+        gate.reject(&caller.node, reason);
         return Err(Status::resource_exhausted(reason));
     };
     // Yield, so that this call's connection moves to the network threads first. The new socket then belongs to their runtime.
@@ -89,7 +89,7 @@ pub(super) async fn answer(
     let permit = Arc::new(permit);
     let count = move |chunk: &RawBytes| {
         let _held = &permit;
-        counters.tunnel_bytes.add_many(chunk.data.len() as u64);
+        counters.tunnel_bytes.inc_by(chunk.data.len() as u64);
     };
     spawner.spawn(write_chunks(call.into_inner(), writer, count.clone()));
     Ok(Response::new(

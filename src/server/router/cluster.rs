@@ -200,7 +200,7 @@ impl Cluster {
             .members
             .iter()
             .filter(|member| is_suspect(member) && !was_suspect(member));
-        self.counters.suspicions.add_many(suspicions.count() as u64);
+        self.counters.suspicions.inc_by(suspicions.count() as u64);
         let (now, mut lost) = (self.clock.since_start(), Vec::new());
         for link in old.links() {
             let current = new.link(link.node());
@@ -402,7 +402,7 @@ impl Cluster {
 
     /// Like [`Self::has_majority`], for a caller that has the topology and the time.
     pub(super) fn has_majority_in(&self, topology: &Topology, now: Duration) -> bool {
-        topology.standing.holder.is_some()
+        topology.standing.incarnation.is_some()
             && topology.placement.sees_majority
             && self.majority.has_lease(now)
     }
@@ -544,7 +544,7 @@ impl Cluster {
         let mut repeat = order.clone();
         repeat.sessions.begun_by_ms = Some(self.clock.unix_ms());
         let evicted = missed.keep(self.clock.since_start(), repeat);
-        self.counters.missed_orders_evicted.add_many(evicted);
+        self.counters.missed_orders_evicted.inc_by(evicted);
         true
     }
 

@@ -42,7 +42,7 @@ impl RouterConfig {
             read_bytes_max: room.bytes_max,
             age_max_ms: millis(room.age_max),
             ids_max: room.dedupe_ids_max,
-            when_full: WhenFull::Refuse,
+            when_full: WhenFull::Reject,
         };
         let streams = PartitionConfig {
             min_copies: config.min_copies,
@@ -53,7 +53,7 @@ impl RouterConfig {
                 read_bytes_max: inbox.bytes_max,
                 age_max_ms: millis(inbox.age_max),
                 ids_max: inbox.dedupe_ids_max,
-                when_full: WhenFull::Refuse,
+                when_full: WhenFull::Reject,
             },
             rooms,
             conversations: StreamLimits {

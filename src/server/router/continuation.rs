@@ -21,7 +21,7 @@ pub struct Continuation {
     pub(super) waiter: Waiter,
     /// Pays for the CPU time of handling the request, on any node, and of resuming the waiter.
     /// `None` for work that no single user has requested.
-    pub(super) payer: Option<CpuCounter>,
+    pub(super) account: Option<CpuCounter>,
 }
 
 #[derive(Debug)]
@@ -67,18 +67,18 @@ impl Continuation {
     pub(super) const fn new(waiter: Waiter) -> Self {
         Self {
             waiter,
-            payer: None,
+            account: None,
         }
     }
 
     /// Returns who pays.
-    pub fn payer(&self) -> Option<&CpuCounter> {
-        self.payer.as_ref()
+    pub fn account(&self) -> Option<&CpuCounter> {
+        self.account.as_ref()
     }
 
     /// Sets who pays.
-    pub(super) fn paid_by(self, payer: Option<CpuCounter>) -> Self {
-        Self { payer, ..self }
+    pub(super) fn paid_by(self, account: Option<CpuCounter>) -> Self {
+        Self { account, ..self }
     }
 
     /// Returns `None` if nobody waits.
@@ -97,10 +97,10 @@ impl Continuation {
 
 impl From<ReplyTo> for Continuation {
     fn from(reply_to: ReplyTo) -> Self {
-        let payer = match &reply_to {
+        let account = match &reply_to {
             ReplyTo::Peer { cpu, .. } => cpu.clone(),
             ReplyTo::Nobody | ReplyTo::Caller(_) => None,
         };
-        Self::new(Waiter::Outside(reply_to)).paid_by(payer)
+        Self::new(Waiter::Outside(reply_to)).paid_by(account)
     }
 }

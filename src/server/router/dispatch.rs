@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::Guard;
 use ringpost_base::config::millis;
-use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
@@ -54,15 +54,16 @@ use super::archive::{self, ArchiveRequest};
 use super::cluster::{Cluster, NotSent};
 use super::config::RouterConfig;
 use super::continuation::{Continuation, InShard, Waiter};
-use super::door::Door;
 use super::fan_out_queue::FanOutQueue;
 use super::hooks::{Hooks, SessionControl};
 use super::inspection::Inspections;
 use super::join::{JoinAnswer, Joining};
 use super::journal::JournalHandle;
+use super::load_shedder::LoadShedder;
 use super::memory::Memory;
 use super::observer::Observer;
 use super::owner_sync::{FETCH_TIMEOUT, OwnerSync, SyncStep};
+use super::pause::PauseDetector;
 use super::peer_link::PeerLink;
 use super::removal::Removals;
 use super::replies::{ReplyQueue, ReplyTo};
@@ -74,7 +75,6 @@ use super::sessions::Sessions;
 use super::shard::{Job, Output, Shard, in_shard};
 use super::shards::{LockedShard, Shards};
 use super::slots::Slots;
-use super::standstill::Standstills;
 use super::stats::Stats;
 use super::topology::Topology;
 use super::user_work::UserWork;
@@ -122,9 +122,9 @@ pub struct Router {
     pub cluster: Cluster,
     pub(crate) sessions: Sessions,
     /// Refuses messages under overload.
-    pub door: Door,
+    pub load_shedder: LoadShedder,
     pub(crate) slots: Slots,
-    pub(crate) standstills: Standstills,
+    pub(crate) pause_detector: PauseDetector,
     pub(crate) removals: Removals,
     pub(crate) observer: Arc<Observer>,
     pub(crate) inspections: Inspections,
@@ -215,7 +215,7 @@ impl Router {
             transfers: Mutex::new(Transfers::new(node.repair_rate)),
             cluster: Cluster::new(view, &config, clock.clone(), Arc::clone(&counters)),
             sessions: Sessions::new(&config, first_session, clock.clone(), services),
-            door: Door::new(
+            load_shedder: LoadShedder::new(
                 node.limits.overload_delay,
                 clock.clone(),
                 Arc::clone(&counters),
@@ -226,7 +226,7 @@ impl Router {
                 slot_wait_max,
                 clock.clone(),
             ),
-            standstills: Standstills::new(id.clone(), clock.clone(), Arc::clone(&counters)),
+            pause_detector: PauseDetector::new(id.clone(), clock.clone(), Arc::clone(&counters)),
             removals: Removals::new(clock.clone(), Arc::clone(&observer)),
             inspections: Inspections::new(clock.clone(), Arc::clone(&observer)),
             memory: Memory::new(budget),
@@ -381,7 +381,7 @@ impl Router {
 
     /// Opens a session. This node accepts it once the owner of its user has registered it.
     ///
-    /// The router does not watch tokens. So a node opens and closes its sessions through `session::Rights`.
+    /// The router does not watch tokens. So a node opens and closes its sessions through `session::Permissions`.
     pub fn open(&self, config: SessionConfig) -> Arc<Session> {
         let resume = config.has_inbox().then_some(config.resume);
         let account = &config.principal.user.account();
@@ -396,7 +396,7 @@ impl Router {
                 });
                 session
             }
-            Err(refused) => refused,
+            Err(rejected) => rejected,
         }
     }
 
@@ -496,7 +496,7 @@ impl Router {
             meta.session_info = session_info.as_deref().unwrap_or_default();
             meta.room_info = room_info.as_deref().unwrap_or_default();
             if meta.text_bytes() + send.body.len() > self.config.node.limits.message_bytes_max {
-                self.counters.requests_too_large.add();
+                self.counters.requests_too_large.inc();
                 return session.fail_send(send, ErrorCode::TooLarge);
             }
         }
@@ -511,8 +511,8 @@ impl Router {
         };
         if send.qos == Qos::AtLeastOnce {
             self.count_received(1, send.body.len());
-            if let Err(refusal) = check_exists(to).and_then(|()| session.begin_stored(to, send)) {
-                return session.fail_send(send, refusal);
+            if let Err(rejection) = check_exists(to).and_then(|()| session.begin_stored(to, send)) {
+                return session.fail_send(send, rejection);
             }
         }
         if batches.conflict_with(to, send) {
@@ -591,10 +591,11 @@ impl Router {
                 None,
             );
         }
-        if let Err(refusal) = check_exists(to) {
+        if let Err(rejection) = check_exists(to) {
             let seen = Observation::default().with_send(from, send);
-            self.observer.refused(&seen, refusal.code, &refusal.message);
-            return pending.settle(refusal.into());
+            self.observer
+                .rejected(&seen, rejection.code, &rejection.message);
+            return pending.settle(rejection.into());
         }
         let mut message = self.stored_message(from, send, meta);
         message.mark_of_backend();
@@ -655,7 +656,7 @@ impl Router {
     fn send_transient(&self, session: &Arc<Session>, batch: TransientBatch) {
         let messages = &batch.messages;
         self.count_received(messages.count(), messages.body_bytes());
-        self.door
+        self.load_shedder
             .note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
         self.observer
             .show_each(ActivityKind::Sent, &session.observed(), messages.messages());
@@ -707,10 +708,10 @@ impl Router {
             let now = self.since_start();
             // The sender's node waits for the whole timeout.
             waiting.until = held_until.unwrap_or(now + self.config.node.limits.request_timeout / 2);
-            let Some(refused) = locked(&self.held).push(waiting, now) else {
+            let Some(rejected) = locked(&self.held).push(waiting, now) else {
                 return;
             };
-            waiting = refused;
+            waiting = rejected;
         }
         let (request, then) = (
             Request::Envelope(waiting.envelope),
@@ -730,7 +731,7 @@ impl Router {
     ) {
         let messages = envelope.messages();
         if envelope.hops > 0 {
-            self.counters.strays.add_many(messages);
+            self.counters.strays.inc_by(messages);
         }
         let request = PeerRequest {
             to: owner.clone(),
@@ -746,10 +747,10 @@ impl Router {
                 outcome,
             }) => self.resume(*sender, outcome.into()),
             Err(NotSent { then: None, .. }) => {
-                self.counters.unreachable.add_many(messages);
+                self.counters.unreachable.inc_by(messages);
                 self.counters
-                    .refusals(ErrorCode::Unreachable)
-                    .add_many(messages);
+                    .rejections(ErrorCode::Unreachable)
+                    .inc_by(messages);
             }
         }
     }
@@ -793,8 +794,8 @@ impl Router {
     }
 
     fn count_received(&self, messages: u64, body_bytes: usize) {
-        self.counters.messages_in.add_many(messages);
-        self.counters.received_bytes.add_many(body_bytes as u64);
+        self.counters.messages_in.inc_by(messages);
+        self.counters.received_bytes.inc_by(body_bytes as u64);
     }
 
     // ---- rooms ----------------------------------------------------------------------------------
@@ -810,7 +811,7 @@ impl Router {
     ) -> Option<Joining> {
         let id = RequestId::new(&join.id);
         let (rooms, answer) = JoinAnswer::for_client(join, is_claimed);
-        let too_many = |refusal| session.send_reply(client::Reply::OverLimit { id, refusal });
+        let too_many = |rejection| session.send_reply(client::Reply::OverLimit { id, rejection });
         self.enter(session, rooms, answer).map_err(too_many).ok()
     }
 
@@ -823,7 +824,7 @@ impl Router {
         session: &Arc<Session>,
         mut joins: Vec<JoinRoom>,
         answer: JoinAnswer,
-    ) -> Result<Joining, Refusal> {
+    ) -> Result<Joining, Rejection> {
         // This lock prevents other sessions of the user from subscribing meanwhile.
         let shard = self.lock(session.inbox());
         self.sessions.enter(
@@ -894,8 +895,8 @@ impl Router {
         grant: Option<MemberGrant>,
     ) {
         let key = room.map_or_else(|| session.inbox().clone(), StreamKey::Room);
-        if let Err(refusal) = check_exists(&key) {
-            return session.fail(id, refusal);
+        if let Err(rejection) = check_exists(&key) {
+            return session.fail(id, rejection);
         }
         let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
         let question = Question::page(key.clone(), &page, Some(PageReader { user, grant }));
@@ -1001,8 +1002,8 @@ impl Router {
     // ---- presence -------------------------------------------------------------------------------
 
     /// Answers a question about presence, now or later. `payer` is charged for it on all nodes.
-    pub fn query_presence(&self, query: Query, payer: Option<&CpuCounter>) {
-        self.with_queries(payer, |queries, ctx| queries.begin(ctx, query));
+    pub fn query_presence(&self, query: Query, account: Option<&CpuCounter>) {
+        self.with_queries(account, |queries, ctx| queries.begin(ctx, query));
     }
 
     /// Subscribes a client to changes of presence, or unsubscribes it.
@@ -1014,7 +1015,7 @@ impl Router {
         session: &Arc<Session>,
         keys: &[StreamKey],
         is_wanted: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !is_wanted {
             let ended = keys
                 .iter()
@@ -1030,7 +1031,7 @@ impl Router {
             keys,
         );
         drop(shard);
-        added.inspect_err(|_| self.counters.rooms_over_limit.add())?;
+        added.inspect_err(|_| self.counters.rooms_over_limit.inc())?;
         for key in keys {
             self.with_shard(key, |shard, ctx| shard.presence.watch(ctx, session, key));
         }
@@ -1071,18 +1072,20 @@ impl Router {
 
     /// Begins a call about conversations. Its caller gets exactly one result, within twice `--request-timeout`.
     /// `payer` is charged for it on all nodes.
-    pub fn call_conversations(&self, call: Call, payer: Option<&CpuCounter>) {
-        self.advance_call(payer, |ctx| call.begin(ctx));
+    pub fn call_conversations(&self, call: Call, account: Option<&CpuCounter>) {
+        self.advance_call(account, |ctx| call.begin(ctx));
     }
 
     /// Works out the next round of a call without any lock, and begins it.
     fn advance_call(
         &self,
-        payer: Option<&CpuCounter>,
+        account: Option<&CpuCounter>,
         next: impl FnOnce(&Context<'_>) -> Option<NextRound>,
     ) {
         if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
-            self.with_conversations(payer, |conversations, ctx| conversations.go_on(ctx, round));
+            self.with_conversations(account, |conversations, ctx| {
+                conversations.go_on(ctx, round)
+            });
         }
     }
 
@@ -1127,14 +1130,14 @@ impl Router {
         if node == self.me() {
             return self.serve(&self.me, request, reply_to);
         }
-        let refused = match self.topology().link(node) {
+        let rejected = match self.topology().link(node) {
             Some(link) => link
                 .push(request, Some(reply_to.into()), deadline)
                 .err()
                 .flatten(),
             None => Some(reply_to.into()),
         };
-        if let Some(then) = refused {
+        if let Some(then) = rejected {
             self.resume(then, Outcome::Unreachable.into());
         }
     }
@@ -1293,7 +1296,7 @@ impl Router {
         let result = match request {
             Request::Steps(steps) => {
                 return self.with_conversations(
-                    then.payer.clone().as_ref(),
+                    then.account.clone().as_ref(),
                     |conversations, ctx| {
                         conversations.take_steps(ctx, steps, then);
                     },
@@ -1316,7 +1319,7 @@ impl Router {
                 });
                 let online = self
                     .clock
-                    .charge(then.payer.as_ref(), || online.collect::<Option<_>>());
+                    .charge(then.account.as_ref(), || online.collect::<Option<_>>());
                 online.map(Answer::Online).ok_or(Outcome::NotOwner)
             }
             Request::Ask(Question::Owners) => {
@@ -1342,8 +1345,8 @@ impl Router {
 
     /// Lets someone who has waited for a response go on.
     pub fn resume(&self, then: Continuation, response: Response) {
-        let (waiter, payer) = (then.waiter, then.payer.as_ref());
-        self.clock.charge(payer, || match waiter {
+        let (waiter, account) = (then.waiter, then.account.as_ref());
+        self.clock.charge(account, || match waiter {
             Waiter::Outside(reply_to) => reply_to.answer(response),
             Waiter::Receipt(sender) => {
                 self.receipts
@@ -1355,12 +1358,12 @@ impl Router {
                 });
             }
             Waiter::Conversations(awaited) => {
-                self.with_conversations(payer, |conversations, ctx| {
+                self.with_conversations(account, |conversations, ctx| {
                     conversations.resume(ctx, awaited, response);
                 });
             }
             Waiter::Query(awaited) => {
-                self.with_queries(payer, |queries, ctx| {
+                self.with_queries(account, |queries, ctx| {
                     queries.resume(ctx, awaited, response.answer);
                 });
             }
@@ -1384,8 +1387,8 @@ impl Router {
         }: Reply,
     ) {
         if let Some(then) = link.with_window(|link| link.reply(seq)) {
-            if let Some(payer) = &then.payer {
-                payer.add(Duration::from_micros(cpu_us.into()));
+            if let Some(account) = &then.account {
+                account.add(Duration::from_micros(cpu_us.into()));
             }
             self.resume(then.via(Path::Hop), Response { outcome, answer });
         }
@@ -1531,7 +1534,7 @@ impl Router {
         self.update_shards(false);
 
         let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
-        self.door.adjust(&topology, now);
+        self.load_shedder.adjust(&topology, now);
         self.slots.expire(now, || topology.reaches_all_owners());
         self.observer.tick();
         self.tick_copies(&topology, millis(now));
@@ -1596,9 +1599,7 @@ impl Router {
 
     fn tick_copies(&self, topology: &Topology, now: Millis) {
         let stalled = locked(&self.transfers).take_stalled(now);
-        self.counters
-            .transfers_stalled
-            .add_many(stalled.len() as u64);
+        self.counters.transfers_stalled.inc_by(stalled.len() as u64);
         for (from, partition) in stalled {
             self.with_partition(partition, |shard, ctx| {
                 shard.streams.give_up_transfer(ctx, from, partition);
@@ -1627,7 +1628,7 @@ impl Router {
         let from = Process::new(&peer.node, peer.generation);
         self.with_partition(partition, |shard, ctx| {
             for answer in messages.iter().filter(|message| message.answers_fetch()) {
-                self.counters.fetched_bytes.add_many(answer.size() as u64);
+                self.counters.fetched_bytes.inc_by(answer.size() as u64);
                 locked(&self.transfers).answered(millis(ctx.now), from, partition, answer);
             }
             shard.replicate(ctx, from, partition, messages);
@@ -1718,7 +1719,10 @@ impl Router {
         read: impl FnOnce(&Served<'_>, &SentMarks) -> R,
     ) -> Result<R, Outcome> {
         self.with_shard(key, |shard, ctx| {
-            Ok(read(&shard.streams.served_or_refusal(ctx, key)?, ctx.sent))
+            Ok(read(
+                &shard.streams.served_or_rejection(ctx, key)?,
+                ctx.sent,
+            ))
         })
     }
 
@@ -1865,8 +1869,8 @@ impl Router {
             access: &self.config.access,
             counters: &self.counters,
             timings: &self.timings,
-            is_stale: &|read_at| self.standstills.is_stale(read_at),
-            backlog_of: &|owner| Arc::clone(self.door.backlog_of(&topology, owner)),
+            is_stale: &|read_at| self.pause_detector.is_stale(read_at),
+            backlog_of: &|owner| Arc::clone(self.load_shedder.backlog_of(&topology, owner)),
         };
         work(&ctx, &topology)
     }
@@ -1939,7 +1943,7 @@ impl Router {
                     }
                 }
                 Output::GivenUp(consumer, stream, count) => {
-                    self.counters.feed_dropped.add_many(count as u64);
+                    self.counters.feed_dropped.inc_by(count as u64);
                     if locked(&self.feed_warnings).allow().is_some() {
                         tracing::warn!(node = %self.me(), ?consumer, ?stream, count, dropped = self.counters.feed_dropped.get(),
                             "events of the feed are given up: they exceed --max-feed-share, or their consumer does not take them");
@@ -2009,12 +2013,12 @@ impl Router {
     /// Calls `work`, and carries out its effects. They belong to the same call, so they inherit its `payer`.
     fn with_conversations(
         &self,
-        payer: Option<&CpuCounter>,
+        account: Option<&CpuCounter>,
         work: impl FnOnce(&mut Conversations<Continuation>, &Context<'_>),
     ) {
         let mut effects = Vec::new();
         self.lock_conversations(&mut effects, work);
-        self.carry_out_for_conversations(payer, effects);
+        self.carry_out_for_conversations(account, effects);
     }
 
     /// Calls `work`, and takes its effects under the same lock. So each thread carries out only what it has caused.
@@ -2032,12 +2036,12 @@ impl Router {
 
     fn carry_out_for_conversations(
         &self,
-        payer: Option<&CpuCounter>,
+        account: Option<&CpuCounter>,
         effects: Vec<conversations::Effect<Continuation>>,
     ) {
         use conversations::Effect;
         let waiter =
-            |awaited| Continuation::new(Waiter::Conversations(awaited)).paid_by(payer.cloned());
+            |awaited| Continuation::new(Waiter::Conversations(awaited)).paid_by(account.cloned());
         for effect in effects {
             match effect {
                 Effect::Request(request) => self.send_request(request.map(waiter)),
@@ -2061,7 +2065,7 @@ impl Router {
                     });
                 }
                 Effect::Advance(stage, results) => {
-                    self.advance_call(payer, |ctx| stage.advance(ctx, results));
+                    self.advance_call(account, |ctx| stage.advance(ctx, results));
                 }
                 Effect::ClearPending(changes) => {
                     self.with_room(&changes[0].room, |shard, ctx| {
@@ -2075,7 +2079,7 @@ impl Router {
 
     fn with_queries(
         &self,
-        payer: Option<&CpuCounter>,
+        account: Option<&CpuCounter>,
         work: impl FnOnce(&mut Queries, &Context<'_>),
     ) {
         let requests: Vec<_> = self.with_context(|ctx, _| {
@@ -2083,7 +2087,7 @@ impl Router {
             work(&mut queries, ctx);
             std::iter::from_fn(|| queries.next_request()).collect()
         });
-        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).paid_by(payer.cloned());
+        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).paid_by(account.cloned());
         for request in requests {
             self.send_request(request.map(waiter));
         }
@@ -2100,9 +2104,9 @@ fn owned((session, since_ms): (&Arc<Session>, u64)) -> (Arc<Session>, u64) {
 }
 
 /// Refuses to store or to read messages in the inbox of an anonymous client.
-fn check_exists(stream: &StreamKey) -> Result<(), Refusal> {
+fn check_exists(stream: &StreamKey) -> Result<(), Rejection> {
     match stream {
-        StreamKey::Inbox(user) if user.is_anonymous() => Err(Refusal::new(
+        StreamKey::Inbox(user) if user.is_anonymous() => Err(Rejection::new(
             ErrorCode::NotAllowed,
             "an anonymous client has no inbox: only messages with qos 0 reach it",
         )),

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::vec;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Outcome, Rejection};
 use ringpost_base::id::RoomName;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::{Position, StreamHistory};
@@ -38,10 +38,10 @@ impl Joining {
         let rooms = joins.iter().map(|join| join.room.clone()).collect();
         let by_room = joins
             .iter()
-            .map(|join| join.refused.clone().map(Err))
+            .map(|join| join.rejected.clone().map(Err))
             .collect();
         let joins = joins.into_iter().enumerate();
-        let joins: Vec<_> = joins.filter(|(_, join)| join.refused.is_none()).collect();
+        let joins: Vec<_> = joins.filter(|(_, join)| join.rejected.is_none()).collect();
         let request = JoinRequest {
             session,
             rooms,
@@ -107,7 +107,7 @@ impl JoinRequest {
         for (room, outcome) in self.rooms.iter().zip(&mut outcomes.by_room) {
             if matches!(outcome, Some(Ok(_))) && !self.session.is_in(room) {
                 let message = "the session was removed from the room meanwhile";
-                *outcome = Some(Err(Refusal::new(ErrorCode::Unreachable, message)));
+                *outcome = Some(Err(Rejection::new(ErrorCode::Unreachable, message)));
             }
         }
     }
@@ -125,7 +125,7 @@ impl JoinRequest {
             JoinAnswer::Program(answer) => {
                 let failed = done.find_map(|outcome| outcome.as_ref().err());
                 // The program may have stopped waiting.
-                let _ = answer.send(failed.map_or(Ok(()), |refusal| Err(refusal.code)));
+                let _ = answer.send(failed.map_or(Ok(()), |rejection| Err(rejection.code)));
                 return;
             }
             JoinAnswer::Backend { terms, answer } => {
@@ -159,10 +159,10 @@ impl JoinRequest {
         let missed = std::mem::take(&mut outcomes.missed);
         let is_page = !missed.is_empty();
         let reply = match only {
-            Some(Err(refusal)) => {
+            Some(Err(rejection)) => {
                 return self
                     .session
-                    .fail_join(&rooms[0].room, Reply::Failed { id, refusal });
+                    .fail_join(&rooms[0].room, Reply::Failed { id, rejection });
             }
             Some(Ok(start)) => Reply::Joined { id, start },
             None => Reply::JoinedAll {
@@ -201,7 +201,7 @@ impl JoinRequest {
                 };
                 self.session.push(Event::Subscribed(Box::new(subscribed)));
             }
-            Some(Err(refusal)) if refusal.code == ErrorCode::Unreachable => {
+            Some(Err(rejection)) if rejection.code == ErrorCode::Unreachable => {
                 let reason = "a conversation cannot be joined now";
                 self.session.outbox().finish(CloseCode::TryLater, reason);
             }
@@ -271,7 +271,7 @@ impl JoinAnswer {
     }
 }
 
-type Joined = Result<Start, Refusal>;
+type Joined = Result<Start, Rejection>;
 
 /// A single room of a `join`. If a ticket is dropped before it is settled, the outcome is `unknown`.
 #[derive(Debug)]
@@ -301,8 +301,8 @@ impl delivery::JoinTicket for JoinTicket {
         late
     }
 
-    fn refuse(self, refusal: Refusal) {
-        self.settle(Err(refusal));
+    fn reject(self, rejection: Rejection) {
+        self.settle(Err(rejection));
     }
 
     fn is_claimed(&self) -> bool {

@@ -64,8 +64,8 @@ impl JournalHandle {
 
     /// Returns what the state of the disk means for the partitions.
     pub(super) fn local_disk(&self) -> LocalDisk {
-        if self.journal.refuses() {
-            LocalDisk::Refusing
+        if self.journal.rejects() {
+            LocalDisk::Rejecting
         } else {
             LocalDisk::Usual
         }
@@ -73,8 +73,8 @@ impl JournalHandle {
 
     /// Returns the state of the disk, as other nodes and operators see it.
     pub(crate) fn disk_state(&self) -> DiskState {
-        if self.journal.refuses() {
-            DiskState::Refusing
+        if self.journal.rejects() {
+            DiskState::Rejecting
         } else if self.journal.has_failed() {
             DiskState::Failed
         } else {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
@@ -118,12 +118,12 @@ impl Observer {
     }
 
     /// Counts, shows, logs and keeps a refusal.
-    pub fn refused(&self, seen: &Observation<'_>, code: ErrorCode, why: &str) {
-        self.all_refused([*seen], code, why);
+    pub fn rejected(&self, seen: &Observation<'_>, code: ErrorCode, why: &str) {
+        self.all_rejected([*seen], code, why);
     }
 
-    /// Like [`Self::refused`], for messages of one sender to one recipient. They are kept as one entry.
-    fn all_refused<'a>(
+    /// Like [`Self::rejected`], for messages of one sender to one recipient. They are kept as one entry.
+    fn all_rejected<'a>(
         &self,
         messages: impl IntoIterator<Item = Observation<'a>>,
         code: ErrorCode,
@@ -131,35 +131,35 @@ impl Observer {
     ) {
         let (mut last, mut count) = (None, 0);
         for message in messages {
-            let seen = message.with_refusal(code, why);
-            self.show(ActivityKind::Refused, &seen);
+            let seen = message.with_rejection(code, why);
+            self.show(ActivityKind::Rejected, &seen);
             tracing::debug!(target: "ringpost::refusals", node = %self.node, user = seen.user.map(UserId::as_str),
                 from = seen.from, to = seen.to.map(StreamKey::full_name), id = seen.id, %code, why,
                 "a message or request has failed");
             (last, count) = (Some(seen), count + 1);
         }
-        self.counters.refusals(code).add_many(count);
+        self.counters.rejections(code).inc_by(count);
         if let Some(last) = last {
             let kept = if code == ErrorCode::Offline {
                 &self.offline
             } else {
                 &self.failures
             };
-            self.keep(kept, ActivityKind::Refused, &last, count);
+            self.keep(kept, ActivityKind::Rejected, &last, count);
         }
     }
 
     /// Counts and shows the failure of transient messages whose sender wants no receipt. They are not kept: for a notice
     /// of typing that is routine, and must take no lock.
-    pub fn refused_without_receipt(
+    pub fn rejected_without_receipt(
         &self,
         messages: &TransientMessages,
         code: ErrorCode,
         why: &str,
     ) {
-        self.counters.refusals(code).add_many(messages.count());
-        let seen = Observation::default().with_refusal(code, why);
-        self.show_each(ActivityKind::Refused, &seen, messages.messages());
+        self.counters.rejections(code).inc_by(messages.count());
+        let seen = Observation::default().with_rejection(code, why);
+        self.show_each(ActivityKind::Rejected, &seen, messages.messages());
     }
 
     /// Keeps something that has happened `count` times, without its body.
@@ -185,37 +185,37 @@ impl Observer {
     }
 
     /// Takes note of the refusals in something for a client. Receipts do not name the recipient, so they have [`Self::receipt`].
-    pub fn refusals_in(&self, client: &Observation<'_>, outgoing: &Outgoing) {
-        let refused = |id: Option<&str>, room: Option<&RoomName>, refusal: &Refusal| {
+    pub fn rejections_in(&self, client: &Observation<'_>, outgoing: &Outgoing) {
+        let rejected = |id: Option<&str>, room: Option<&RoomName>, rejection: &Rejection| {
             let room = room.cloned().map(StreamKey::Room);
             let to = room.as_ref().or(client.to);
-            self.refused(
+            self.rejected(
                 &Observation { to, id, ..*client },
-                refusal.code,
-                &refusal.message,
+                rejection.code,
+                &rejection.message,
             );
         };
         match outgoing {
             Outgoing::Reply(reply) => match &**reply {
-                Reply::Failed { id, refusal }
-                | Reply::CallFailed { id, refusal }
-                | Reply::TokenExpired { id, refusal }
-                | Reply::OverLimit { id, refusal }
-                | Reply::TurnedOff { id, refusal } => refused(Some(id), None, refusal),
+                Reply::Failed { id, rejection }
+                | Reply::CallFailed { id, rejection }
+                | Reply::TokenExpired { id, rejection }
+                | Reply::OverLimit { id, rejection }
+                | Reply::TurnedOff { id, rejection } => rejected(Some(id), None, rejection),
                 Reply::JoinedAll { id, rooms, .. } => {
                     for joined in rooms {
-                        if let Err(refusal) = &joined.outcome {
-                            refused(Some(id), Some(&joined.room), refusal);
+                        if let Err(rejection) = &joined.outcome {
+                            rejected(Some(id), Some(&joined.room), rejection);
                         }
                     }
                 }
                 _ => {}
             },
             Outgoing::Event(event) => match &**event {
-                Event::Error(refusal) | Event::PresenceError { refusal, .. } => {
-                    refused(None, None, refusal);
+                Event::Error(rejection) | Event::PresenceError { rejection, .. } => {
+                    rejected(None, None, rejection);
                 }
-                Event::RoomError { room, refusal } => refused(None, Some(room), refusal),
+                Event::RoomError { room, rejection } => rejected(None, Some(room), rejection),
                 _ => {}
             },
             _ => {}
@@ -240,7 +240,7 @@ impl Observer {
         let messages = messages.into_iter();
         match receipt {
             Receipt::Failed { code, message, .. } => {
-                self.all_refused(messages, *code, message);
+                self.all_rejected(messages, *code, message);
             }
             Receipt::Accepted { copies, duplicate } if self.is_tailed() => {
                 let repeat = if *duplicate {

@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_refused_before_its_welcome_gets_no_queued_messages() {
+    fn a_session_rejected_before_its_welcome_gets_no_queued_messages() {
         let outbox = Outbox::default();
         push(&outbox, "message");
         assert!(outbox.is_held());

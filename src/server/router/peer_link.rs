@@ -117,7 +117,7 @@ impl PeerLink {
         let waited = link.waits_for_window();
         let result = act(&mut link);
         match (waited, link.waits_for_window()) {
-            (false, true) => self.counters.peer_window_full.add(),
+            (false, true) => self.counters.peer_window_full.inc(),
             (true, false) => self.sender.wake(),
             _ => {}
         }
@@ -140,12 +140,12 @@ impl PeerLink {
                 if let Some((messages, body_bytes)) = forwarded {
                     self.counters.sent_on(messages, body_bytes);
                 } else if is_delivery {
-                    self.counters.deliveries.add();
+                    self.counters.deliveries.inc();
                 }
             }
             // A closed link refuses requests, but is not full.
             Err(_) if self.gone.is_cancelled() => {}
-            Err(_) => self.counters.peer_queue_full.add(),
+            Err(_) => self.counters.peer_queue_full.inc(),
         }
         pushed
     }

@@ -52,7 +52,7 @@ impl StreamRemoval<'_> {
     pub fn apply(self, ctx: &Context<'_>, streams: &mut PartitionSet<Continuation>) -> Outcome {
         // The version of the mark would come from this same reading of the clock.
         if ctx.unix_ms() > self.not_after_ms {
-            ctx.counters.removals_late.add();
+            ctx.counters.removals_late.inc();
             return Outcome::Busy;
         }
         let waiter = |messages, version| {

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{NodeId, Quoted, StreamKey};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Position;
 use ringpost_messaging::limits::cpu::CpuCounter;
-use ringpost_messaging::sending::receipts::refusal_of_transient;
+use ringpost_messaging::sending::receipts::rejection_of_transient;
 use ringpost_messaging::sending::{self, Receipts, SenderHandle, SentMessage};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{Receipt, Reply, RequestIds, Shared, TransientMessages};
@@ -56,7 +56,7 @@ impl sending::Sender for Sender {
         }
     }
 
-    fn payer(&self) -> Option<&CpuCounter> {
+    fn account(&self) -> Option<&CpuCounter> {
         match self {
             Self::Session(session) => Some(session.cpu()),
             Self::Backend(_) => None,
@@ -186,9 +186,9 @@ impl ReceiptSender {
         } = receipts;
         let first = &messages[0];
         if outcome == Outcome::OverNodeShare
-            && let Some(refused) = locked(&self.share_warnings).allow()
+            && let Some(rejected) = locked(&self.share_warnings).allow()
         {
-            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), refused,
+            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), rejected,
                 "a user's messages have filled its share of a node's memory; more are refused");
         }
         let session = match &first.sender {
@@ -210,7 +210,7 @@ impl ReceiptSender {
         self.observer.receipt(&receipt, seen);
         let ids = messages.iter().map(|sent| sent.message.id().into());
         let client = session.map(|session| (session, ids.collect()));
-        let is_refused =
+        let is_rejected =
             matches!(&receipt, Receipt::Failed { code, .. } if *code != ErrorCode::Unknown);
         for SentMessage {
             sender,
@@ -221,7 +221,7 @@ impl ReceiptSender {
             match sender {
                 Sender::Session(session) => {
                     // The id of a refused message may be used for another recipient.
-                    if is_refused {
+                    if is_rejected {
                         session.free(message.id());
                     }
                     session.take_pending(message.content_len());
@@ -241,14 +241,14 @@ impl ReceiptSender {
             TransientSource::Backend(..) => 1,
         };
         let took = self.clock.since_start().saturating_sub(sender.read_at);
-        let refusal = refusal_of_transient(&self.counters, outcome, count);
+        let rejection = rejection_of_transient(&self.counters, outcome, count);
         timings.receipts[0].record_many(took, count);
-        match (&refusal, sender.path) {
+        match (&rejection, sender.path) {
             (None, Path::Local) => timings.local.record_many(took, count),
             (None, Path::Hop) => timings.hop.record_many(took, count),
             (None, Path::Guests) | (Some(_), _) => {}
         }
-        let receipt = refusal.map_or(Receipt::Sent, Refusal::into);
+        let receipt = rejection.map_or(Receipt::Sent, Rejection::into);
         match sender.who {
             TransientSource::Session { session, to, ids } => {
                 let seen = ids.iter().map(|id| Observation {
@@ -272,9 +272,9 @@ impl ReceiptSender {
 
     /// Counts and shows the failure of transient messages whose sender wants no receipt.
     pub(super) fn failed_unseen(&self, messages: &TransientMessages, outcome: Outcome) {
-        if let Some(refusal) = refusal_of_transient(&self.counters, outcome, messages.count()) {
+        if let Some(rejection) = rejection_of_transient(&self.counters, outcome, messages.count()) {
             self.observer
-                .refused_without_receipt(messages, refusal.code, &refusal.message);
+                .rejected_without_receipt(messages, rejection.code, &rejection.message);
         }
     }
 }

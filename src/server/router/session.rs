@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::locked;
@@ -81,7 +81,7 @@ pub struct Session {
     /// The token has other claims, and the rooms and subscriptions are not yet checked against them.
     recheck: AtomicBool,
     /// The next check of the token and the leases. Locked before the timers of all sessions.
-    pub(crate) rights_due_at: Mutex<Option<Instant>>,
+    pub(crate) permissions_due_at: Mutex<Option<Instant>>,
     /// See [`Self::set_awaited`]; `None` without any, to save memory. Locked before any other lock.
     awaited: Mutex<Option<Box<Set<RoomName>>>>,
     /// `None` until first used, to save memory.
@@ -160,7 +160,7 @@ impl Session {
             failed_parts: AtomicU32::new(0),
             recent: Mutex::default(),
             recheck: AtomicBool::new(false),
-            rights_due_at: Mutex::default(),
+            permissions_due_at: Mutex::default(),
             awaited: Mutex::default(),
             subscriptions: Mutex::new((!subscriptions.is_empty()).then(|| Box::new(subscriptions))),
             outbox: Outbox::default(),
@@ -325,7 +325,7 @@ impl Session {
         &self,
         to: &StreamKey,
         send: &SendRequest<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !self.may_use(&send.id, to) {
             return Err(ErrorCode::IdReused.into());
         }
@@ -459,8 +459,8 @@ impl Session {
     pub(crate) fn update_lease(
         &self,
         leased: &Leased,
-        change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Refusal>,
-    ) -> Option<Result<Lease, Refusal>> {
+        change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Rejection>,
+    ) -> Option<Result<Lease, Rejection>> {
         self.change_subscriptions(|all| all.update_lease(leased, change))
     }
 
@@ -472,7 +472,7 @@ impl Session {
 
     /// Like [`Self::push`]. Operators find a refusal in it with what `request` says.
     fn push_about(&self, request: &Observation<'_>, outgoing: Outgoing) -> bool {
-        self.services.observer.refusals_in(request, &outgoing);
+        self.services.observer.rejections_in(request, &outgoing);
         self.outbox
             .queue(outgoing, Kind::Reply, self.outbound_bytes_max)
             == Queued::Yes
@@ -493,20 +493,23 @@ impl Session {
     }
 
     /// Like [`Self::fail`], for a message. Operators also find the refusal by its recipient.
-    pub(crate) fn fail_send(&self, send: &SendRequest<'_>, refusal: impl Into<Refusal>) {
-        let (request, refusal) = (self.observed().with_send(&self.user, send), refusal.into());
+    pub(crate) fn fail_send(&self, send: &SendRequest<'_>, rejection: impl Into<Rejection>) {
+        let (request, rejection) = (
+            self.observed().with_send(&self.user, send),
+            rejection.into(),
+        );
         if send.id.is_empty() {
             return self
                 .services
                 .observer
-                .refused(&request, refusal.code, &refusal.message);
+                .rejected(&request, rejection.code, &rejection.message);
         }
         let id = (&*send.id).into();
-        self.push_about(&request, Reply::Failed { id, refusal }.into());
+        self.push_about(&request, Reply::Failed { id, rejection }.into());
     }
 
     /// Queues the refusal of a `join`. Operators also find it by its room.
-    pub(crate) fn fail_join(&self, room: &RoomName, refusal: Reply) {
+    pub(crate) fn fail_join(&self, room: &RoomName, rejection: Reply) {
         let room = StreamKey::Room(room.clone());
         let to = Some(&room);
         self.push_about(
@@ -514,7 +517,7 @@ impl Session {
                 to,
                 ..self.observed()
             },
-            refusal.into(),
+            rejection.into(),
         );
     }
 
@@ -609,7 +612,7 @@ impl SessionHandle for Session {
             } = &*self.services;
             counters
                 .slow_reader_messages_dropped
-                .add_many(messages.count());
+                .inc_by(messages.count());
             observer.dropped(&self.observed(), messages, "the client reads too slowly");
         }
         queued
@@ -622,7 +625,7 @@ impl SessionHandle for Session {
         };
         let queued = self.queue(Outgoing::Event(event), kind);
         if queued == Queued::Dropped {
-            self.services.counters.slow_reader_events_dropped.add();
+            self.services.counters.slow_reader_events_dropped.inc();
         }
         queued
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::share;
@@ -84,16 +84,16 @@ impl Sessions {
             budget,
             Arc::clone(&self.services),
         ));
-        counters.sessions_opened.add();
+        counters.sessions_opened.inc();
         if !session.user().is_anonymous() {
             return Ok(session);
         }
         let Err(limit) = locked(&self.anonymous).open(session.user(), id) else {
             return Ok(session);
         };
-        counters.sessions_over_limit.add();
-        counters.handshakes_refused.add();
-        session.refuse(
+        counters.sessions_over_limit.inc();
+        counters.handshakes_refused.inc();
+        session.reject(
             ErrorCode::RateLimited,
             &limit.to_string(),
             CloseCode::TryLater,
@@ -103,7 +103,7 @@ impl Sessions {
 
     /// Records the end of a session.
     pub(super) fn ended(&self, session: &Session) {
-        self.services.counters.sessions_closed.add();
+        self.services.counters.sessions_closed.inc();
         let (close_code, reason) = session.outbox().ending();
         self.services.observer.closed(&Observation {
             close_code,
@@ -129,22 +129,22 @@ impl Sessions {
         config: &RouterConfig,
         (session, others): (&Session, SubscriptionCount),
         joins: &mut [JoinRoom],
-    ) -> Result<(), Refusal> {
-        let is_counted = |join: &JoinRoom| join.refused.is_none() && !join.is_conversation;
+    ) -> Result<(), Rejection> {
+        let is_counted = |join: &JoinRoom| join.rejected.is_none() && !join.is_conversation;
         let counted = joins.iter().filter(|join| is_counted(join));
         let counted: Vec<_> = counted.map(|join| join.room.clone()).collect();
-        if let Err(refusal) = self.enter_counted(config, (session, others), &counted) {
-            self.services.counters.rooms_over_limit.add();
+        if let Err(rejection) = self.enter_counted(config, (session, others), &counted) {
+            self.services.counters.rooms_over_limit.inc();
             if !joins.iter().any(|join| join.is_conversation) {
-                return Err(refusal);
+                return Err(rejection);
             }
             for join in joins.iter_mut().filter(|join| is_counted(join)) {
-                join.refused = Some(refusal.clone());
+                join.rejected = Some(rejection.clone());
             }
         }
         for join in joins
             .iter()
-            .filter(|join| join.is_conversation && join.refused.is_none())
+            .filter(|join| join.is_conversation && join.rejected.is_none())
         {
             session.change_subscriptions(|all| all.enter_conversation(&join.room));
         }
@@ -156,7 +156,7 @@ impl Sessions {
         config: &RouterConfig,
         (session, others): (&Session, SubscriptionCount),
         rooms: &[RoomName],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.count_anonymous(config, session, || {
             rooms.iter().filter(|room| !session.is_in(room)).count()
         })?;
@@ -175,7 +175,7 @@ impl Sessions {
         } else {
             format!("at most {of_session} rooms in one session")
         };
-        Err(Refusal::new(ErrorCode::NotAllowed, message))
+        Err(Rejection::new(ErrorCode::NotAllowed, message))
     }
 
     /// Like [`Self::enter`], for presence subscriptions. They count in the user's share together with the rooms.
@@ -184,7 +184,7 @@ impl Sessions {
         config: &RouterConfig,
         (session, others): (&Session, SubscriptionCount),
         keys: &[StreamKey],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let new =
             || session.subscriptions(|all| keys.iter().filter(|key| !all.is_watching(key)).count());
         self.count_anonymous(config, session, new)?;
@@ -203,7 +203,7 @@ impl Sessions {
         } else {
             format!("at most {WATCHED_MAX} presence subscriptions")
         };
-        Err(Refusal::new(ErrorCode::NotAllowed, message))
+        Err(Rejection::new(ErrorCode::NotAllowed, message))
     }
 
     /// Counts `more` rooms or presence subscriptions of a session, if it is anonymous.
@@ -212,7 +212,7 @@ impl Sessions {
         config: &RouterConfig,
         session: &Session,
         more: impl FnOnce() -> usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !session.user().is_anonymous() {
             return Ok(());
         }
@@ -225,7 +225,7 @@ impl Sessions {
         );
         let counted =
             locked(&self.anonymous).subscribe((session.user(), session.id()), wanted, max);
-        counted.map_err(|limit| Refusal::new(ErrorCode::NotAllowed, limit.to_string()))
+        counted.map_err(|limit| Rejection::new(ErrorCode::NotAllowed, limit.to_string()))
     }
 
     // ---- moves ----------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ impl Sessions {
                 .onward_url(&topology, &principal, owner, &session.onward, after_ms)
         });
         url.is_some_and(|url| {
-            self.services.counters.moves.add();
+            self.services.counters.moves.inc();
             let after_ms = Some(after_ms);
             session.push(Event::Redirect {
                 url,
@@ -318,7 +318,7 @@ impl Sessions {
                 .filter(|session| !session.is_gone())
             {
                 if session.outbox().finish(CloseCode::TryLater, reason) {
-                    self.services.counters.sessions_cut_off.add();
+                    self.services.counters.sessions_cut_off.inc();
                 }
             }
         }

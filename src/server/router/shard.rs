@@ -182,17 +182,17 @@ impl Shard {
         request: Request,
         then: Continuation,
     ) {
-        self.charge(then.payer.clone(), |shard| {
+        self.charge(then.account.clone(), |shard| {
             shard.dispatch(ctx, from, request, then);
         });
     }
 
     /// Runs `work`, and adds its CPU time to `payer`.
-    fn charge(&mut self, payer: Option<CpuCounter>, work: impl FnOnce(&mut Self)) {
-        let stopwatch = payer.map(|payer| (payer, self.clock.start_stopwatch()));
+    fn charge(&mut self, account: Option<CpuCounter>, work: impl FnOnce(&mut Self)) {
+        let stopwatch = account.map(|account| (account, self.clock.start_stopwatch()));
         work(self);
-        if let Some((payer, stopwatch)) = stopwatch {
-            payer.add(self.clock.stop(stopwatch));
+        if let Some((account, stopwatch)) = stopwatch {
+            account.add(self.clock.stop(stopwatch));
         }
     }
 
@@ -355,7 +355,7 @@ impl Shard {
     pub(super) fn answer(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
         match to.waiter {
             Waiter::Shard(index, awaited) if index == self.index => {
-                self.charge(to.payer, |shard| shard.resume(ctx, awaited, response));
+                self.charge(to.account, |shard| shard.resume(ctx, awaited, response));
             }
             _ => self
                 .outputs
@@ -365,11 +365,11 @@ impl Shard {
 
     fn request(&mut self, ctx: &Context<'_>, request: PeerRequest<InShard>) {
         let request = request.map(|mut awaited| {
-            let payer = match &mut awaited {
-                InShard::Sending(attempt) => attempt.payer.take(),
+            let account = match &mut awaited {
+                InShard::Sending(attempt) => attempt.account.take(),
                 _ => None,
             };
-            in_shard(self.index, awaited).paid_by(payer)
+            in_shard(self.index, awaited).paid_by(account)
         });
         if request.to == self.me.node {
             let then = request.then.unwrap_or(Continuation::NOBODY);
@@ -415,9 +415,9 @@ impl Shard {
             Question::IndexNames { user, .. } => user.into(),
             _ => return self.answer_question(ctx, question, then),
         };
-        let payer = then.payer.clone();
+        let account = then.account.clone();
         let waiter = in_shard(self.index, InShard::Question(Box::new((question, then))));
-        self.streams.confirm(ctx, &key, waiter.paid_by(payer));
+        self.streams.confirm(ctx, &key, waiter.paid_by(account));
     }
 
     fn answer_question(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
@@ -496,7 +496,7 @@ impl Shard {
                     .as_ref()
                     .is_ok_and(|list| bytes_max > 0 && list.clients > list.entries.len() as u64)
                 {
-                    ctx.counters.client_lists_cut.add();
+                    ctx.counters.client_lists_cut.inc();
                 }
                 clients.map(Answer::Clients)
             }
@@ -555,10 +555,11 @@ impl Shard {
 
     /// Carries out a step of a conversation; see [`owner::Owner::take_step`].
     pub(super) fn take_step(&mut self, ctx: &Context<'_>, step: (Step, u64), then: Continuation) {
-        let (index, payer) = (self.index, then.payer.clone());
-        self.charge(payer.clone(), |shard| {
-            let waiter =
-                |awaited| in_shard(index, InShard::Steps(Box::new(awaited))).paid_by(payer.clone());
+        let (index, account) = (self.index, then.account.clone());
+        self.charge(account.clone(), |shard| {
+            let waiter = |awaited| {
+                in_shard(index, InShard::Steps(Box::new(awaited))).paid_by(account.clone())
+            };
             shard
                 .conversations
                 .take_step(ctx, &mut shard.streams, step, then, waiter);
@@ -890,12 +891,12 @@ impl Shard {
                 .outputs
                 .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
             Effect::SentMarks(mut marks) => self.new_sent_marks.append(&mut marks),
-            Effect::Expired(count) => counters.expired.add_many(count as u64),
-            Effect::Evicted(count) => counters.history_evicted.add_many(count as u64),
-            Effect::Displaced(count) => counters.unread_dropped.add_many(count as u64),
-            Effect::TimedOut(count) => counters.open_messages_cancelled.add_many(count as u64),
+            Effect::Expired(count) => counters.expired.inc_by(count as u64),
+            Effect::Evicted(count) => counters.history_evicted.inc_by(count as u64),
+            Effect::Displaced(count) => counters.unread_dropped.inc_by(count as u64),
+            Effect::TimedOut(count) => counters.open_messages_cancelled.inc_by(count as u64),
             Effect::Silent(partition, process) => {
-                counters.holders_passed_over.add();
+                counters.holders_passed_over.inc();
                 let replica = ctx.placement.member(ctx.view, process);
                 let _span = span::partition(ctx.me(), partition.0).entered();
                 tracing::debug!(replica = ?replica.map(|member| &member.id),

@@ -95,7 +95,7 @@ pub struct Slots {
     /// `None` if nobody is ever refused.
     wait_max: Option<Duration>,
     /// A login has waited in vain shortly before this time.
-    refuses_until: Mutex<Duration>,
+    rejects_until: Mutex<Duration>,
     warnings: Mutex<LogThrottle>,
     clock: NodeClock,
 }
@@ -110,7 +110,7 @@ impl Slots {
             taken: Mutex::default(),
             next_login: tokio::sync::Mutex::default(),
             wait_max,
-            refuses_until: Mutex::default(),
+            rejects_until: Mutex::default(),
             warnings: Mutex::default(),
             clock,
         }
@@ -128,7 +128,7 @@ impl Slots {
     /// Returns whether the queue is so long that a new login would wait in vain.
     pub fn is_overloaded(&self) -> bool {
         self.free.available_permits() == 0
-            && self.clock.since_start() < *locked(&self.refuses_until)
+            && self.clock.since_start() < *locked(&self.rejects_until)
     }
 
     /// Waits for a slot for a list or a page. Returns `None` if that takes too long.
@@ -152,7 +152,7 @@ impl Slots {
             })
         });
         let Some(permits) = permits.await else {
-            *locked(&self.refuses_until) = self.clock.since_start() + RETRY_AFTER;
+            *locked(&self.rejects_until) = self.clock.since_start() + RETRY_AFTER;
             return None;
         };
         Some(self.begin(permits, user, SlotUse::AllRooms))

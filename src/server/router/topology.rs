@@ -97,7 +97,8 @@ impl Topology {
     pub(crate) fn has_present_replica(&self, entry: &Entry) -> bool {
         entry.in_sync().any(|copy| {
             let member = self.standing.map.members.get(&copy.node);
-            member.is_some_and(|member| member.holder == copy.holder) && self.is_present(&copy.node)
+            member.is_some_and(|member| member.incarnation == copy.incarnation)
+                && self.is_present(&copy.node)
         })
     }
 

@@ -110,20 +110,22 @@ impl NodeClock {
 
     /// Runs `work`, and adds its CPU time to `payer`. Time that a nested call measures is excluded,
     /// so nothing is charged twice. Blocking and preemption are free.
-    pub fn charge<R>(&self, payer: Option<&CpuCounter>, work: impl FnOnce() -> R) -> R {
-        let Some(payer) = payer else { return work() };
+    pub fn charge<R>(&self, account: Option<&CpuCounter>, work: impl FnOnce() -> R) -> R {
+        let Some(account) = account else {
+            return work();
+        };
         let (result, time) = self.measure(work);
-        payer.add(time);
+        account.add(time);
         result
     }
 
     /// Like [`Self::charge`], for each poll of a future. The time between polls is free.
     pub async fn charge_polls<F: Future>(
         &self,
-        payer: &CpuCounter,
+        account: &CpuCounter,
         mut work: Pin<&mut F>,
     ) -> F::Output {
-        poll_fn(|cx| self.charge(Some(payer), || work.as_mut().poll(cx))).await
+        poll_fn(|cx| self.charge(Some(account), || work.as_mut().poll(cx))).await
     }
 
     /// Runs `work` without charging it to an enclosing [`Self::charge`].
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_work_is_charged_once_to_its_innermost_payer() {
+    fn nested_work_is_charged_once_to_its_innermost_account() {
         let clock = NodeClock::start(Arc::new(FakeCpu));
         let compute = |micros| CPU_TIME.set(CPU_TIME.get() + Duration::from_micros(micros));
         let [outer, inner] = [(); 2].map(|()| CpuCounter::default());

@@ -58,7 +58,7 @@ impl Supervisor {
         if message_of(panic) == POISONED {
             return self.fail("connection", panic);
         }
-        self.counters.connection_panics.add();
+        self.counters.connection_panics.inc();
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use ringpost_base::config::millis;
-use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::error::{ErrorCode, Outcome, Rejection};
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Key, MessageKey, SentMark, Version};
@@ -72,29 +72,29 @@ impl BackendService {
     pub fn admit<'a>(
         &self,
         messages: impl Iterator<Item = (&'a UserId, &'a SendRequest<'a>)> + Clone,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let router = &self.router;
-        if router.door.admits_call(
+        if router.load_shedder.admits_call(
             &router.topology(),
             messages.clone().map(|(_, send)| (send.to.key(), send)),
         ) {
             return Ok(());
         }
-        let refusal = overload::refusal();
+        let rejection = overload::rejection();
         for (from, send) in messages {
-            router.counters().requests_shed.add();
+            router.counters().requests_shed.inc();
             router.note_over_rate(from, None, send);
             let seen = Observation::default().with_send(from, send);
             router
                 .observer
-                .refused(&seen, refusal.code, &refusal.message);
+                .rejected(&seen, rejection.code, &rejection.message);
         }
-        Err(refusal)
+        Err(rejection)
     }
 
     /// Like [`Self::admit`], for one message that goes to all of these streams.
-    pub fn admit_to_each(&self, send: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Refusal> {
-        if self.router.door.admits_call(
+    pub fn admit_to_each(&self, send: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Rejection> {
+        if self.router.load_shedder.admits_call(
             &self.router.topology(),
             to.iter().map(|to| (Some(to), send)),
         ) {
@@ -104,12 +104,9 @@ impl BackendService {
     }
 
     /// Counts messages that are refused because of overload, and returns their refusal.
-    pub fn shed(&self, messages: usize) -> Refusal {
-        self.router
-            .counters()
-            .requests_shed
-            .add_many(messages as u64);
-        overload::refusal()
+    pub fn shed(&self, messages: usize) -> Rejection {
+        self.router.counters().requests_shed.inc_by(messages as u64);
+        overload::rejection()
     }
 
     /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.
@@ -166,11 +163,11 @@ impl BackendService {
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<BackendReceipt> {
         let counters = self.router.counters();
-        counters.messages_of_backends.add();
-        counters.received_bytes.add_many(send.body.len() as u64);
+        counters.messages_of_backends.inc();
+        counters.received_bytes.inc_by(send.body.len() as u64);
         let (sender, receipt) = oneshot::channel();
         // The node may have stood still in the middle of a list of messages.
-        if read_at.is_some_and(|read_at| self.router.standstills.is_stale(read_at)) {
+        if read_at.is_some_and(|read_at| self.router.pause_detector.is_stale(read_at)) {
             let _ = sender.send(ErrorCode::Unreachable.into());
         } else if let Some(memory) = memory {
             let pending = PendingReceipt::new(sender, memory, read_at);
@@ -515,7 +512,7 @@ impl BackendService {
         deadline: Instant,
     ) -> Option<(Outcome, Answer)> {
         let clock_ms = self.clock_of(node, deadline).await?;
-        if self.router.standstills.has_just_woken() {
+        if self.router.pause_detector.has_just_woken() {
             return None;
         }
         let now = self.router.now();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, StreamKey};
 use ringpost_cluster::ring::view::MemberState;
 use ringpost_messaging::subsystem::Links as _;
@@ -177,7 +177,7 @@ impl Inspector {
         &self,
         subject: StreamKey,
         has_bodies: bool,
-    ) -> Result<(OpenTail, Vec<Activity>), Refusal> {
+    ) -> Result<(OpenTail, Vec<Activity>), Rejection> {
         let id = rand::random();
         let request = TailRequest {
             id,
@@ -189,7 +189,7 @@ impl Inspector {
             let message = format!(
                 "the cluster has {TAILS_MAX} tails already; one that is closed ends within seconds"
             );
-            return Err(Refusal::new(ErrorCode::RateLimited, message));
+            return Err(Rejection::new(ErrorCode::RateLimited, message));
         }
         let cursors = BTreeMap::new();
         let mut tail = OpenTail { request, cursors };

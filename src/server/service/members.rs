@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Data, Prefs, PrefsPatch};
 use ringpost_messaging::conversations::Call;
@@ -27,7 +27,7 @@ impl BackendService {
         &self,
         room: &RoomName,
         update: MemberUpdate,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         let users = update.added().len() + update.removed().len();
         let begin = |done| Call::UpdateMembers(room.clone(), update, done);
         self.call(users, begin).await
@@ -38,7 +38,7 @@ impl BackendService {
         &self,
         room: &RoomName,
         query: MembersQuery,
-    ) -> Result<MemberPage, Refusal> {
+    ) -> Result<MemberPage, Rejection> {
         check_limit(query.limit)?;
         let begin = |done| Call::ListMembers(room.clone(), query, None, done);
         self.call(LARGE_CALL_WEIGHT, begin).await
@@ -49,14 +49,14 @@ impl BackendService {
         &self,
         user: &UserId,
         query: RoomsQuery,
-    ) -> Result<Conversations, Refusal> {
+    ) -> Result<Conversations, Rejection> {
         check_limit(query.limit)?;
         let begin = |done| Call::ListRooms(user.clone(), query.into(), None, done);
         self.call(LARGE_CALL_WEIGHT, begin).await
     }
 
     /// Returns the data of a room.
-    pub async fn room_data(&self, room: &RoomName) -> Result<Data, Refusal> {
+    pub async fn room_data(&self, room: &RoomName) -> Result<Data, Rejection> {
         self.call(0, |done| Call::ReadData(room.clone(), done))
             .await
     }
@@ -67,7 +67,7 @@ impl BackendService {
         room: &RoomName,
         patch: &Data,
         key: Option<&IdempotencyKey>,
-    ) -> Result<Data, Refusal> {
+    ) -> Result<Data, Rejection> {
         let patch = (SendKind::RoomData, patch.as_str().to_owned());
         self.send_patch(room, &UserId::backend(), patch, key)
             .await?;
@@ -81,7 +81,7 @@ impl BackendService {
         user: &UserId,
         patch: &PrefsPatch,
         key: Option<&IdempotencyKey>,
-    ) -> Result<Prefs, Refusal> {
+    ) -> Result<Prefs, Rejection> {
         self.send_patch(room, user, (SendKind::Prefs, patch.body()), key)
             .await?;
         self.call(0, |done| Call::ReadPrefs(room.clone(), user.clone(), done))
@@ -95,7 +95,7 @@ impl BackendService {
         from: &UserId,
         (kind, body): (SendKind, String),
         key: Option<&IdempotencyKey>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let id = key.map_or_else(
             || format!("{:x}", rand::random::<u128>()),
             |key| key.id_of_patch(&StreamKey::Room(room.clone())),
@@ -109,9 +109,9 @@ impl BackendService {
                 message,
                 retry_after,
                 ..
-            } => Err(Refusal {
+            } => Err(Rejection {
                 retry_after,
-                ..Refusal::new(code, message)
+                ..Rejection::new(code, message)
             }),
             Receipt::Accepted { .. } | Receipt::Sent => Ok(()),
         }
@@ -123,7 +123,7 @@ impl BackendService {
         &self,
         room: &RoomName,
         key: Option<&IdempotencyKey>,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
         let begin = |done| Call::EraseRoom(room.clone(), id, done);
         self.call(LARGE_CALL_WEIGHT, begin).await
@@ -136,7 +136,7 @@ impl BackendService {
         &self,
         user: &UserId,
         key: Option<&IdempotencyKey>,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         let id = |part| key.map(|key| key.id(&user.into(), part));
         let begin = |done| Call::EraseMemberships(user.clone(), id("erase memberships"), done);
         self.call(LARGE_CALL_WEIGHT, begin).await?;
@@ -147,7 +147,7 @@ impl BackendService {
         ] {
             let message = "a node has not answered; the memberships have ended, but messages may still be there";
             let result = self.remove_once(&removal, id(part)).await;
-            removed += result.map_err(|code| Refusal::new(code, message))?;
+            removed += result.map_err(|code| Rejection::new(code, message))?;
         }
         Ok(removed)
     }
@@ -157,15 +157,15 @@ impl BackendService {
     async fn call<T: Send + 'static>(
         &self,
         weight: usize,
-        begin: impl FnOnce(Caller<Result<T, Refusal>>) -> Call,
-    ) -> Result<T, Refusal> {
+        begin: impl FnOnce(Caller<Result<T, Rejection>>) -> Call,
+    ) -> Result<T, Rejection> {
         let weight = u32::try_from(BASE_WEIGHT + weight).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.member_calls).acquire_many_owned(weight);
         let permit = tokio::time::timeout_at(self.router.deadline().into(), permit).await;
         let Ok(Ok(permit)) = permit else {
-            self.router.counters().members_over_limit.add();
+            self.router.counters().members_over_limit.inc();
             let message = "this node has too many calls about members; nothing has changed";
-            return Err(Refusal::new(ErrorCode::RateLimited, message));
+            return Err(Rejection::new(ErrorCode::RateLimited, message));
         };
         let (sender, result) = oneshot::channel();
         self.router.call_conversations(
@@ -183,10 +183,10 @@ impl BackendService {
 }
 
 /// Checks the size of a page, which a program can set to anything.
-fn check_limit(limit: u32) -> Result<(), Refusal> {
+fn check_limit(limit: u32) -> Result<(), Rejection> {
     if (1..=ENTRIES_MAX).contains(&limit) {
         return Ok(());
     }
     let message = format!("`limit` must be 1 to {ENTRIES_MAX}");
-    Err(Refusal::new(ErrorCode::BadRequest, message))
+    Err(Rejection::new(ErrorCode::BadRequest, message))
 }

@@ -5,8 +5,8 @@ mod backup;
 mod inspector;
 mod liveness;
 mod members;
+mod pause;
 mod readiness;
-mod standstill;
 
 pub(crate) use self::backend::{BackendService, ROOMS_MAX};
 pub(crate) use self::backup::BackupService;

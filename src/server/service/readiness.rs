@@ -96,7 +96,7 @@ impl Readiness {
             Some(NotReady::WrongClock)
         } else if !router.cluster.has_joined() {
             Some(NotReady::NotJoined)
-        } else if (router.disk_state() == Some(DiskState::Refusing)
+        } else if (router.disk_state() == Some(DiskState::Rejecting)
             && !router.cluster.others_can_store())
             || (obstacles.has_failed_log && router.cluster.is_cut_off())
         {
@@ -124,12 +124,12 @@ impl Readiness {
     /// Returns whether this node's clock is probably wrong. Other nodes must refuse it for its clock, and either it
     /// has not joined a cluster yet, or more nodes refuse it than are in its cluster.
     pub fn has_wrong_clock(&self) -> bool {
-        let refusals: usize = self
+        let rejections: usize = self
             .failed_seeds()
             .list()
             .map(|(_, failure)| failure.clocks)
             .sum();
         let nodes = self.router.topology().links().count() + 1;
-        refusals > 0 && (!self.router.cluster.has_joined() || refusals > nodes)
+        rejections > 0 && (!self.router.cluster.has_joined() || rejections > nodes)
     }
 }

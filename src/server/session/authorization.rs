@@ -1,7 +1,7 @@
 //! Whether a client may do what it asks: by its token and the node's rules, and by the backend where these say so.
 //!
 //! Nothing is read from a client while the backend is asked, so a slow answer delays only the requests of that session.
-//! Tokens and leases still end on time meanwhile, because another task ends them; see [`Rights`](super::Rights).
+//! Tokens and leases still end on time meanwhile, because another task ends them; see [`Permissions`](super::Permissions).
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -10,8 +10,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ringpost_base::error::{ErrorCode, Refusal};
-use ringpost_chat::{Rights, SendCondition};
+use ringpost_base::error::{ErrorCode, Rejection};
+use ringpost_chat::{Permissions, SendCondition};
 use ringpost_messaging::auth::access::{
     Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
 };
@@ -35,15 +35,15 @@ pub(super) struct Denial {
 #[derive(Debug)]
 enum Reason {
     /// The token or the rules refuse it.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The backend has to decide.
     Ask(Question),
 }
 
 /// Returns the refusal of an action that depends on a membership which this node cannot know now.
-pub(super) fn membership_unknown() -> Refusal {
+pub(super) fn membership_unknown() -> Rejection {
     let message = "this node does not know yet whether the user is a member";
-    Refusal::new(ErrorCode::Unreachable, message)
+    Rejection::new(ErrorCode::Unreachable, message)
 }
 
 /// An action, and the basis on which the session asks for it.
@@ -61,7 +61,7 @@ impl<'a> From<Action<'a>> for WantedAction<'a> {
 }
 
 /// The outcome for one action. An action that the backend or a membership has allowed has a lease.
-pub(super) type Permission = Result<Option<Lease>, Refusal>;
+pub(super) type Permission = Result<Option<Lease>, Rejection>;
 
 impl ClientSession<'_> {
     /// Checks a send. Returns the condition that the room's owner has to check, if the right depends on a membership.
@@ -93,35 +93,37 @@ impl ClientSession<'_> {
         allowed: impl FnOnce(&Access, &Decision<'_>, MemberStatus) -> T,
     ) -> Result<T, Denial> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
-        let subject =
-            |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
+        let subject = |permissions| {
+            Subject::new(self.session.user(), claims.as_deref()).with_membership(permissions)
+        };
         let status = action.room().map(|room| self.session.member_status(room));
         let status = status.unwrap_or_default();
-        let rights = status.grant().map(|grant| grant.rights);
-        let known = subject(rights);
+        let permissions = status.grant().map(|grant| grant.permissions);
+        let known = subject(permissions);
         let decision = access.decide_on(basis, &known, action);
         // Whether a membership with these rights would change the verdict.
-        let differs = |rights| {
+        let differs = |permissions| {
             access
-                .decide_on(basis, &subject(Some(rights)), action)
+                .decide_on(basis, &subject(Some(permissions)), action)
                 .verdict
                 != decision.verdict
         };
         let is_undecided = match status {
-            MemberStatus::Unknown => differs(Rights::Read) || differs(Rights::ReadWrite),
+            MemberStatus::Unknown => differs(Permissions::Read) || differs(Permissions::ReadWrite),
             MemberStatus::Changing => {
                 // A subscription that rests on the membership must not pass for one of a user who is no member.
                 let is_joined = |room| self.session.has_joined_as_member(room);
                 action.room().is_some_and(is_joined)
-                    || (decision.verdict == AccessVerdict::Refused && differs(Rights::ReadWrite))
+                    || (decision.verdict == AccessVerdict::Rejected
+                        && differs(Permissions::ReadWrite))
             }
             MemberStatus::NoMember | MemberStatus::Member(_) => false,
         };
         let reason = match decision.verdict {
-            _ if is_undecided => Reason::Refused(membership_unknown()),
+            _ if is_undecided => Reason::Rejected(membership_unknown()),
             AccessVerdict::Allowed => return Ok(allowed(&access, &decision, status)),
-            AccessVerdict::Refused => {
-                Reason::Refused(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
+            AccessVerdict::Rejected => {
+                Reason::Rejected(Rejection::new(ErrorCode::NotAllowed, decision.to_string()))
             }
             AccessVerdict::AskBackend => {
                 Reason::Ask(self.session.question(&known, &decision.action))
@@ -129,9 +131,9 @@ impl ClientSession<'_> {
         };
         let assumed = action
             .room()
-            .filter(|_| self.session.has_inbox() && differs(Rights::ReadWrite))
+            .filter(|_| self.session.has_inbox() && differs(Permissions::ReadWrite))
             .cloned()
-            .map(|room| Box::new(AssumedMembership { room, rights }));
+            .map(|room| Box::new(AssumedMembership { room, permissions }));
         Err(Denial { reason, assumed })
     }
 
@@ -150,12 +152,12 @@ impl ClientSession<'_> {
         let mut confirmations = Vec::new();
         for (check, permission) in checks.into_iter().zip(&mut permissions) {
             if let Some(assumed) = check.err().and_then(|denial| denial.assumed)
-                && let Err(refusal) = permission
-                && !refusal.code.retry()
+                && let Err(rejection) = permission
+                && !rejection.code.retry()
             {
                 confirmations.push(async move {
                     if !(may_ask && assumed.is_confirmed(router, session.user()).await) {
-                        *refusal = membership_unknown();
+                        *rejection = membership_unknown();
                     }
                 });
             }
@@ -176,7 +178,7 @@ impl ClientSession<'_> {
         router
             .counters()
             .not_allowed
-            .add_many(permission.is_err().into());
+            .inc_by(permission.is_err().into());
         Some(permission)
     }
 
@@ -204,10 +206,10 @@ impl ClientSession<'_> {
                 !is_unanswered && Instant::now() < deadline && !self.session.outbox().is_closing()
             });
             let decided = self.resolve(checks, backend).await?;
-            let mut refusals = decided
+            let mut rejections = decided
                 .iter()
                 .filter_map(|permission| permission.as_ref().err());
-            is_unanswered |= refusals.any(|refusal| refusal.code == ErrorCode::Unreachable);
+            is_unanswered |= rejections.any(|rejection| rejection.code == ErrorCode::Unreachable);
             all.extend(decided);
         }
         Some(all)
@@ -226,8 +228,8 @@ impl ClientSession<'_> {
         for (permission, action) in permissions.into_iter().zip(actions) {
             match permission {
                 Ok(lease) => leases.push(lease),
-                Err(refusal) => {
-                    self.refuse_action(id, *action, refusal);
+                Err(rejection) => {
+                    self.reject_action(id, *action, rejection);
                     return None;
                 }
             }
@@ -236,14 +238,14 @@ impl ClientSession<'_> {
     }
 
     /// Answers the request `id` with the refusal of one of its actions.
-    fn refuse_action(&self, id: &str, action: Action<'_>, refusal: Refusal) {
-        self.router().counters().not_allowed.add();
+    fn reject_action(&self, id: &str, action: Action<'_>, rejection: Rejection) {
+        self.router().counters().not_allowed.inc();
         let id = id.into();
         self.session.send_reply(
             if self.is_decided(action, |decision| decision.is_turned_off()) {
-                Reply::TurnedOff { id, refusal }
+                Reply::TurnedOff { id, rejection }
             } else {
-                Reply::Failed { id, refusal }
+                Reply::Failed { id, rejection }
             },
         );
     }
@@ -276,7 +278,7 @@ impl ClientSession<'_> {
         let answers = self.authorize(&wanted).await?;
         for ((entry, permission), answer) in asking.into_iter().zip(answers) {
             match answer {
-                Err(refusal) if refusal.code.retry() => *permission = Err(refusal),
+                Err(rejection) if rejection.code.retry() => *permission = Err(rejection),
                 answer => entry.presence.asks = answer.is_ok(),
             }
         }
@@ -317,7 +319,9 @@ impl ClientSession<'_> {
     pub(super) async fn recheck(&mut self, change: Change) {
         self.router().review_memberships(self.session);
         for leased in self.session.leased() {
-            self.context.rights.review(self.session, &leased, change);
+            self.context
+                .permissions
+                .review(self.session, &leased, change);
             self.yield_if_due().await;
         }
     }
@@ -345,7 +349,7 @@ async fn decide(
 ) -> Permission {
     match (check.as_ref().map_err(|denial| &denial.reason), backend) {
         (Ok(lease), _) => Ok(*lease),
-        (Err(Reason::Refused(refusal)), _) => Err(refusal.clone()),
+        (Err(Reason::Rejected(rejection)), _) => Err(rejection.clone()),
         (Err(Reason::Ask(question)), Some(backend)) => backend.ask(question).await.map(Some),
         (Err(Reason::Ask(question)), None) => Err(question.unanswered()),
     }

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ringpost_base::config::{Config, UserTrust};
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_messaging::auth::access::{CheckAnswer, Lease, Question};
 use ringpost_messaging::auth::login::{LoginAnswer, SignedClaims, TokenError};
 use ringpost_messaging::limits::rate::Rate;
 use ringpost_protocol::client::RequestLimits;
 use tokio::time::Instant;
 
-use super::rights::Rights;
+use super::permissions::Permissions;
 use crate::router::Router;
 
 /// Maximum number of questions about one user that the backend has at a time, so that no user can block the others.
@@ -26,13 +26,13 @@ pub(crate) trait Backend: Send + Sync {
     fn patience(&self) -> Duration;
 
     /// Returns the lease for an action that the backend allows. Fails if it refuses, or gives no valid answer in time.
-    async fn ask(&self, question: &Question) -> Result<Lease, Refusal>;
+    async fn ask(&self, question: &Question) -> Result<Lease, Rejection>;
 
     /// Shows a client's message to the backend. Fails if there is no valid answer in time.
-    async fn check(&self, question: &Question) -> Result<CheckAnswer, Refusal>;
+    async fn check(&self, question: &Question) -> Result<CheckAnswer, Rejection>;
 
     /// Passes on a client's call. Returns the result, a checked JSON value.
-    async fn call(&self, question: &Question) -> Result<Box<str>, Refusal>;
+    async fn call(&self, question: &Question) -> Result<Box<str>, Rejection>;
 
     /// Asks who a client without a token is. `address` is the one whose limits apply to it, if any. Returns `None` if
     /// there is no valid answer in time.
@@ -58,7 +58,7 @@ pub(crate) trait KeySource: Send + Sync {
 /// What all sessions of a node share.
 pub(crate) struct SessionContext {
     pub(super) router: Arc<Router>,
-    pub rights: Arc<Rights>,
+    pub permissions: Arc<Permissions>,
     pub(super) config: Arc<Config>,
     /// `None` if the node accepts any user name without a token.
     pub(super) keys: Option<Arc<dyn KeySource>>,
@@ -72,7 +72,7 @@ impl SessionContext {
     /// Creates the context, with the rates of `config`.
     pub fn new(
         router: Arc<Router>,
-        rights: Arc<Rights>,
+        permissions: Arc<Permissions>,
         config: Arc<Config>,
         keys: Option<Arc<dyn KeySource>>,
         backend: Option<Arc<dyn Backend>>,
@@ -82,7 +82,7 @@ impl SessionContext {
             message_rate: Rate::new(limits.message_rate, limits.message_burst),
             started: Instant::now(),
             router,
-            rights,
+            permissions,
             config,
             keys,
             backend,

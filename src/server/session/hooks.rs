@@ -1,6 +1,6 @@
 //! The points at which a program's handler takes part in a session.
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::RoomName;
 use ringpost_protocol::client::{RawMessage, Recipient, SendRequest};
 
@@ -16,13 +16,13 @@ pub(crate) trait Hooks: Send + Sync {
     }
 
     /// The client joins a room that its rights allow.
-    async fn on_join(&self, _room: &RoomName) -> Result<(), Refusal> {
+    async fn on_join(&self, _room: &RoomName) -> Result<(), Rejection> {
         Ok(())
     }
 
     /// The client calls a method. Both the argument and the result are checked JSON values. `None` leaves the answer to
     /// the backend.
-    async fn on_call(&self, _method: &str, _argument: &str) -> Option<Result<Box<str>, Refusal>> {
+    async fn on_call(&self, _method: &str, _argument: &str) -> Option<Result<Box<str>, Rejection>> {
         None
     }
 
@@ -44,7 +44,7 @@ pub(crate) enum Decision {
     /// Send this instead, under the same id. `body` is a checked JSON value.
     Rewrite { to: Recipient, body: Box<str> },
     /// Answer with this error.
-    Refuse(Refusal),
+    Reject(Rejection),
     /// The handler has dealt with the message itself. Send nothing, and answer that it was sent.
     Taken,
 }

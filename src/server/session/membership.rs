@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
-use ringpost_chat::{Rights, Version};
+use ringpost_chat::{Permissions, Version};
 use ringpost_protocol::link::{Answer, MemberCheck, Question, Request};
 use tokio::time::{sleep, timeout};
 
@@ -21,15 +21,17 @@ pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct AssumedMembership {
     pub room: RoomName,
     /// `None` if the user did not appear to be a member.
-    pub rights: Option<Rights>,
+    pub permissions: Option<Permissions>,
 }
 
 impl AssumedMembership {
     /// Returns whether the room's owner agrees within [`OWNER_TIMEOUT`].
     pub async fn is_confirmed(&self, router: &Router, user: &UserId) -> bool {
         match timeout(OWNER_TIMEOUT, self.ask_owner(router, user)).await {
-            Ok(Some(MemberCheck::Member { grant, .. })) => self.rights == Some(grant.rights),
-            Ok(Some(MemberCheck::Removed)) => self.rights.is_none(),
+            Ok(Some(MemberCheck::Member { grant, .. })) => {
+                self.permissions == Some(grant.permissions)
+            }
+            Ok(Some(MemberCheck::Removed)) => self.permissions.is_none(),
             Ok(Some(MemberCheck::Unknown)) => true,
             Ok(None) | Err(_) => false,
         }

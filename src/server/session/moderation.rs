@@ -2,7 +2,7 @@
 //!
 //! Nothing is read from the client meanwhile, so its messages keep their order.
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_messaging::auth::access::{CheckAnswer, Question, Subject};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::{SendKind, SendRequest};
@@ -36,14 +36,14 @@ impl ClientSession<'_> {
         &mut self,
         send: &mut SendRequest<'_>,
         question: &Question,
-    ) -> Option<Result<(), Refusal>> {
+    ) -> Option<Result<(), Rejection>> {
         let counters = self.router().counters();
         if send.meta.kind.is_part_of_text() {
             // The backend would see only pieces, and a sender can cut any word into harmless ones.
-            counters.not_allowed.add();
+            counters.not_allowed.inc();
             let message =
                 "the backend checks these messages, so they cannot grow: send the whole text";
-            return Some(Err(Refusal::new(ErrorCode::NotAllowed, message)));
+            return Some(Err(Rejection::new(ErrorCode::NotAllowed, message)));
         }
         let Some(backend) = &self.context.backend else {
             return Some(Err(question.unanswered()));
@@ -52,20 +52,20 @@ impl ClientSession<'_> {
         Some(answer.and_then(|answer| match answer {
             CheckAnswer::Allow => Ok(()),
             CheckAnswer::Replace(body) if self.is_too_large(&body) => {
-                counters.requests_too_large.add();
+                counters.requests_too_large.inc();
                 let message = "the backend has made the message too large";
-                Err(Refusal::new(ErrorCode::TooLarge, message))
+                Err(Rejection::new(ErrorCode::TooLarge, message))
             }
             CheckAnswer::Replace(body) => {
-                counters.moderation_replaced.add();
+                counters.moderation_replaced.inc();
                 send.body = body.into();
                 // A reaction can only be replaced by the name of another.
-                send.prepare().map_err(|_| question.refused())
+                send.prepare().map_err(|_| question.rejected())
             }
-            CheckAnswer::Refuse { reason } => {
-                counters.moderation_refused.add();
-                let refusal = reason.map(|reason| Refusal::new(ErrorCode::NotAllowed, reason));
-                Err(refusal.unwrap_or_else(|| question.refused()))
+            CheckAnswer::Reject { reason } => {
+                counters.moderation_refused.inc();
+                let rejection = reason.map(|reason| Rejection::new(ErrorCode::NotAllowed, reason));
+                Err(rejection.unwrap_or_else(|| question.rejected()))
             }
         }))
     }

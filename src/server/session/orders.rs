@@ -16,7 +16,7 @@ use ringpost_protocol::api::sessions::{
 use ringpost_protocol::client::{Close, Event, JoinRoom};
 use tokio::sync::Notify;
 
-use super::rights::Rights;
+use super::permissions::Permissions;
 use crate::router::{JoinAnswer, OrderAnswer, ReplyTo, Router, Session, SessionControl};
 
 /// Number of orders for anonymous clients that may wait. Further ones get `Busy`, and their callers repeat them.
@@ -36,7 +36,7 @@ pub(crate) trait AccessCache: Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Orders {
     router: Arc<Router>,
-    rights: Arc<Rights>,
+    permissions: Arc<Permissions>,
     /// `None` without `--access-url`.
     access_cache: Option<Arc<dyn AccessCache>>,
     /// Orders for all anonymous clients that wait for their turn, the oldest first.
@@ -71,8 +71,8 @@ impl SessionControl for Orders {
     }
 
     fn membership_ended(&self, session: &Arc<Session>, room: &RoomName) {
-        self.rights.after_leaving(session, room);
-        self.rights.review_watched_members(session, room);
+        self.permissions.after_leaving(session, room);
+        self.permissions.review_watched_members(session, room);
     }
 }
 
@@ -80,12 +80,12 @@ impl Orders {
     /// Creates the orders of a router's sessions, and lets the router pass them on for as long as the result lives.
     pub fn start(
         router: &Arc<Router>,
-        rights: Arc<Rights>,
+        permissions: Arc<Permissions>,
         access_cache: Option<Arc<dyn AccessCache>>,
     ) -> Arc<Self> {
         let orders = Arc::new(Self {
             router: Arc::clone(router),
-            rights,
+            permissions,
             access_cache,
             for_anonymous: Mutex::default(),
             has_waiting: Notify::new(),
@@ -154,7 +154,7 @@ impl Orders {
                 closed = sessions.filter(|session| session.expire()).count() as u64;
             }
         }
-        self.router.counters().disconnected.add_many(closed);
+        self.router.counters().disconnected.inc_by(closed);
         answer.add_closed(closed);
     }
 
@@ -188,9 +188,11 @@ impl Orders {
             };
             joining = Some(entered);
         }
-        let ends_at = terms.expires_at.and_then(|at| self.rights.instant_of(at));
+        let ends_at = terms
+            .expires_at
+            .and_then(|at| self.permissions.instant_of(at));
         let lease = Lease::new(Basis::Backend, ends_at);
-        self.rights
+        self.permissions
             .set_lease(session, &Leased::Room(terms.room.clone()), lease);
         if let Some(joining) = &mut joining {
             self.router.join_next(joining);
@@ -210,14 +212,14 @@ impl Orders {
                 room: room.clone(),
                 user: session.user().clone(),
             });
-            self.rights.after_leaving(session, room);
+            self.permissions.after_leaving(session, room);
         }
     }
 
     /// Replaces the expiry of a session's token. A client that expects a later one is warned at once.
     fn set_expiry(&self, session: &Arc<Session>, expires_at: Option<u64>) {
         let before = session.replace_expiry(expires_at);
-        self.rights.check_token(session);
+        self.permissions.check_token(session);
         let expires_at = session.renews_at();
         session.push(Event::ExpiryChanged { expires_at });
         if let Some(at) = expires_at.filter(|at| before.is_none_or(|before| *at < before)) {

@@ -23,7 +23,7 @@ const REPEAT_MS: Range<u64> = 1000..2000;
 /// After that wait, the node still refuses what the client had sent before its end, but at most this many messages. That is twice
 /// what our clients leave unanswered.
 /// Without this bound, a client that always has more to send than its limits let the node read would be refused for ever.
-const REFUSED_LATE_MAX: u32 = 1024;
+const REJECTED_LATE_MAX: u32 = 1024;
 /// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
@@ -61,10 +61,15 @@ impl ClientSession<'_> {
         let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
         let awaited = &mut self.usage.awaited_repeat;
         // The wait ends with the repeat of the first refused message.
-        awaited
-            .take_if(|awaited| *awaited.id == *send.id || awaited.refused_late >= REFUSED_LATE_MAX);
+        awaited.take_if(|awaited| {
+            *awaited.id == *send.id || awaited.rejected_late >= REJECTED_LATE_MAX
+        });
         let would_overtake = is_stored && awaited.is_some();
-        if !would_overtake && !router.door.refuses(&router.topology(), self.session, send) {
+        if !would_overtake
+            && !router
+                .load_shedder
+                .rejects(&router.topology(), self.session, send)
+        {
             return false;
         }
         if is_stored && !would_overtake {
@@ -72,15 +77,15 @@ impl ClientSession<'_> {
             *awaited = Some(Box::new(AwaitedRepeat {
                 id: RequestId::new(&send.id),
                 until: Some(Instant::now() + time),
-                refused_late: 0,
+                rejected_late: 0,
             }));
         }
         match awaited {
             // No pause follows, or the node would never get to the end of what a busy client has sent.
-            Some(first) if would_overtake && first.until.is_none() => first.refused_late += 1,
+            Some(first) if would_overtake && first.until.is_none() => first.rejected_late += 1,
             _ => self.usage.has_shed = true,
         }
-        router.door.shed(self.session, send);
+        router.load_shedder.shed(self.session, send);
         true
     }
 
@@ -127,9 +132,9 @@ impl ClientSession<'_> {
             };
             self.slot = slot;
             if self.slot.is_none() {
-                router.counters().requests_shed.add();
+                router.counters().requests_shed.inc();
                 self.session
-                    .fail(request.id().unwrap_or_default(), overload::refusal());
+                    .fail(request.id().unwrap_or_default(), overload::rejection());
             } else if !self.session.outbox().is_closing()
                 && let Some(waiting) = self.carry_out(request)
             {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Position, SendCondition};
@@ -83,10 +83,10 @@ impl ClientSession<'_> {
             Input::Request(_) | Input::Raw(_) => {}
             Input::Fatal(close) => {
                 self.flush();
-                self.router().counters().protocol_errors.add();
+                self.router().counters().protocol_errors.inc();
                 self.session.outbox().close(close);
             }
-            Input::Invalid(invalid) => self.reject(invalid),
+            Input::Invalid(invalid) => self.reject_invalid(invalid),
             Input::Alive { ack } => self.acknowledge(ack),
         }
         None
@@ -119,7 +119,7 @@ impl ClientSession<'_> {
             Request::Leave { id, room } => {
                 self.router().leave(self.session, &room);
                 self.session.send_reply(Reply::Left { id: (&*id).into() });
-                self.context.rights.after_leaving(self.session, &room);
+                self.context.permissions.after_leaving(self.session, &room);
                 return None;
             }
             Request::RenewRoomToken { id, room, token } => {
@@ -205,10 +205,10 @@ impl ClientSession<'_> {
             let me = self.session.user();
             needs_right = user != me;
             if needs_right && author.as_ref().is_some_and(|author| author != me) {
-                self.router().counters().not_allowed.add();
+                self.router().counters().not_allowed.inc();
                 let message = "in an inbox only its user and the sender may cancel a message";
                 self.session
-                    .fail_send(&send, Refusal::new(ErrorCode::NotAllowed, message));
+                    .fail_send(&send, Rejection::new(ErrorCode::NotAllowed, message));
                 return None;
             }
         }
@@ -283,7 +283,7 @@ impl ClientSession<'_> {
                 let body = String::from(body).into();
                 self.send_rewritten(SendRequest { to, body, ..send });
             }
-            Some(Decision::Refuse(refusal)) => session.fail_send(&send, refusal),
+            Some(Decision::Reject(rejection)) => session.fail_send(&send, rejection),
             Some(Decision::Taken) => session.send_receipt(&send.id, Receipt::Sent),
         }
     }
@@ -297,14 +297,14 @@ impl ClientSession<'_> {
         moderation: Option<Question>,
     ) -> Option<Decision> {
         if let Some(denial) = denial
-            && let Err(refusal) = self.resolve_denial(denial).await?
+            && let Err(rejection) = self.resolve_denial(denial).await?
         {
-            return Some(Decision::Refuse(refusal));
+            return Some(Decision::Reject(rejection));
         }
         if let Some(question) = moderation
-            && let Err(refusal) = self.moderate(send, &question).await?
+            && let Err(rejection) = self.moderate(send, &question).await?
         {
-            return Some(Decision::Refuse(refusal));
+            return Some(Decision::Reject(rejection));
         }
         match self.hooks.clone() {
             Some(hooks) => self.call_handler(hooks.on_send(send)).await,
@@ -412,7 +412,7 @@ impl ClientSession<'_> {
         for PendingJoin { join, .. } in joins {
             let message = "a backend is changing the rooms of this session";
             self.session
-                .fail(&join.id, Refusal::new(ErrorCode::Unreachable, message));
+                .fail(&join.id, Rejection::new(ErrorCode::Unreachable, message));
         }
     }
 
@@ -466,7 +466,7 @@ impl ClientSession<'_> {
     ) -> Result<(), UnsubscribedMeanwhile> {
         let (router, session, basis) = (self.router(), self.session, pending.basis());
         let PendingJoin { mut join, granted } = pending;
-        let has_refusal = permissions.iter().any(Result::is_err);
+        let has_rejection = permissions.iter().any(Result::is_err);
         // The data of a join is kept only to ask the backend again when its lease is renewed.
         let mut kept = Vec::new();
         for (entry, permission) in join.rooms.iter_mut().zip(&permissions) {
@@ -497,7 +497,7 @@ impl ClientSession<'_> {
                 Ok(_) if entry.is_conversation => {}
                 Ok(Some(lease)) => leases.push((Leased::Room(entry.room.clone()), lease)),
                 Ok(None) => {}
-                Err(refusal) => entry.refused = Some(refusal),
+                Err(rejection) => entry.rejected = Some(rejection),
             }
         }
         let rooms: Vec<_> = join.rooms.iter().map(|entry| entry.room.clone()).collect();
@@ -505,7 +505,7 @@ impl ClientSession<'_> {
         let joining = session
             .unless_unsubscribed(&rooms, begin)
             .ok_or(UnsubscribedMeanwhile)?;
-        router.counters().not_allowed.add_many(has_refusal.into());
+        router.counters().not_allowed.inc_by(has_rejection.into());
         let Some(mut joining) = joining else {
             return Ok(());
         };
@@ -513,7 +513,7 @@ impl ClientSession<'_> {
             session.set_room_data(&room, Some(data));
         }
         for (room, lease) in leases {
-            self.context.rights.set_lease(session, &room, lease);
+            self.context.permissions.set_lease(session, &room, lease);
         }
         self.recheck_if_changed(rules).await;
         while router.join_next(&mut joining) {
@@ -555,7 +555,7 @@ impl ClientSession<'_> {
         };
         let mut users = match members.unwrap_or_else(|_| Err(membership_unknown())) {
             Ok(users) => users,
-            Err(refusal) => return session.fail(id, refusal),
+            Err(rejection) => return session.fail(id, rejection),
         };
         {
             let claims = session.claims();
@@ -577,18 +577,20 @@ impl ClientSession<'_> {
                     return;
                 }
             }
-            if let Err(refusal) = self.watch_members(&room, &users) {
-                return session.fail(id, refusal);
+            if let Err(rejection) = self.watch_members(&room, &users) {
+                return session.fail(id, rejection);
             }
             // A membership that has ended meanwhile has found no subscription to end.
-            self.context.rights.review_watched_members(session, &room);
+            self.context
+                .permissions
+                .review_watched_members(session, &room);
         }
         self.query_presence(Query::online(session, id, users));
         self.recheck_if_changed(&rules).await;
     }
 
     /// Replaces the users whose presence the session watches as members of a room. After a refusal there are none.
-    fn watch_members(&self, room: &RoomName, users: &[UserId]) -> Result<(), Refusal> {
+    fn watch_members(&self, room: &RoomName, users: &[UserId]) -> Result<(), Rejection> {
         let (router, session) = (self.router(), self.session);
         let (fits, former) = session.change_subscriptions(|all| {
             (all.set_watched_members(room, users), all.former_members())
@@ -596,7 +598,7 @@ impl ClientSession<'_> {
         router.watch(session, &former, false)?;
         if !fits {
             let message = format!("at most {WATCHED_MEMBERS_MAX} members in all watched rooms");
-            return Err(Refusal::new(ErrorCode::NotAllowed, message));
+            return Err(Rejection::new(ErrorCode::NotAllowed, message));
         }
         // A subscription that the client has made by name keeps its lease, so it outlasts the membership.
         let mut new: Vec<_> = users.iter().map(StreamKey::from).collect();
@@ -611,7 +613,7 @@ impl ClientSession<'_> {
         for key in new {
             let lease = Lease::new(Basis::Membership, None);
             self.context
-                .rights
+                .permissions
                 .set_lease(session, &Leased::Presence(key), lease);
         }
         Ok(())
@@ -642,7 +644,7 @@ impl ClientSession<'_> {
         if is_subscriber && !self.session.is_in(&room)
             || status != self.session.member_status(&room)
         {
-            self.context.rights.after_leaving(self.session, &room);
+            self.context.permissions.after_leaving(self.session, &room);
         }
         self.recheck_if_changed(&rules).await;
     }
@@ -689,7 +691,7 @@ impl ClientSession<'_> {
             };
             if let Some(lease) = lease {
                 self.context
-                    .rights
+                    .permissions
                     .set_lease(session, &Leased::Presence(key), lease);
             }
         }
@@ -698,7 +700,9 @@ impl ClientSession<'_> {
             let former = session.subscriptions(Subscriptions::former_members);
             _ = router.watch(session, &former, false);
         }
-        watched.map_err(|refusal| session.fail(id, refusal)).is_ok()
+        watched
+            .map_err(|rejection| session.fail(id, rejection))
+            .is_ok()
     }
 
     /// Sends a message that the program's handler has changed. The program may send to everyone, even if its clients may not.
@@ -706,7 +710,7 @@ impl ClientSession<'_> {
         if let Err(reason) = send.prepare() {
             return self
                 .session
-                .fail_send(&send, Refusal::new(ErrorCode::BadRequest, reason));
+                .fail_send(&send, Rejection::new(ErrorCode::BadRequest, reason));
         }
         send.notify &= check_qos(&send.to, send.qos, true).is_ok();
         self.router().send(self.session, &send);
@@ -716,7 +720,7 @@ impl ClientSession<'_> {
     async fn rooms(&mut self, id: &str, selection: RoomSelection) {
         let wait = conversations::book_rooms(&**self.session, &selection);
         if wait >= PAUSE_MIN {
-            self.router().counters().reads_put_off.add();
+            self.router().counters().reads_put_off.inc();
             let turn = tokio::time::sleep(wait);
             if self.wait_unless_revoked(turn).await.is_none() {
                 return;
@@ -753,7 +757,7 @@ impl ClientSession<'_> {
             let message = "the user's membership is changing";
             return self
                 .session
-                .fail(id, Refusal::new(ErrorCode::Unreachable, message));
+                .fail(id, Rejection::new(ErrorCode::Unreachable, message));
         }
         self.router().history(self.session, id, room, page, grant);
     }
@@ -766,23 +770,23 @@ impl ClientSession<'_> {
         self.session.send_reply(match result {
             Ok(body) if self.is_too_large(&body) => {
                 let message = "the result is larger than a message may be";
-                let refusal = Refusal::new(ErrorCode::TooLarge, message);
-                Reply::CallFailed { id, refusal }
+                let rejection = Rejection::new(ErrorCode::TooLarge, message);
+                Reply::CallFailed { id, rejection }
             }
             Ok(body) => Reply::Result { id, body },
-            Err(refusal) => Reply::CallFailed { id, refusal },
+            Err(rejection) => Reply::CallFailed { id, rejection },
         });
     }
 
     /// Returns the handler's result for a call, or else the backend's. `None` if the session has been closed meanwhile.
-    async fn result_of(&mut self, call: &Call<'_>) -> Option<Result<Box<str>, Refusal>> {
+    async fn result_of(&mut self, call: &Call<'_>) -> Option<Result<Box<str>, Rejection>> {
         // No rule can give a method to `public`, and the methods were written for users.
         if self.session.user().is_anonymous()
             && (self.hooks.is_some() || self.context.backend.is_some())
         {
-            self.router().counters().not_allowed.add();
+            self.router().counters().not_allowed.inc();
             let message = "an anonymous client may not call methods";
-            return Some(Err(Refusal::new(ErrorCode::NotAllowed, message)));
+            return Some(Err(Rejection::new(ErrorCode::NotAllowed, message)));
         }
         if let Some(hooks) = self.hooks.clone()
             && let Some(result) = self
@@ -793,7 +797,7 @@ impl ClientSession<'_> {
         }
         let Some(backend) = &self.context.backend else {
             let message = "this server has no such method";
-            return Some(Err(Refusal::new(ErrorCode::Unsupported, message)));
+            return Some(Err(Rejection::new(ErrorCode::Unsupported, message)));
         };
         let question = {
             let claims = self.session.claims();

@@ -20,7 +20,7 @@ use tracing::Span;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
-use super::rights::TOKEN_CHECK_MAX;
+use super::permissions::TOKEN_CHECK_MAX;
 use crate::router::{Batches, Router, Session, Slot};
 
 /// A `join` that is not authorized yet.
@@ -84,7 +84,7 @@ pub(super) struct AwaitedRepeat {
     /// The end of the wait; `None` once it has passed. What the client has sent until then is still refused, however late it is read.
     pub until: Option<Instant>,
     /// Number of messages that were refused after the end of the wait.
-    pub refused_late: u32,
+    pub rejected_late: u32,
 }
 
 /// What a session has used of its limits.
@@ -103,7 +103,7 @@ pub(super) struct Usage {
     /// How much of the message rate is used.
     pub messages: Bucket,
     /// Messages over the rate minus accepted ones, at least 0.
-    pub refused: u32,
+    pub rejected: u32,
     /// Malformed messages in a row.
     pub malformed: u8,
     /// Reading is paused, because too many sends or requests for pages have no answer yet.
@@ -159,7 +159,7 @@ impl<'a> ClientSession<'a> {
         self.slot = None;
         let code = outbox.close_code();
         if code == Some(CloseCode::TooSlow.number()) {
-            router.counters().slow_readers.add();
+            router.counters().slow_readers.inc();
         }
         outbox.answer_close(None);
         // All sessions of a user may end at once, each with thousands of rooms, so each yields to other tasks between rooms.
@@ -171,7 +171,7 @@ impl<'a> ClientSession<'a> {
         }
         // The budget is dropped with the user's last session, unless it shows a debt by then.
         self.charge_user();
-        self.context.rights.close_session(self.session);
+        self.context.permissions.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {
             if let Some(code) = code {
                 self.call_handler(hooks.on_close_code(code)).await;
@@ -243,7 +243,7 @@ impl<'a> ClientSession<'a> {
         if answer.is_err() {
             self.span()
                 .in_scope(|| tracing::error!("a handler panicked; its session is closed"));
-            self.router().counters().handler_panics.add();
+            self.router().counters().handler_panics.inc();
             let reason = "the program that serves this session failed";
             self.session.outbox().finish(CloseCode::Internal, reason);
         }
@@ -253,6 +253,6 @@ impl<'a> ClientSession<'a> {
 
 impl Drop for ClientSession<'_> {
     fn drop(&mut self) {
-        self.context.rights.close_session(self.session);
+        self.context.permissions.close_session(self.session);
     }
 }

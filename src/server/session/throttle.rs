@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_messaging::limits::rate::PAUSE_MAX;
 use ringpost_messaging::limits::user_work::PAUSE_MIN;
 use ringpost_messaging::limits::work;
@@ -38,7 +38,7 @@ pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Opti
     if pause < PAUSE_MIN {
         return None;
     }
-    router.counters().reads_put_off.add();
+    router.counters().reads_put_off.inc();
     let token_left = session
         .expires_at()
         .map(|at| at.saturating_sub(router.unix_ms()));
@@ -51,7 +51,7 @@ impl ClientSession<'_> {
     pub fn is_paused(&mut self) -> bool {
         let has_too_many_unanswered = self.has_too_many_unanswered();
         if has_too_many_unanswered && !self.usage.has_too_many_unanswered {
-            self.router().counters().sends_paused.add();
+            self.router().counters().sends_paused.inc();
         }
         self.usage.has_too_many_unanswered = has_too_many_unanswered;
         self.usage.paused_until.take_if(|at| Instant::now() >= *at);
@@ -124,7 +124,7 @@ impl ClientSession<'_> {
         if now < due {
             let budget = self.session.budget();
             let wait = budget.queue_for_turn(debt, router.since_start());
-            router.counters().reads_put_off.add();
+            router.counters().reads_put_off.inc();
             self.usage.paused_until = Some(due.min(now + wait));
             self.usage.turn_due_at = Some(due);
         }
@@ -148,7 +148,7 @@ impl ClientSession<'_> {
             if !self.take_from_rate() {
                 match request {
                     Request::Send(send) => self.session.fail_send(send, over_rate()),
-                    _ => self.refuse(request.id(), over_rate()),
+                    _ => self.reject(request.id(), over_rate()),
                 }
                 return false;
             }
@@ -163,16 +163,16 @@ impl ClientSession<'_> {
     }
 
     /// Counts an invalid request, and replies to it.
-    pub(super) fn reject(&mut self, invalid: InvalidRequest) {
-        let refusal = if self.take_from_rate() {
-            invalid.refusal
+    pub(super) fn reject_invalid(&mut self, invalid: InvalidRequest) {
+        let rejection = if self.take_from_rate() {
+            invalid.rejection
         } else {
             over_rate()
         };
-        if refusal.code == ErrorCode::TooLarge {
-            self.router().counters().requests_too_large.add();
+        if rejection.code == ErrorCode::TooLarge {
+            self.router().counters().requests_too_large.inc();
         }
-        self.refuse(invalid.id.as_deref(), refusal);
+        self.reject(invalid.id.as_deref(), rejection);
         self.usage.malformed = if invalid.is_malformed {
             self.usage.malformed + 1
         } else {
@@ -203,12 +203,12 @@ impl ClientSession<'_> {
     fn take_from_rate(&mut self) -> bool {
         let (context, usage) = (self.context, &mut self.usage);
         if context.message_rate.take(&mut usage.messages, usage.now) {
-            usage.refused = usage.refused.saturating_sub(1);
+            usage.rejected = usage.rejected.saturating_sub(1);
             return true;
         }
-        context.router.counters().rate_limited.add();
-        usage.refused = usage.refused.saturating_add(1);
-        if usage.refused >= context.config.limits.message_burst.saturating_mul(2) {
+        context.router.counters().rate_limited.inc();
+        usage.rejected = usage.rejected.saturating_add(1);
+        if usage.rejected >= context.config.limits.message_burst.saturating_mul(2) {
             self.close_over_rate();
         }
         false
@@ -218,14 +218,14 @@ impl ClientSession<'_> {
         self.flush();
         let reason = "the client keeps sending too many messages";
         if self.session.outbox().finish(CloseCode::RateLimited, reason) {
-            self.router().counters().sessions_over_rate.add();
+            self.router().counters().sessions_over_rate.inc();
         }
     }
 
-    fn refuse(&self, id: Option<&str>, refusal: Refusal) {
+    fn reject(&self, id: Option<&str>, rejection: Rejection) {
         match id {
-            Some(id) => self.session.fail(id, refusal),
-            None => _ = self.session.push(Event::Error(refusal)),
+            Some(id) => self.session.fail(id, rejection),
+            None => _ = self.session.push(Event::Error(rejection)),
         }
     }
 }
@@ -242,8 +242,8 @@ fn may_look_up(request: &Request<'_>) -> bool {
     )
 }
 
-fn over_rate() -> Refusal {
-    Refusal::new(
+fn over_rate() -> Rejection {
+    Rejection::new(
         ErrorCode::RateLimited,
         "too many messages: try again in a second",
     )

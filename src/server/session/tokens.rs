@@ -1,6 +1,6 @@
 //! Tokens that a client sends during its session: a fresh one for the session, or one for a single room.
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::RoomName;
 use ringpost_base::util::hidden::Hidden;
 use ringpost_base::util::map::Map;
@@ -38,7 +38,7 @@ impl ClientSession<'_> {
         let check = keys.check_signature(token.reveal(), &context.config.users, router.unix_ms());
         let claims = self.wait_unless_revoked(check).await?;
         if matches!(claims, Err(TokenError::KeysUnavailable)) {
-            router.counters().tokens_deferred.add();
+            router.counters().tokens_deferred.inc();
         }
         Some(claims)
     }
@@ -48,7 +48,7 @@ impl ClientSession<'_> {
     pub(super) async fn renew_token(&mut self, id: &str, token: &Hidden) {
         let (router, session) = (self.router(), self.session);
         let Some(keys) = self.context.keys.as_deref() else {
-            router.counters().unauthorized.add();
+            router.counters().unauthorized.inc();
             return session.send_reply(failed(id, ErrorCode::Unsupported, NO_TOKENS));
         };
         let Some(claims) = self.check_signature(keys, token).await else {
@@ -56,18 +56,15 @@ impl ClientSession<'_> {
         };
         let is_deferred = matches!(claims, Err(TokenError::KeysUnavailable));
         let (info, before) = (session.info(), session.claims());
-        if let Err(refused) = self.replace_token(id, claims) {
-            router
-                .counters()
-                .unauthorized
-                .add_many((!is_deferred).into());
-            return session.send_reply(*refused);
+        if let Err(rejected) = self.replace_token(id, claims) {
+            router.counters().unauthorized.inc_by((!is_deferred).into());
+            return session.send_reply(*rejected);
         }
         if session.info() != info {
             router.renew_session_info(session);
         }
         self.warn_at = Some(tokio::time::Instant::now());
-        self.context.rights.check_token(session);
+        self.context.permissions.check_token(session);
         // A session without a token is like one whose token has no claims.
         let [before, after] = [before, session.claims()]
             .map(|claims| claims.unwrap_or_else(|| SessionClaims::new(&Claims::new()).into()));
@@ -97,7 +94,7 @@ impl ClientSession<'_> {
             let user = token.user.or_else(|| anonymous.cloned());
             ConnectionToken { user, ..token }.into_principal()
         });
-        let principal = verified.map_err(|error| refusal_of(id, &error))?;
+        let principal = verified.map_err(|error| rejection_of(id, &error))?;
         let of_another = || failed(id, ErrorCode::NotAllowed, "the token is another user's").into();
         self.session.renew(principal).ok_or_else(of_another)
     }
@@ -113,7 +110,7 @@ impl ClientSession<'_> {
             self.router()
                 .renew_room_info(self.session, &room, options.info);
             self.context
-                .rights
+                .permissions
                 .set_lease(self.session, &Leased::Room(room.clone()), lease);
             self.session.send_reply(Reply::Renewed {
                 id: id.into(),
@@ -161,20 +158,20 @@ impl ClientSession<'_> {
         let verified = match context.keys.as_deref() {
             Some(keys) => self.check_signature(keys, token).await?.and_then(verify),
             None if session.user().is_anonymous() => {
-                router.counters().not_allowed.add();
+                router.counters().not_allowed.inc();
                 session.fail_join(room, failed(id, ErrorCode::NotAllowed, NO_TOKENS));
                 return None;
             }
             // On a node that takes no tokens, a user may join any room anyway.
             None => Ok(SubscriptionToken::default()),
         };
-        let refuse = |error| session.fail_join(room, refusal_of(id, &error));
+        let reject = |error| session.fail_join(room, rejection_of(id, &error));
         let SubscriptionToken {
             expires_at,
             options,
             ..
-        } = verified.map_err(refuse).ok()?;
-        let ends_at = expires_at.and_then(|at| self.context.rights.instant_of(at));
+        } = verified.map_err(reject).ok()?;
+        let ends_at = expires_at.and_then(|at| self.context.permissions.instant_of(at));
         let lease = Lease::new(Basis::SubscriptionToken, ends_at);
         Some(RoomToken {
             lease,
@@ -193,20 +190,20 @@ pub(super) fn apply_options(options: &SubscriptionOptions, presence: &mut JoinPr
 }
 
 fn failed(id: &str, code: ErrorCode, message: &'static str) -> Reply {
-    let (id, refusal) = (id.into(), Refusal::new(code, message));
-    Reply::Failed { id, refusal }
+    let (id, rejection) = (id.into(), Rejection::new(code, message));
+    Reply::Failed { id, rejection }
 }
 
 /// Returns the answer to a request whose token is not accepted.
-fn refusal_of(id: &str, error: &TokenError) -> Reply {
+fn rejection_of(id: &str, error: &TokenError) -> Reply {
     let code = match error {
         TokenError::KeysUnavailable => ErrorCode::Unreachable,
         _ => ErrorCode::NotAllowed,
     };
-    let (id, refusal) = (id.into(), Refusal::new(code, error.to_string()));
+    let (id, rejection) = (id.into(), Rejection::new(code, error.to_string()));
     match error {
         // Centrifugo's libraries get another token then. After other errors they give up.
-        TokenError::Expired | TokenError::NotYet => Reply::TokenExpired { id, refusal },
-        _ => Reply::Failed { id, refusal },
+        TokenError::Expired | TokenError::NotYet => Reply::TokenExpired { id, rejection },
+        _ => Reply::Failed { id, rejection },
     }
 }

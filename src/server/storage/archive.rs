@@ -40,7 +40,7 @@ impl Saved for ArchiveFile {
         let bytes = read_file(&path, BYTES_MAX).unwrap_or_default();
         let content = data_dir::checked(&bytes).map(<[u8]>::to_vec);
         if content.is_none() {
-            self.counters.disk_errors.add();
+            self.counters.disk_errors.inc();
             tracing::error!(path = %path.display(), "the counts of the archive in the data directory are unreadable or damaged");
         }
         content
@@ -48,7 +48,7 @@ impl Saved for ArchiveFile {
 
     fn save(&self, content: &[u8]) {
         if let Err(error) = data_dir::replace(&self.directory, NAME, content) {
-            self.counters.disk_errors.add();
+            self.counters.disk_errors.inc();
             if let Some(times) = locked(&self.errors).allow() {
                 tracing::error!(%error, times, "the counts of the archive cannot be written to the data directory");
             }

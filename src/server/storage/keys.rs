@@ -42,7 +42,7 @@ impl KeyStore for KeyFiles {
         let bytes = read_file(&path, BYTES_MAX).unwrap_or_default();
         let content = data_dir::checked(&bytes).map(<[u8]>::to_vec);
         if content.is_none() {
-            self.counters.disk_errors.add();
+            self.counters.disk_errors.inc();
             tracing::error!(path = %path.display(), "the keys in the data directory are unreadable or damaged");
         }
         content
@@ -51,7 +51,7 @@ impl KeyStore for KeyFiles {
     fn save(&self, url: &str, content: &[u8]) -> bool {
         let written = data_dir::replace(&self.directory, &name_of(url), content);
         if let Err(error) = &written {
-            self.counters.disk_errors.add();
+            self.counters.disk_errors.inc();
             tracing::error!(%error, "the keys of --jwt-keys cannot be written to the data directory");
         }
         written.is_ok()

@@ -99,7 +99,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         tracing::error!(node = %config.id, file = %path.join(file).display(), %damage,
             "the data directory is damaged: the node keeps what it can read of this file, sets it aside, and gets the \
              rest from other nodes if they have it");
-        router.counters().disk_errors.add();
+        router.counters().disk_errors.inc();
     }
     if let Some(reason) = found.loss {
         tracing::warn!(node = %config.id, path = %path.display(), %reason,

@@ -46,7 +46,7 @@ fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<BackendReceipt> {
 }
 
 #[tokio::test]
-async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
+async fn messages_are_rejected_while_the_disk_stalls_and_accepted_afterwards() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = Scratch::new();
     (config.data_dir, config.sync) = (Some(directory.0.clone()), DiskSync::Always);
@@ -78,22 +78,22 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     stalls.await.unwrap();
     let mut written_late = send(&node, "written late");
     let start = Instant::now();
-    while !journal.refuses() {
+    while !journal.rejects() {
         assert!(
             start.elapsed() < 3 * SLOW,
             "the node has not noticed the stall"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let refused = send(&node, "refused").await.unwrap().receipt;
-    let is_refused = matches!(
-        refused,
+    let rejected = send(&node, "refused").await.unwrap().receipt;
+    let is_rejected = matches!(
+        rejected,
         Receipt::Failed {
             code: ErrorCode::Unreachable,
             ..
         }
     );
-    assert!(is_refused, "{refused:?}");
+    assert!(is_rejected, "{rejected:?}");
     assert_eq!(written_late.try_recv().unwrap_err(), TryRecvError::Empty);
     drop(stall);
     stalled.join().unwrap();
@@ -128,11 +128,11 @@ async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
 }
 
 #[test]
-fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
+fn a_data_directory_of_another_format_is_rejected_and_left_as_it_is() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = Scratch::new();
     config.data_dir = Some(directory.0.clone());
-    let assert_refused = |expected: &str| {
+    let assert_rejected = |expected: &str| {
         let before = directory.contents();
         let at_start = open(node(&config), &config).err().unwrap().to_string();
         let at_check = check(&directory.0, &config).unwrap_err().to_string();
@@ -148,7 +148,7 @@ fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
         };
         let manifest = RecordWriter::create(&directory.0.join("manifest"), 0, &other);
         manifest.unwrap().sync().unwrap();
-        assert_refused(&format!(
+        assert_rejected(&format!(
             "in format {format}, and this version reads only format {FORMAT}"
         ));
     }

@@ -113,8 +113,8 @@ impl JournalWriter {
     pub(super) fn report(&self, error: &io::Error) {
         self.journal.set_failed(true);
         tracing::error!(node = %self.router.me(), %error,
-            refuses_messages = self.journal.refuses(), "the data directory cannot be written");
-        self.router.counters().disk_errors.add();
+            rejects_messages = self.journal.rejects(), "the data directory cannot be written");
+        self.router.counters().disk_errors.inc();
     }
 
     /// Writes some of what waits, and then does a step of a compaction.
@@ -125,7 +125,7 @@ impl JournalWriter {
             None => self.release(),
         }
         if commit.compacts && self.with_disk(Disk::compact).await? {
-            self.router.counters().disk_compactions.add();
+            self.router.counters().disk_compactions.inc();
         }
         Ok(commit)
     }
@@ -157,7 +157,7 @@ impl JournalWriter {
 
     /// Lets a node that goes on from memory continue with what waits for its failed disk.
     fn release(&self) {
-        if self.journal.has_failed() && !self.journal.refuses() {
+        if self.journal.has_failed() && !self.journal.rejects() {
             self.set_written(self.journal.count());
         }
     }

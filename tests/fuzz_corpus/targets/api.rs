@@ -41,7 +41,7 @@ pub fn api(data: &[u8]) {
     }
 }
 
-fn check_item(item: Result<order::Item<'_>, order::Refused>) {
+fn check_item(item: Result<order::Item<'_>, order::Rejected>) {
     match item {
         Ok(item) => check_send(&item.send),
         Err((_, fault)) => check_fault(&fault),

@@ -21,8 +21,8 @@ pub fn config(data: &[u8]) {
         return;
     }
     // `Node::check` refuses these.
-    let is_refused = |origin: &String| origin.parse::<AllowedOrigin>().is_err();
-    if config.allowed_origins.iter().any(is_refused) {
+    let is_rejected = |origin: &String| origin.parse::<AllowedOrigin>().is_err();
+    if config.allowed_origins.iter().any(is_rejected) {
         return;
     }
     if let Some(url) = &config.advertise_url {

@@ -113,7 +113,7 @@ fn identity(id: &str) -> Identity {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     })

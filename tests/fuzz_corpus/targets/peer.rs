@@ -41,7 +41,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4096,
     age_max_ms: 60_000,
     ids_max: 8,
-    when_full: ringpost_chat::WhenFull::Refuse,
+    when_full: ringpost_chat::WhenFull::Reject,
 };
 
 /// Views with all three nodes, and without the last one. They are built once, because rings take the most time.
@@ -137,7 +137,7 @@ impl Node {
     fn publish_map(&self) {
         self.router.apply_standing(Standing {
             map: Arc::new(self.map.clone()),
-            holder: Some(self.map.members[self.router.me()].holder),
+            incarnation: Some(self.map.members[self.router.me()].incarnation),
             lease_until: Duration::from_secs(u32::MAX.into()),
             voters: self.map.members.keys().cloned().collect(),
             ..Standing::default()
@@ -315,12 +315,12 @@ impl Node {
         }
         let replies = Replies::new(self.replies.take()).encode_to_vec();
         let replies = Replies::decode(&replies).expect("the peer can decode it");
-        assert!(replies.refused.is_empty(), "{:?}", replies.refused);
+        assert!(replies.rejected.is_empty(), "{:?}", replies.rejected);
         let topology = self.router.topology();
         for link in topology.links() {
             let requests = Requests::new(link.take_batch(256, 256 * 1024)).encode_to_vec();
             let requests = Requests::decode(&requests).expect("the peer can decode it");
-            assert!(requests.refused.is_empty(), "{:?}", requests.refused);
+            assert!(requests.rejected.is_empty(), "{:?}", requests.rejected);
         }
         let cx = Context::from_waker(Waker::noop());
         let router = &self.router;
@@ -390,7 +390,7 @@ fn view(count: usize) -> Arc<View> {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     };

@@ -42,7 +42,7 @@ where
     let items = batch.items.clone();
     let again = Batch::<T>::decode(&batch.encode_to_vec()).expect("valid bytes");
     assert_eq!(again.items, items);
-    assert!(again.refused.is_empty(), "a valid item was refused");
+    assert!(again.rejected.is_empty(), "a valid item was refused");
 }
 
 fn header(mut bytes: &[u8]) {

@@ -20,7 +20,7 @@ pub fn json_request(data: &[u8]) {
     if let Ok(text) = std::str::from_utf8(data) {
         match parse(text, &LIMITS) {
             Ok(request) => check_request(&request),
-            Err(refusal) => check_refusal(&refusal),
+            Err(rejection) => check_rejection(&rejection),
         }
     }
 }
@@ -82,20 +82,20 @@ pub fn check_send(send: &SendRequest<'_>) {
     assert!(stored || !send.notify);
 }
 
-fn check_refusal(invalid: &InvalidRequest) {
+fn check_rejection(invalid: &InvalidRequest) {
     if let Some(id) = &invalid.id {
         check_id(id);
     }
-    let refusal = invalid.refusal.clone();
-    let message = &refusal.message;
+    let rejection = invalid.rejection.clone();
+    let message = &rejection.message;
     assert!(message.len() <= SENTENCE_BYTES_MAX, "{message}");
     let reply = encode(&match &invalid.id {
         Some(id) => Reply::Failed {
             id: id.into(),
-            refusal,
+            rejection,
         }
         .into(),
-        None => Outgoing::from(Event::Error(refusal)),
+        None => Outgoing::from(Event::Error(rejection)),
     });
     let (_, json) = frame::parts(&reply);
     assert!(serde_json::from_slice::<serde_json::Value>(json).is_ok());

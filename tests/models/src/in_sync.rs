@@ -72,18 +72,18 @@ enum Bug {
     RestartForgetsEpoch,
     OwnerWritesBeforeItOpens,
     ReadsAreNotConfirmed,
-    StandInIsNotFenced,
+    TempReplicaIsNotFenced,
     OldCopyIsNotCompared,
     CopyContinuesAfterLoss,
     EmptyDirectoryReplacesTheOld,
-    DirectoryReturnsAsNewHolder,
+    DirectoryReturnsAsNewIncarnation,
     FormerReplicaIsNotAwaited,
-    OnlyLastHolderIsAwaited,
+    OnlyLastIncarnationIsAwaited,
     ConsentCoversAllDirectories,
 }
 
 /// A process without a disk, or an intact disk. The number is never used again.
-type Holder = usize;
+type Incarnation = usize;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Operation {
@@ -107,8 +107,8 @@ fn continues(log: &[Operation], start: &[Operation]) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct StandIn {
-    holder: Holder,
+struct TempReplica {
+    incarnation: Incarnation,
     /// Stands for the position after which the stand-in has all operations.
     base: Log,
 }
@@ -117,20 +117,23 @@ struct StandIn {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Entry {
     epoch: u8,
-    owner: Option<Holder>,
+    owner: Option<Incarnation>,
     in_sync: Set,
-    stand_in: Option<StandIn>,
+    temp_replica: Option<TempReplica>,
     /// The epoch with which the partition last began again, or 0.
     loss_epoch: u8,
 }
 
 impl Entry {
     fn named(&self) -> Set {
-        let stand_in = self.stand_in.iter().map(|stand_in| stand_in.holder);
-        stand_in.fold(self.in_sync, Set::with)
+        let temp_replica = self
+            .temp_replica
+            .iter()
+            .map(|temp_replica| temp_replica.incarnation);
+        temp_replica.fold(self.in_sync, Set::with)
     }
 
-    fn in_next_epoch(&self, owner: Option<Holder>) -> Self {
+    fn in_next_epoch(&self, owner: Option<Incarnation>) -> Self {
         Self {
             epoch: self.epoch + 1,
             owner,
@@ -142,7 +145,7 @@ impl Entry {
 /// What a replica last told the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Ack {
-    holder: Holder,
+    incarnation: Incarnation,
     end: usize,
     gap: usize,
 }
@@ -159,7 +162,7 @@ struct Owner {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Node {
-    holder: Holder,
+    incarnation: Incarnation,
     /// The earlier holders of this directory, which an entry may still name.
     predecessors: Set,
     /// Index of the newest entry that this node has seen.
@@ -173,8 +176,8 @@ struct Node {
 }
 
 impl Node {
-    fn holders(&self) -> Set {
-        self.predecessors.with(self.holder)
+    fn incarnations(&self) -> Set {
+        self.predecessors.with(self.incarnation)
     }
 
     fn stores(&self, operation: Operation) -> bool {
@@ -237,7 +240,7 @@ enum Action {
     Propose {
         owner: usize,
         enters: Option<usize>,
-        leaves: Option<Holder>,
+        leaves: Option<Incarnation>,
     },
     /// The proposal of a node reaches the coordinator.
     Apply(usize),
@@ -270,14 +273,16 @@ impl State {
     }
 
     /// Returns the node of a holder, unless that is gone.
-    fn node_of(&self, holder: Holder) -> Option<usize> {
-        self.nodes.iter().position(|node| node.holder == holder)
-    }
-
-    fn copies(&self, holders: Set) -> impl Iterator<Item = &Node> {
+    fn node_of(&self, incarnation: Incarnation) -> Option<usize> {
         self.nodes
             .iter()
-            .filter(move |node| holders.contains(node.holder))
+            .position(|node| node.incarnation == incarnation)
+    }
+
+    fn copies(&self, incarnations: Set) -> impl Iterator<Item = &Node> {
+        self.nodes
+            .iter()
+            .filter(move |node| incarnations.contains(node.incarnation))
     }
 
     fn missing(&self) -> impl Iterator<Item = &Node> {
@@ -287,7 +292,10 @@ impl State {
     /// Returns the named holders, and those that were in sync since the entry last had no
     /// stand-in. The partition relies on these former replicas for its old data (rule 8).
     fn relied_on(&self) -> Set {
-        let complete = self.map.iter().rposition(|entry| entry.stand_in.is_none());
+        let complete = self
+            .map
+            .iter()
+            .rposition(|entry| entry.temp_replica.is_none());
         self.map[complete.expect("the first entry has no stand-in")..]
             .iter()
             .map(|entry| entry.in_sync)
@@ -298,7 +306,7 @@ impl State {
     /// that this node lacks.
     fn would_abandon_data(&self, node: usize) -> bool {
         self.missing()
-            .filter(|directory| directory.holders().intersects(self.relied_on()))
+            .filter(|directory| directory.incarnations().intersects(self.relied_on()))
             .any(|directory| {
                 self.committed.iter().any(|&operation| {
                     directory.stores(operation) && !self.nodes[node].stores(operation)
@@ -306,7 +314,7 @@ impl State {
             })
     }
 
-    fn unused_holder(&self) -> Holder {
+    fn unused_incarnation(&self) -> Incarnation {
         NODES + usize::from(self.losses + self.swaps)
     }
 
@@ -318,7 +326,7 @@ impl State {
         }
         let entry = &self.map[index];
         if entry.epoch != self.map[node.seen].epoch {
-            node.owner = (entry.owner == Some(node.holder)).then(Owner::default);
+            node.owner = (entry.owner == Some(node.incarnation)).then(Owner::default);
         } else if let Some(owner) = &mut node.owner {
             // The entry has changed, so the proposal is either applied, or never will be.
             owner.proposed = None;
@@ -327,9 +335,15 @@ impl State {
     }
 
     fn acknowledge(&mut self, owner: usize, replica: usize) -> Option<()> {
-        let Node { holder, gap, .. } = self.nodes[replica];
+        let Node {
+            incarnation, gap, ..
+        } = self.nodes[replica];
         let end = self.nodes[replica].log.len();
-        self.nodes[owner].owner.as_mut()?.acks[replica] = Some(Ack { holder, end, gap });
+        self.nodes[owner].owner.as_mut()?.acks[replica] = Some(Ack {
+            incarnation,
+            end,
+            gap,
+        });
         Some(())
     }
 }
@@ -398,7 +412,7 @@ impl Partition {
         let is_named = state
             .entry_at(owner)
             .named()
-            .contains(state.nodes[replica].holder);
+            .contains(state.nodes[replica].incarnation);
         let is_open = state.nodes[owner].owner.as_ref()?.committed.is_some();
         let has_next = state.nodes[replica].gap <= ours.len() && continues(&theirs, &ours);
         (is_named && !is_open && has_next).then_some(())?;
@@ -410,7 +424,7 @@ impl Partition {
         self.reach(state, owner, replica)?;
         let is_free = !self
             .awaited(state, owner)?
-            .contains(state.nodes[replica].holder);
+            .contains(state.nodes[replica].incarnation);
         is_free.then_some(())?;
         let from = &state.nodes[owner];
         let gap = from.owner.as_ref()?.committed.unwrap_or(from.log.len());
@@ -435,9 +449,13 @@ impl Partition {
         let node = &state.nodes[number];
         let owner = node.owner.as_ref()?;
         let mut end = node.log.len();
-        for holder in self.awaited(state, number)?.without(node.holder).iter() {
+        for incarnation in self
+            .awaited(state, number)?
+            .without(node.incarnation)
+            .iter()
+        {
             let mut acks = owner.acks.iter().flatten();
-            end = end.min(acks.find(|ack| ack.holder == holder)?.end);
+            end = end.min(acks.find(|ack| ack.incarnation == incarnation)?.end);
         }
         let is_new = owner
             .committed
@@ -461,7 +479,7 @@ impl Partition {
         state: &mut State,
         number: usize,
         enters: Option<usize>,
-        leaves: Option<Holder>,
+        leaves: Option<Incarnation>,
     ) -> Option<()> {
         let node = &state.nodes[number];
         let owner = node
@@ -469,22 +487,30 @@ impl Partition {
             .as_ref()
             .filter(|owner| owner.proposed.is_none())?;
         let mut entry = state.entry_at(number).clone();
-        if let Some(holder) = leaves {
-            entry.in_sync = entry.in_sync.without(holder);
-            entry.stand_in.take_if(|stand_in| stand_in.holder == holder);
+        if let Some(incarnation) = leaves {
+            entry.in_sync = entry.in_sync.without(incarnation);
+            entry
+                .temp_replica
+                .take_if(|temp_replica| temp_replica.incarnation == incarnation);
         }
         if let Some(replica) = enters {
-            let Ack { holder, end, gap } = owner.acks[replica]?;
+            let Ack {
+                incarnation,
+                end,
+                gap,
+            } = owner.acks[replica]?;
             let has_caught_up = end >= owner.committed.unwrap_or(node.log.len());
             let may_enter = has_caught_up || self.has(Bug::CopyEntersWhileBehind);
-            (may_enter && leaves != Some(holder) && !entry.in_sync.contains(holder))
+            (may_enter && leaves != Some(incarnation) && !entry.in_sync.contains(incarnation))
                 .then_some(())?;
             if gap == 0 {
-                entry.stand_in.take_if(|stand_in| stand_in.holder == holder);
-                entry.in_sync = entry.in_sync.with(holder);
+                entry
+                    .temp_replica
+                    .take_if(|temp_replica| temp_replica.incarnation == incarnation);
+                entry.in_sync = entry.in_sync.with(incarnation);
             } else {
                 let base = node.log[..gap].iter().copied().collect();
-                entry.stand_in = Some(StandIn { holder, base });
+                entry.temp_replica = Some(TempReplica { incarnation, base });
             }
         }
         (entry != *state.entry_at(number) && entry.named().len() >= self.min_copies)
@@ -511,19 +537,19 @@ impl Partition {
     }
 
     fn elect(self, state: &mut State, node: usize) -> Option<()> {
-        let holder = state.nodes[node].holder;
-        let mut entry = state.newest().in_next_epoch(Some(holder));
+        let incarnation = state.nodes[node].incarnation;
+        let mut entry = state.newest().in_next_epoch(Some(incarnation));
         if self.has(Bug::AnyCopyIsElected) {
-            entry.in_sync = entry.in_sync.with(holder);
+            entry.in_sync = entry.in_sync.with(incarnation);
         }
-        entry.in_sync.contains(holder).then_some(())?;
+        entry.in_sync.contains(incarnation).then_some(())?;
         self.change(state, entry);
         Some(())
     }
 
     fn fence(self, state: &mut State) -> Option<()> {
         let entry = state.newest();
-        (entry.owner.is_some() && entry.stand_in.is_some()).then_some(())?;
+        (entry.owner.is_some() && entry.temp_replica.is_some()).then_some(())?;
         self.change(state, entry.in_next_epoch(None));
         Some(())
     }
@@ -531,24 +557,24 @@ impl Partition {
     fn rebuild(self, state: &mut State, number: usize) -> Option<()> {
         state.learn(number, state.map.len() - 1);
         let (node, entry) = (state.nodes[number].clone(), state.entry_at(number).clone());
-        let is_fenced = entry.owner.is_none() || self.has(Bug::StandInIsNotFenced);
+        let is_fenced = entry.owner.is_none() || self.has(Bug::TempReplicaIsNotFenced);
         let is_whole = node.gap == 0 && self.is_comparable(state, number, number);
-        (is_fenced && is_whole && !entry.in_sync.contains(node.holder)).then_some(())?;
-        let stand_in = entry.stand_in.as_ref()?;
-        let source = state.node_of(stand_in.holder)?;
+        (is_fenced && is_whole && !entry.in_sync.contains(node.incarnation)).then_some(())?;
+        let temp_replica = entry.temp_replica.as_ref()?;
+        let source = state.node_of(temp_replica.incarnation)?;
         self.reach(state, number, source)?;
         let rest = state.nodes[source].log.clone();
         let is_one_history = continues(&rest, &node.log) || continues(&node.log, &rest);
-        let fits = continues(&node.log, &stand_in.base)
+        let fits = continues(&node.log, &temp_replica.base)
             && (is_one_history || self.has(Bug::OldCopyIsNotCompared));
         fits.then_some(())?;
         state.nodes[number]
             .log
             .extend(rest.into_iter().skip(node.log.len()));
-        let mut next = entry.in_next_epoch(Some(node.holder));
-        next.in_sync = Set::default().with(node.holder);
-        next.stand_in
-            .take_if(|stand_in| stand_in.holder == node.holder);
+        let mut next = entry.in_next_epoch(Some(node.incarnation));
+        next.in_sync = Set::default().with(node.incarnation);
+        next.temp_replica
+            .take_if(|temp_replica| temp_replica.incarnation == node.incarnation);
         self.send(state, number, next)
     }
 
@@ -557,10 +583,12 @@ impl Partition {
             Some(Bug::EmptyDirectoryReplacesTheOld) => false,
             Some(Bug::ConsentCoversAllDirectories) if state.consents > 0 => false,
             Some(Bug::FormerReplicaIsNotAwaited) => {
-                state.newest().named().intersects(directory.holders())
+                state.newest().named().intersects(directory.incarnations())
             }
-            Some(Bug::OnlyLastHolderIsAwaited) => state.relied_on().contains(directory.holder),
-            _ => state.relied_on().intersects(directory.holders()),
+            Some(Bug::OnlyLastIncarnationIsAwaited) => {
+                state.relied_on().contains(directory.incarnation)
+            }
+            _ => state.relied_on().intersects(directory.incarnations()),
         })
     }
 
@@ -568,10 +596,10 @@ impl Partition {
         let are_all_gone = state.copies(state.newest().in_sync).next().is_none();
         (are_all_gone && !self.awaits_directory(state)).then_some(())?;
         state.has_abandoned_data |= state.would_abandon_data(number);
-        let holder = state.nodes[number].holder;
-        let mut entry = state.newest().in_next_epoch(Some(holder));
-        (entry.in_sync, entry.stand_in, entry.loss_epoch) =
-            (Set::default().with(holder), None, entry.epoch);
+        let incarnation = state.nodes[number].incarnation;
+        let mut entry = state.newest().in_next_epoch(Some(incarnation));
+        (entry.in_sync, entry.temp_replica, entry.loss_epoch) =
+            (Set::default().with(incarnation), None, entry.epoch);
         self.change(state, entry);
         state.learn(number, state.map.len() - 1);
         // What the copy lacks is lost, so it counts as whole from now on.
@@ -590,7 +618,7 @@ impl Partition {
         let newest = state.map.len() - 1;
         let node = &mut state.nodes[number];
         let keeps_epoch =
-            self.has(Bug::RestartKeepsEpoch) && state.map[newest].owner == Some(node.holder);
+            self.has(Bug::RestartKeepsEpoch) && state.map[newest].owner == Some(node.incarnation);
         node.owner = keeps_epoch.then(Owner::default);
         node.seen = if self.has(Bug::RestartForgetsEpoch) {
             0
@@ -600,13 +628,13 @@ impl Partition {
     }
 
     fn lose(self, state: &mut State, number: usize, kept: usize) {
-        let holder = state.unused_holder();
+        let incarnation = state.unused_incarnation();
         let node = &mut state.nodes[number];
         if self.is_durable() {
-            node.predecessors = node.holders();
+            node.predecessors = node.incarnations();
         }
         if !self.has(Bug::MapNamesIds) {
-            node.holder = holder;
+            node.incarnation = incarnation;
         }
         node.log.truncate(kept);
         node.gap = node.gap.min(kept);
@@ -615,14 +643,14 @@ impl Partition {
     }
 
     fn swap(self, state: &mut State, number: usize) {
-        let holder = state.unused_holder();
+        let incarnation = state.unused_incarnation();
         let empty = Node {
-            holder,
+            incarnation,
             ..Node::default()
         };
         let mut mounted = state.missing[number].take().map_or(empty, |node| *node);
-        if self.has(Bug::DirectoryReturnsAsNewHolder) {
-            mounted.holder = holder;
+        if self.has(Bug::DirectoryReturnsAsNewIncarnation) {
+            mounted.incarnation = incarnation;
         }
         let unmounted = std::mem::replace(&mut state.nodes[number], mounted);
         state.missing[number] = Some(Box::new(Node {
@@ -645,11 +673,11 @@ impl Partition {
         copies.all(|copy| copy.gap == 0 && copy.log.starts_with(&state.committed))
     }
 
-    fn stand_in_has_the_rest(state: &State) -> bool {
-        state.newest().stand_in.iter().all(|stand_in| {
-            let mut copies = state.copies(Set::default().with(stand_in.holder));
+    fn temp_replica_has_the_rest(state: &State) -> bool {
+        state.newest().temp_replica.iter().all(|temp_replica| {
+            let mut copies = state.copies(Set::default().with(temp_replica.incarnation));
             copies.all(|copy| {
-                copy.gap <= stand_in.base.len() && copy.log.starts_with(&state.committed)
+                copy.gap <= temp_replica.base.len() && copy.log.starts_with(&state.committed)
             })
         })
     }
@@ -666,8 +694,8 @@ impl Partition {
             let Some(committed) = node.owner.as_ref().and_then(|owner| owner.committed) else {
                 return true;
             };
-            let confirms = |holder| {
-                let replica = state.node_of(holder);
+            let confirms = |incarnation| {
+                let replica = state.node_of(incarnation);
                 replica.is_some_and(|replica| {
                     state.entry_at(replica).epoch <= state.entry_at(number).epoch
                 })
@@ -683,7 +711,7 @@ impl Partition {
         let entry = state.newest();
         entry.loss_epoch == 0
             && state.nodes.iter().chain(state.missing()).any(|directory| {
-                entry.in_sync.contains(directory.holder)
+                entry.in_sync.contains(directory.incarnation)
                     && directory.gap == 0
                     && directory.log.starts_with(&state.committed)
             })
@@ -704,10 +732,10 @@ impl Partition {
         };
         let are_all_gone = state.copies(before.in_sync).next().is_none();
         let mut rebuilt = state.copies(state.newest().in_sync);
-        let is_saved = |stand_in: &StandIn| state.committed.len() > stand_in.base.len();
+        let is_saved = |temp_replica: &TempReplica| state.committed.len() > temp_replica.base.len();
         are_all_gone
             && rebuilt.next().is_some()
-            && state.newest().stand_in.as_ref().is_some_and(is_saved)
+            && state.newest().temp_replica.as_ref().is_some_and(is_saved)
     }
 }
 
@@ -725,21 +753,21 @@ impl Model for Partition {
             epoch: 1,
             owner: Some(0),
             in_sync: (0..self.replicas).collect(),
-            stand_in: None,
+            temp_replica: None,
             loss_epoch: 0,
         };
-        let node = |holder| Node {
-            holder,
+        let node = |incarnation| Node {
+            incarnation,
             predecessors: Set::default(),
             seen: 0,
-            log: if holder < self.replicas {
+            log: if incarnation < self.replicas {
                 committed.clone()
             } else {
                 Log::new()
             },
             gap: 0,
             loss_epoch: 0,
-            owner: (holder == 0).then(|| Owner {
+            owner: (incarnation == 0).then(|| Owner {
                 committed: Some(1),
                 ..Owner::default()
             }),
@@ -790,7 +818,7 @@ impl Model for Partition {
                 actions.extend(kept.map(|kept| Action::Lose { node: number, kept }));
             }
             let news = (node.seen + 1..state.map.len())
-                .filter(|index| state.map[*index].owner == Some(node.holder));
+                .filter(|index| state.map[*index].owner == Some(node.incarnation));
             actions.extend(news.map(|index| Action::Learn {
                 node: number,
                 index,
@@ -810,7 +838,7 @@ impl Model for Partition {
             if !may_change {
                 continue;
             }
-            let others = state.entry_at(owner).named().without(node.holder);
+            let others = state.entry_at(owner).named().without(node.incarnation);
             for enters in replicas.map(Some).chain([None]) {
                 let leaves = others.iter().map(Some).chain([None]);
                 actions.extend(leaves.map(|leaves| Action::Propose {
@@ -864,7 +892,7 @@ impl Model for Partition {
             Property::<Self>::always(ONE_HISTORY, |_, state| !state.has_two_histories),
             Property::<Self>::always(IN_SYNC_IS_WHOLE, |_, state| Self::in_sync_is_whole(state)),
             Property::<Self>::always(STAND_IN_HAS_THE_REST, |_, state| {
-                Self::stand_in_has_the_rest(state)
+                Self::temp_replica_has_the_rest(state)
             }),
             Property::<Self>::always(NAMED_COPIES_AGREE, |_, state| {
                 Self::named_copies_agree(state)
@@ -999,7 +1027,7 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_replica_returns_as_the_same_holder_during_writes() {
+    fn a_durable_replica_returns_as_the_same_incarnation_during_writes() {
         assert_promises_hold(
             Partition {
                 operations: 1,
@@ -1021,10 +1049,10 @@ mod tests {
     fn each_durable_rule_is_needed() {
         let bugs = [
             (Bug::EmptyDirectoryReplacesTheOld, LATE_VOLUMES, NO_LOSS),
-            (Bug::DirectoryReturnsAsNewHolder, LATE_VOLUMES, NO_LOSS),
+            (Bug::DirectoryReturnsAsNewIncarnation, LATE_VOLUMES, NO_LOSS),
             (Bug::FormerReplicaIsNotAwaited, DAMAGE, AWAITS_DIRECTORIES),
             (
-                Bug::OnlyLastHolderIsAwaited,
+                Bug::OnlyLastIncarnationIsAwaited,
                 POWER_FAILURE,
                 AWAITS_DIRECTORIES,
             ),
@@ -1073,7 +1101,7 @@ mod tests {
                 NAMED_COPIES_AGREE,
             ),
             (Bug::ReadsAreNotConfirmed, SMALL, READS_ARE_FRESH),
-            (Bug::StandInIsNotFenced, SMALL, IN_SYNC_IS_WHOLE),
+            (Bug::TempReplicaIsNotFenced, SMALL, IN_SYNC_IS_WHOLE),
             (
                 Bug::OldCopyIsNotCompared,
                 Partition {

@@ -7,7 +7,7 @@
 
 #![cfg(test)]
 
+mod bootstrap;
 mod check;
-mod founding;
 mod in_sync;
 mod set;

@@ -92,9 +92,9 @@ fn a_batch_has_a_receipt_for_each_user_of_a_message() {
             "bad_request"
         );
         let messages = vec![to_users(&["ann"; 600]), to_users(&["bob"; 401])];
-        let refused = client.send_batch(SendBatchRequest { messages }).await;
+        let rejected = client.send_batch(SendBatchRequest { messages }).await;
         assert_eq!(
-            refused.expect_err("too many").code(),
+            rejected.expect_err("too many").code(),
             Code::ResourceExhausted
         );
         let messages = vec![to_users(&["ann", "", "bob"]), request("bob", "m", "1")];
@@ -130,8 +130,8 @@ fn receipts_of_a_batch_are_in_its_order() {
         let too_many = SendBatchRequest {
             messages: vec![SendRequest::default(); 1001],
         };
-        let refused = client.send_batch(too_many).await.expect_err("too many");
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+        let rejected = client.send_batch(too_many).await.expect_err("too many");
+        assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
         sent.expect("receipts").into_inner().receipts
     });
     assert_eq!(receipts.len(), 100);
@@ -175,14 +175,14 @@ fn the_service_is_healthy_when_the_node_is_ready() {
         // The node has not found its cluster yet.
         let node = &cluster.nodes[0];
         let told = within(PATIENCE, || all_are(node, ServingStatus::NotServing));
-        let refused = runtime.block_on(async {
+        let rejected = runtime.block_on(async {
             let mut client = ApiClient::new(channel(node).await);
             client.send(request("bob", "o1", "1")).await
         });
         // On a busy machine the grace period may have ended before the calls. Then try again.
         if begun.elapsed() < GRACE || attempt == 3 {
             assert!(told.is_some(), "the node reports that it is not ready");
-            assert_eq!(refused.expect_err("no cluster").code(), Code::Unavailable);
+            assert_eq!(rejected.expect_err("no cluster").code(), Code::Unavailable);
             break;
         }
         cluster.nodes[0].signal(Signal::Kill);

@@ -77,7 +77,7 @@ fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
     ];
     let wrong = bearer("wrong-key-0123456789abcdef");
     let (good, basic) = (bearer(KEY), format!("Basic {KEY}"));
-    let mut refused = 0;
+    let mut rejected = 0;
     for call in calls {
         for keys in [
             &[][..],
@@ -92,7 +92,7 @@ fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
             assert_eq!(response.header("cache-control"), Some("no-store"));
             assert_eq!(response.json()["error"]["code"], "not_allowed");
             assert!(!response.text().contains(KEY), "{response:?}");
-            refused += 1;
+            rejected += 1;
         }
         for key in [KEY, OTHER] {
             let response = ask(node, call, &[&bearer(key)], &send);
@@ -107,7 +107,7 @@ fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
             "{open}"
         );
     }
-    assert_eq!(counted(node, "api_unauthorized"), refused);
+    assert_eq!(counted(node, "api_unauthorized"), rejected);
     assert!(!node.log_text().contains(KEY));
 }
 
@@ -218,8 +218,8 @@ fn a_marked_key_allows_only_reads_or_only_the_metrics() {
         watched.expect("it changes nothing");
         let mut api = ApiClient::new(channel);
         let message = super::grpc::request("bob", "o1", "1");
-        let refused = api.send(with_key(message)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied);
+        let rejected = api.send(with_key(message)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::PermissionDenied);
     });
 }
 

@@ -5,11 +5,11 @@ mod grpc;
 mod idempotency;
 mod keys;
 mod openapi;
-mod refusing;
+mod pause;
+mod rejecting;
 mod removing;
 mod rooms;
 mod sending;
-mod standstill;
 mod users;
 
 use std::time::Duration;

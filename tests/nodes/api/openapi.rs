@@ -110,7 +110,7 @@ fn the_server_has_exactly_the_described_paths_and_methods() {
 }
 
 #[test]
-fn every_call_refuses_what_it_does_not_take_and_changes_nothing() {
+fn every_call_rejects_what_it_does_not_take_and_changes_nothing() {
     let cluster = Cluster::of(1, &[]);
     let (node, root) = (&cluster.nodes[0], description());
     let mut bob = super::session_at(&cluster, 0, "bob").0;

@@ -101,7 +101,7 @@ fn messages_go_through_a_third_node_from_the_moment_that_a_link_breaks() {
     let (mut alice, mut bob) = (User::of(&cluster, 0), User::of(&cluster, 1));
     for (id, fault, ways, relayed) in [
         ("dropped", Fault::Drop, &BOTH_WAYS[..], [1, 1, 0]),
-        ("refused", Fault::Refuse, &BOTH_WAYS[..1], [1, 0, 0]),
+        ("refused", Fault::Reject, &BOTH_WAYS[..1], [1, 0, 0]),
     ] {
         network.cut(fault, ways);
         alice.reaches(&mut bob, id);
@@ -173,7 +173,7 @@ fn stream_until(from: &mut User, to: &mut User, is_over: impl Fn() -> bool) {
 fn a_link_moves_to_another_relay_and_back_to_the_direct_route_without_a_break() {
     let (mut cluster, network) = started(4);
     let (mut alice, mut bob) = (User::of(&cluster, 0), User::of(&cluster, 1));
-    network.cut(Fault::Refuse, &BOTH_WAYS[..1]);
+    network.cut(Fault::Reject, &BOTH_WAYS[..1]);
     wait_relayed(&cluster, &[1, 0, 0, 0]);
     let count = |cluster: &Cluster, words: &str| {
         let log = cluster.nodes[0].log_text();

@@ -92,12 +92,12 @@ impl Talk {
         sandbox.write(file, &program.expect("a program"));
         let mut start = |index: usize, encoding| {
             let (user, peer) = (Self::USERS[index], Self::USERS[1 - index]);
-            let rights = json!({"sub": user, "rooms": {"talk": "rw"}, "users": {peer: "w"}});
+            let permissions = json!({"sub": user, "rooms": {"talk": "rw"}, "users": {peer: "w"}});
             let address = sandbox.cluster.nodes[index].listen;
             let url = format!("{}://{address}/connection/{}", urls[index].0, urls[index].1);
             sandbox.start(&format!(
                 "{command} {url} {} {peer} {encoding}",
-                signed(rights)
+                signed(permissions)
             ))
         };
         let users = [start(0, "json"), start(1, "protobuf")];
@@ -282,7 +282,7 @@ fn the_javascript_client_can_do_what_its_tokens_allow() {
     let program = fs::read_to_string(root().join("tests/nodes/centrifugo/features.mjs"));
     sandbox.write("features.mjs", &program.expect("a program"));
     let address = sandbox.cluster.nodes[0].listen;
-    let rights = json!({"sub": "alice", "rooms": {"open": "rw"}, "channels": ["news"], "subs": {"team": {}}});
+    let permissions = json!({"sub": "alice", "rooms": {"open": "rw"}, "channels": ["news"], "subs": {"team": {}}});
     let expired = issuer::sign_with_secret(
         SECRET,
         &json!({"sub": "alice", "exp": issuer::now() - 3600}),
@@ -290,7 +290,7 @@ fn the_javascript_client_can_do_what_its_tokens_allow() {
     let subscription = signed(json!({"sub": "alice", "channel": "private"}));
     let mut running = sandbox.start(&format!(
         "node features.mjs ws://{address}/connection/websocket {} {expired} {subscription}",
-        signed(rights)
+        signed(permissions)
     ));
     wait_until(6 * PATIENCE, "the client has ended", || {
         running.status().is_some()

@@ -110,9 +110,9 @@ fn the_server_api_needs_a_key_and_tells_errors_in_the_way_that_was_asked_for() {
         let response = post(node, path, headers, body);
         assert_eq!(response.status, status, "{path} {headers:?}: {response:?}");
     }
-    let refused = post(node, "/api/publish", &[key, transport], "{}");
+    let rejected = post(node, "/api/publish", &[key, transport], "{}");
     let error = r#"{"code":107,"message":"bad request"}"#;
-    assert_eq!((refused.status, &*refused.text()), (400, error));
+    assert_eq!((rejected.status, &*rejected.text()), (400, error));
     let old = "{\"id\":1,\"method\":\"publish\"}\n{\"method\":\"channels\",\"params\":{}}";
     let answers = format!("{{\"id\":1,\"error\":{error}}}\n{{\"result\":{{\"channels\":{{}}}}}}");
     assert_eq!(post(node, "/api", &[key], old).text(), answers);

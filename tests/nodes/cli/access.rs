@@ -68,7 +68,7 @@ fn the_access_command_decides_for_an_anonymous_client() {
 }
 
 #[test]
-fn the_access_command_refuses_invalid_arguments() {
+fn the_access_command_rejects_invalid_arguments() {
     let broken = TomlFile::new("access-broken", "[[room]]\nnam = \"a\"");
     let broken = broken.0.to_str().unwrap();
     for (words, reason) in [

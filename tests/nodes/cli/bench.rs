@@ -209,7 +209,7 @@ fn a_storm_measures_every_handshake() {
 }
 
 #[test]
-fn a_remote_target_is_refused_without_the_yes_flag() {
+fn a_remote_target_is_rejected_without_the_yes_flag() {
     let line = "bench --node 127.0.0.1:1,192.0.2.1:7001";
     let (code, out, error) = output(&mut ringpost(line));
     assert_eq!((code, out.as_str()), (2, ""));

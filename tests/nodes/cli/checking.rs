@@ -35,7 +35,7 @@ impl Drop for Secret {
 const CHECK: &str = "serve --check --id n1 --insecure-users";
 
 #[test]
-fn an_invalid_file_is_refused_with_the_name_of_its_flag() {
+fn an_invalid_file_is_rejected_with_the_name_of_its_flag() {
     let short = Secret::new("short", "short\n");
     let long = Secret::new("long", "0123456789abcdef0123456789abcdef");
     for (flag, words) in [
@@ -115,7 +115,7 @@ fn unsafe_settings_give_warnings_and_no_error() {
 }
 
 #[test]
-fn a_certificate_that_nobody_would_accept_is_refused() {
+fn a_certificate_that_nobody_would_accept_is_rejected() {
     let key = rcgen::KeyPair::generate().unwrap();
     let key_file = Secret::new("certificate-key", &key.serialize_pem());
     let certificate = |name: &str, years: [i32; 2]| {
@@ -130,7 +130,7 @@ fn a_certificate_that_nobody_would_accept_is_refused() {
     let other = certificate("other", [2000, 3000]);
     let expired = certificate("expired", [2000, 2001]);
     let future = certificate("future", [2999, 3000]);
-    for (kind, file, refusal) in [
+    for (kind, file, rejection) in [
         ("tls", &valid, None),
         ("peer", &valid, None),
         ("tls", &expired, Some("has expired")),
@@ -144,8 +144,8 @@ fn a_certificate_that_nobody_would_accept_is_refused() {
             command.arg("--peer-ca").arg(&valid.0);
         }
         let (code, _, error) = output(&mut command);
-        assert_eq!(code, refusal.map_or(0, |_| 2), "{kind}: {error}");
-        assert!(error.contains(refusal.unwrap_or_default()), "{error}");
+        assert_eq!(code, rejection.map_or(0, |_| 2), "{kind}: {error}");
+        assert!(error.contains(rejection.unwrap_or_default()), "{error}");
     }
 }
 

@@ -362,7 +362,7 @@ fn send_follows_a_redirect_message() {
 
 #[test]
 fn send_says_that_a_message_may_have_been_delivered_if_its_repeat_fails() {
-    let refused = |got: &serde_json::Value| {
+    let rejected = |got: &serde_json::Value| {
         let id = &got["id"];
         let error = r#"{"code":"offline","message":"x"}"#;
         format!(r#"{{"type":"receipt","id":{id},"status":"failed","error":{error}}}"#)
@@ -374,10 +374,10 @@ fn send_says_that_a_message_may_have_been_delivered_if_its_repeat_fails() {
         assert!(out.contains("offline"), "{out}");
         error
     };
-    let (node, _) = websocket(vec![WELCOME.into()], refused);
+    let (node, _) = websocket(vec![WELCOME.into()], rejected);
     assert_eq!(said(&node), "");
 
-    let (owner, _) = websocket(vec![WELCOME.into()], refused);
+    let (owner, _) = websocket(vec![WELCOME.into()], rejected);
     let moved = format!(r#"{{"type":"redirect","url":"ws://{owner}/ws?hop=1","reason":"moved"}}"#);
     let (node, got) = websocket(vec![WELCOME.into()], move |_| moved.clone());
     let error = said(&node);
@@ -386,14 +386,14 @@ fn send_says_that_a_message_may_have_been_delivered_if_its_repeat_fails() {
 }
 
 #[test]
-fn send_refuses_an_unknown_qos() {
+fn send_rejects_an_unknown_qos() {
     let line = "send --node 127.0.0.1:1 --from a --to b --qos 2 hi";
     let (code, _, error) = output(&mut ringpost(line));
     assert!(code == 2 && error.contains("--qos"), "{error}");
 }
 
 #[test]
-fn send_refuses_a_body_that_is_not_json() {
+fn send_rejects_a_body_that_is_not_json() {
     let line = "send --node 127.0.0.1:1 --from a --to b --json-body hi";
     let (code, _, error) = output(&mut ringpost(line));
     assert!(code == 2 && error.contains("--json-body"), "{error}");

@@ -263,12 +263,12 @@ fn invalid_settings_give_a_one_line_error_and_exit_code_2() {
             "--config = no-such-file|cannot be read",
         ),
     ] {
-        assert_refused(line, words);
+        assert_rejected(line, words);
     }
 }
 
 #[test]
-fn invalid_webhook_and_certificate_settings_are_refused() {
+fn invalid_webhook_and_certificate_settings_are_rejected() {
     for (line, words) in [
         (
             "--webhook-url ws://hooks.example/",
@@ -311,13 +311,13 @@ fn invalid_webhook_and_certificate_settings_are_refused() {
             "--webhook-events = connected,gone|node_down",
         ),
     ] {
-        assert_refused(line, words);
+        assert_rejected(line, words);
     }
 }
 
 /// Asserts exit code 2 and a one-line error that has all `words`, which are separated by `|`.
 #[track_caller]
-fn assert_refused(line: &str, words: &str) {
+fn assert_rejected(line: &str, words: &str) {
     let line = if line.starts_with("serve") {
         line.into()
     } else {
@@ -351,7 +351,7 @@ fn an_error_names_the_file_or_variable_of_the_value() {
 }
 
 #[test]
-fn a_file_with_an_unknown_key_or_invalid_toml_is_refused() {
+fn a_file_with_an_unknown_key_or_invalid_toml_is_rejected() {
     let file = TomlFile::new("unknown", "id = 'n1'\nseed = ['a:1']\n");
     let (code, _, error) = output(ringpost("serve --check --config").arg(&file.0));
     assert_eq!(code, 2);

@@ -148,7 +148,7 @@ fn members_list_their_rooms_and_move_their_read_positions() {
 }
 
 #[test]
-fn a_change_that_breaks_a_limit_is_refused_as_a_whole() {
+fn a_change_that_breaks_a_limit_is_rejected_as_a_whole() {
     let limits = ["--max-rooms-per-user", "1", "--max-room-members", "1000"];
     let cluster = Cluster::of(2, &limits);
     cluster.wait_settled(4 * PATIENCE);
@@ -159,13 +159,13 @@ fn a_change_that_breaks_a_limit_is_refused_as_a_whole() {
         1000
     );
     for (room, add) in [("full", json!(["ann"])), ("other", json!(["ann", "user7"]))] {
-        let refused = call(
+        let rejected = call(
             node,
             "PATCH",
             &format!("rooms/{room}/members"),
             &json!({"add": add}),
         );
-        assert_eq!(refused.status, 413, "{}", refused.text());
+        assert_eq!(rejected.status, 413, "{}", rejected.text());
     }
     assert_eq!(members_of(node, "other"), json!([]));
     // The refused calls hold no place, and an erased room gives its places back.

@@ -249,26 +249,26 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
     };
     let open = json!({"type": "send", "id": "m", "body": "", "open": true});
     assert_eq!(ask(&mut ann, &to, open), "accepted");
-    let refused = (0..300).step_by(30).find_map(|first| {
+    let rejected = (0..300).step_by(30).find_map(|first| {
         (first..first + 30).for_each(|id| ann.send_json(&append(id, "w")));
         let receipts: Vec<_> = (0..30)
             .filter_map(|_| ann.find(PATIENCE, |_| true))
             .collect();
-        let refused = receipts
+        let rejected = receipts
             .iter()
             .filter(|receipt| outcome(receipt) != "accepted");
-        refused
+        rejected
             .filter_map(|receipt| receipt["id"].as_str()?.parse().ok())
             .min()
     });
-    let refused: usize = refused.expect("an append over the rate");
+    let rejected: usize = rejected.expect("an append over the rate");
     let mut word = |id| ask(&mut ann, &to, append(id, "w"));
     // The rate allows ten more in this time.
     holds_for(Duration::from_millis(100), "a later append fails", || {
         word(999) == "rate_limited"
     });
     wait_until(PATIENCE, "the repeat is accepted", || {
-        word(refused) == "accepted"
+        word(rejected) == "accepted"
     });
 
     let long = "x".repeat(600);

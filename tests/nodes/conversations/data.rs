@@ -17,7 +17,7 @@ fn object_of(bytes: usize) -> Value {
 }
 
 /// Returns the status and the error code of a call.
-fn refusal(node: &Node, method: &str, target: &str, body: &Value) -> String {
+fn rejection(node: &Node, method: &str, target: &str, body: &Value) -> String {
     let answer = call(node, method, target, body);
     let code = answer.json()["error"]["code"].take();
     format!("{} {}", answer.status, code.as_str().unwrap_or_default())
@@ -45,8 +45,8 @@ fn the_data_of_a_room_is_patched_by_keys_and_stays_until_the_room_is_erased() {
     let cluster = Cluster::of(2, &[]);
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
     let title = json!({"title": "Tea"});
-    assert_eq!(refusal(one, "PATCH", DATA, &title), "404 not_found");
-    assert_eq!(refusal(two, "GET", DATA, &Value::Null), "404 not_found");
+    assert_eq!(rejection(one, "PATCH", DATA, &title), "404 not_found");
+    assert_eq!(rejection(two, "GET", DATA, &Value::Null), "404 not_found");
     add_members(one, &["ann"]);
     assert_eq!(entry(two, "ann")["data"], json!({}));
     let mut sessions = [session_at(one, "ann"), session_at(two, "ann")];
@@ -70,8 +70,11 @@ fn the_data_of_a_room_is_patched_by_keys_and_stays_until_the_room_is_erased() {
     assert_eq!(ok(one, "PATCH", DATA, &title), answer);
     for node in [one, two] {
         let too_large = object_of(8192);
-        assert_eq!(refusal(node, "PATCH", DATA, &too_large), "413 too_large");
-        assert_eq!(refusal(node, "PATCH", DATA, &json!([])), "400 bad_request");
+        assert_eq!(rejection(node, "PATCH", DATA, &too_large), "413 too_large");
+        assert_eq!(
+            rejection(node, "PATCH", DATA, &json!([])),
+            "400 bad_request"
+        );
         assert_eq!(bare(node, "GET", DATA), answer);
     }
     for session in sessions.iter_mut().chain([&mut stranger]) {
@@ -117,9 +120,12 @@ fn the_data_of_a_member_is_replaced_as_a_whole_and_ends_with_the_membership() {
         (json!("Bob"), "400 bad_request"),
     ] {
         let options = json!({"rights": "r", "data": wrong});
-        assert_eq!(refusal(one, "PUT", member, &options), expected);
+        assert_eq!(rejection(one, "PUT", member, &options), expected);
         let update = json!({"add": ["dan"], "remove": ["cy"], "data": wrong});
-        assert_eq!(refusal(one, "PATCH", "rooms/r/members", &update), expected);
+        assert_eq!(
+            rejection(one, "PATCH", "rooms/r/members", &update),
+            expected
+        );
     }
     assert_eq!(entry(one, "bob")["rights"], "rw");
     ok(one, "PUT", member, &json!({"rights": "r"}));
@@ -182,12 +188,12 @@ fn settings_keep_their_order_reach_only_their_user_and_end_with_the_membership()
         ),
     ] {
         let expected = format!("{status} {code}");
-        assert_eq!(refusal(one, "PATCH", PREFS, &patch), expected);
+        assert_eq!(rejection(one, "PATCH", PREFS, &patch), expected);
         patch["type"] = "prefs".into();
         assert_eq!(ask(&mut sessions[0], patch), code);
     }
     assert_eq!(ask(&mut session_at(one, "eve"), draft("e")), "not_allowed");
-    let of_stranger = refusal(two, "PATCH", "rooms/r/members/eve/prefs", &muted);
+    let of_stranger = rejection(two, "PATCH", "rooms/r/members/eve/prefs", &muted);
     assert_eq!(of_stranger, "404 not_found");
     for session in sessions.iter_mut().chain(&mut others) {
         assert_eq!(json!(frames_so_far(one, session)), json!([]));

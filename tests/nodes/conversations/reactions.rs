@@ -130,7 +130,7 @@ fn a_page_has_the_first_twenty_users_of_a_reaction_and_always_its_reader() {
 }
 
 #[test]
-fn a_reaction_that_is_refused_changes_nothing() {
+fn a_reaction_that_is_rejected_changes_nothing() {
     let rules = "[[room]]\nname = \"*\"\njoin = \"anyone\"\nsend = \"members\"\n";
     let cluster = Cluster::reserve(2).with_rules(rules).started();
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);

@@ -223,7 +223,7 @@ fn a_node_that_was_cut_off_gives_messages_to_new_members_and_none_to_removed_one
     let network = Network::between(&mut cluster);
     network.start(&mut cluster, &[0, 1, 2]);
     let cut = |cluster: &mut Cluster| {
-        network.cut(Fault::Refuse, &[(0, 2), (2, 0), (1, 2), (2, 1)]);
+        network.cut(Fault::Reject, &[(0, 2), (2, 0), (1, 2), (2, 1)]);
         cluster.nodes[2].wait_cut_off();
     };
     change_members_while_away(&mut cluster, Sessions::Return, cut, |_| network.heal());

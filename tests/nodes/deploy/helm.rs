@@ -183,7 +183,7 @@ fn an_upgrade_does_not_change_the_pod_of_a_job_under_its_old_name() {
 }
 
 #[test]
-fn invalid_values_are_refused() {
+fn invalid_values_are_rejected() {
     for (value, reason) in [
         ("node=5", "'node' not allowed"),
         ("ingress.host=wss://ws.example.com", "/ingress/host"),

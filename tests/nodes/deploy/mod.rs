@@ -74,8 +74,8 @@ fn checked(args: &[&str], variables: &Variables) -> toml::Table {
     let mut output = command.output().unwrap();
     // The data directory is a volume of the deployment, which this machine's user may be unable to create.
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    let refused = error.strip_prefix("ringpost: --data-dir = ");
-    let volume = refused.and_then(|rest| rest.split([' ', ':']).next());
+    let rejected = error.strip_prefix("ringpost: --data-dir = ");
+    let volume = rejected.and_then(|rest| rest.split([' ', ':']).next());
     if volume.is_some() {
         let directory = Directory::new();
         output = command

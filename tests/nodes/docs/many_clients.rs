@@ -251,9 +251,9 @@ impl ManyClients {
             }
         }
         let tries = ["join", "members", "online", "write", "shout", "broadcast"];
-        let refused = |what| intruder.contains(&format!("{what} not_allowed"));
+        let rejected = |what| intruder.contains(&format!("{what} not_allowed"));
         let got = |text: &String| text.ends_with(" allowed") || text.starts_with("message");
-        if self.kinds.contains(&Kind::Node) && !tries.into_iter().all(refused)
+        if self.kinds.contains(&Kind::Node) && !tries.into_iter().all(rejected)
             || intruder.iter().any(got)
         {
             faults.push(format!("the intruder: {intruder:?}"));

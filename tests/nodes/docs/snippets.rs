@@ -260,7 +260,7 @@ fn the_browser_client_survives_a_crash() {
 }
 
 #[test]
-fn clients_give_up_after_a_refusal() {
+fn clients_give_up_after_a_rejection() {
     let mut scene = Scene::new();
     let nobody = scene.sandbox.cluster.nodes[0].url("");
     for command in PROGRAMS {

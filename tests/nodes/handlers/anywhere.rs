@@ -2,7 +2,7 @@
 
 use ringpost::error::ErrorCode;
 use ringpost::handler::{
-    Change, MemberOptions, MembersQuery, Messages, Page, Qos, Receipt, Recipient, Rights,
+    Change, MemberOptions, MembersQuery, Messages, Page, Permissions, Qos, Receipt, Recipient,
     RoomsQuery, SendOptions,
 };
 use ringpost::id::UserId;
@@ -219,15 +219,15 @@ fn a_handle_keeps_a_conversation_and_changes_its_messages() {
     let list = async |user| handle.rooms_of(user, RoomsQuery::default()).await.unwrap();
     ring.runtime.block_on(async {
         let reader = MemberOptions {
-            rights: Some(Rights::Read),
+            permissions: Some(Permissions::Read),
             ..MemberOptions::default()
         };
         assert_eq!(ticket.add_member(&ann, reader.clone()).await, Ok(1));
         assert_eq!(ticket.add_member(&bob, reader).await, Ok(2));
         let page = ticket.memberships(MembersQuery::default()).await.unwrap();
         assert_eq!(
-            (&page.members[1].user, page.members[1].rights),
-            (&bob, Rights::Read)
+            (&page.members[1].user, page.members[1].permissions),
+            (&bob, Permissions::Read)
         );
 
         for id in ["a", "b"] {

@@ -34,7 +34,7 @@ fn a_message_that_a_handler_passes_arrives_unchanged() {
 }
 
 #[test]
-fn a_refused_message_fails_with_the_code_of_the_handler() {
+fn a_rejected_message_fails_with_the_code_of_the_handler() {
     let (ring, ..) = Script::start(1);
     let (mut alice, mut bob) = (ring.client("alice"), ring.client("bob"));
     alice.send_json(&say(&json!({"user": "bob"}), "1", "refuse"));
@@ -182,7 +182,7 @@ fn a_handler_adds_a_session_to_a_room_and_removes_it() {
 }
 
 #[test]
-fn a_client_cannot_join_a_room_that_the_handler_refuses() {
+fn a_client_cannot_join_a_room_that_the_handler_rejects() {
     let (ring, ..) = Script::start(1);
     let (mut alice, mut boss) = (ring.client("alice"), ring.client("boss"));
     let join = json!({"type": "join", "id": "1", "room": "staff"});

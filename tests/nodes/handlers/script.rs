@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
 use ringpost::error::ErrorCode;
-use ringpost::handler::{Recipient, Refusal, SessionError};
+use ringpost::handler::{Recipient, Rejection, SessionError};
 use ringpost::id::{RoomName, UserId};
 use ringpost::{Body, Handler, Incoming, Session, Verdict};
 use serde_json::{Value, json};
@@ -91,8 +91,8 @@ impl Handler for Script {
         let text = message.body.text().unwrap_or_default();
         let (order, rest) = text.split_once(' ').unwrap_or((&text, ""));
         match order {
-            "refuse" => return Verdict::refuse("not that"),
-            "limit" => return Verdict::Refuse(ErrorCode::RateLimited.into()),
+            "refuse" => return Verdict::reject("not that"),
+            "limit" => return Verdict::Reject(ErrorCode::RateLimited.into()),
             "to" => return Verdict::rewrite(&user(rest), "for you"),
             "all" => {
                 let body = Body::json(&json!({"from": session.user().as_str()})).unwrap();
@@ -121,9 +121,9 @@ impl Handler for Script {
         Verdict::Taken
     }
 
-    async fn on_join(&self, session: &Session, room: &RoomName) -> Result<(), Refusal> {
+    async fn on_join(&self, session: &Session, room: &RoomName) -> Result<(), Rejection> {
         if room.as_str().starts_with("staff") && session.user().as_str() != "boss" {
-            return Err(Refusal::new(ErrorCode::NotAllowed, "for staff"));
+            return Err(Rejection::new(ErrorCode::NotAllowed, "for staff"));
         }
         Ok(())
     }
@@ -133,10 +133,10 @@ impl Handler for Script {
         session: &Session,
         method: &str,
         argument: &Body,
-    ) -> Option<Result<Body, Refusal>> {
+    ) -> Option<Result<Body, Rejection>> {
         match method {
             "greet" => Some(Ok(format!("{} {argument}", session.user()).into())),
-            "refuse" => Some(Err(Refusal::new(ErrorCode::NotAllowed, "not that"))),
+            "refuse" => Some(Err(Rejection::new(ErrorCode::NotAllowed, "not that"))),
             _ => None,
         }
     }

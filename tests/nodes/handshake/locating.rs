@@ -64,13 +64,13 @@ fn locate_answers_pages_of_allowed_origins_only() {
 }
 
 #[test]
-fn a_page_of_a_foreign_origin_is_refused() {
+fn a_page_of_a_foreign_origin_is_rejected() {
     let cluster = Cluster::of(1, &[]);
     let url = format!("{}&redirect=http", cluster.nodes[0].url("alice"));
     for origin in ["https://evil.example", "null", "http://"] {
-        let refusal = Handshake::to(&url).header("Origin", origin).connect();
-        let refusal = refusal.expect_err("a refusal");
-        assert_eq!(refusal.status, 403, "{origin}: {refusal:?}");
+        let rejection = Handshake::to(&url).header("Origin", origin).connect();
+        let rejection = rejection.expect_err("a refusal");
+        assert_eq!(rejection.status, 403, "{origin}: {rejection:?}");
     }
     // Scripts cannot read a status. In these modes, a page gets an error message and a Close instead.
     for mode in ["frame", "never"] {
@@ -88,7 +88,7 @@ fn a_page_of_a_foreign_origin_is_refused() {
 }
 
 #[test]
-fn the_log_names_a_refused_origin_only_once() {
+fn the_log_names_a_rejected_origin_only_once() {
     let cluster = Cluster::of(1, &["--allowed-origins", "https://app.example"]);
     let node = &cluster.nodes[0];
     for _ in 0..3 {

@@ -2,7 +2,7 @@
 
 mod locating;
 mod redirecting;
-mod refusing;
+mod rejecting;
 
 use std::net::SocketAddr;
 

@@ -10,15 +10,15 @@ use crate::support::{Client, Cluster, Event, Handshake, PATIENCE, Response, Sign
 
 /// Checks a 307 response. Returns its location.
 #[track_caller]
-fn check_redirect(refusal: &Response, cluster: &Cluster, user: &str, owner: usize) -> String {
-    assert_eq!(refusal.status, 307, "{refusal:?}");
-    let cache = refusal.header("cache-control").unwrap_or_default();
-    assert!(cache.contains("no-store"), "{refusal:?}");
-    let body = refusal.json();
+fn check_redirect(rejection: &Response, cluster: &Cluster, user: &str, owner: usize) -> String {
+    assert_eq!(rejection.status, 307, "{rejection:?}");
+    let cache = rejection.header("cache-control").unwrap_or_default();
+    assert!(cache.contains("no-store"), "{rejection:?}");
+    let body = rejection.json();
     let owner = &cluster.nodes[owner];
     assert_eq!(body["node"], owner.id.as_str());
     let url = body["url"].as_str().expect("a URL");
-    let location = refusal.header("location").expect("a Location");
+    let location = rejection.header("location").expect("a Location");
     assert_eq!(url, format!("ws:{location}"));
     assert_is_owners_url(url, owner.listen, user);
     location.to_owned()
@@ -40,9 +40,9 @@ fn a_thousand_users_reach_their_owners_through_every_node() {
                     assert_eq!(index, owner, "{user} is not redirected to its owner");
                     client
                 }
-                Err(refusal) => {
+                Err(rejection) => {
                     assert_ne!(index, owner, "{user} is redirected by its owner");
-                    let location = check_redirect(&refusal, &cluster, &user, owner);
+                    let location = check_redirect(&rejection, &cluster, &user, owner);
                     Client::connect(&location).expect("a connection")
                 }
             };
@@ -61,8 +61,8 @@ fn a_redirect_keeps_the_query_and_ignores_the_headers_of_the_client() {
     let (at, owner, user) = stranger(&cluster);
     let own = "&colour=red&epoch=0&offset=0";
     let url = format!("{}{own}&redirect=http", cluster.nodes[at].url(&user));
-    let refusal = Client::connect(&url).expect_err("a redirect");
-    let location = check_redirect(&refusal, &cluster, &user, owner);
+    let rejection = Client::connect(&url).expect_err("a redirect");
+    let location = check_redirect(&rejection, &cluster, &user, owner);
     assert!(location.contains(own), "{location}");
 
     for header in [
@@ -73,15 +73,15 @@ fn a_redirect_keeps_the_query_and_ignores_the_headers_of_the_client() {
         ("Forwarded", "host=evil.example;proto=https"),
     ] {
         let handshake = Handshake::to(&url).header(header.0, header.1);
-        let refusal = handshake.connect().expect_err("a redirect");
-        check_redirect(&refusal, &cluster, &user, owner);
+        let rejection = handshake.connect().expect_err("a redirect");
+        check_redirect(&rejection, &cluster, &user, owner);
     }
     let target = format!("GET http://evil.example/ws?user={user}");
     let request = upgrade(&cluster, at).replace("GET /ws?user=alice&hop=1", &target);
     if let Ok(response) = exchange(cluster.nodes[at].listen, request.as_bytes()) {
-        let refused = (400..500).contains(&response.status);
+        let rejected = (400..500).contains(&response.status);
         assert!(!response.text().contains("evil"), "{response:?}");
-        if !refused {
+        if !rejected {
             check_redirect(&response, &cluster, &user, owner);
         }
     }
@@ -116,8 +116,8 @@ fn nodes_with_a_shared_host_answer_below_the_paths_of_their_urls() {
     }
     let cluster = cluster.started();
     let (at, owner, user) = stranger(&cluster);
-    let refusal = Client::connect(&cluster.nodes[at].url(&user)).expect_err("a redirect");
-    let location = refusal.header("location").expect("a Location");
+    let rejection = Client::connect(&cluster.nodes[at].url(&user)).expect_err("a redirect");
+    let location = rejection.header("location").expect("a Location");
     let owner = &cluster.nodes[owner];
     let below = format!("//{}/{}/ws?", owner.listen, owner.id);
     assert!(location.starts_with(&below), "{location}");
@@ -165,8 +165,8 @@ fn a_browser_is_redirected_by_a_message_and_a_close() {
     }
     // The `redirect` parameter takes precedence over the headers of a browser.
     let http = Handshake::to(&format!("{plain}&redirect=http")).header("Origin", &origin);
-    let refusal = http.connect().expect_err("a redirect");
-    check_redirect(&refusal, &cluster, &user, owner);
+    let rejection = http.connect().expect_err("a redirect");
+    check_redirect(&rejection, &cluster, &user, owner);
     // The owner never redirects.
     let at_owner = format!("{}&redirect=frame", cluster.nodes[owner].url(&user));
     let mut client = Client::connect(&at_owner).expect("the handshake succeeds");

@@ -10,16 +10,16 @@ use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, PATIENCE, Position, Signal, promised, wait_until};
 
 #[test]
-fn an_inbox_with_too_many_messages_refuses_more_until_some_are_acked() {
+fn an_inbox_with_too_many_messages_rejects_more_until_some_are_acked() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "10"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for number in 0..10 {
         alice.store_accepted(&bob, &format!("m{number}"), "1");
     }
-    let refused = alice.store(&bob, "over", "1");
-    assert_eq!(outcome(&refused), "inbox_full", "{refused}");
-    assert_eq!(refused["error"]["retry"], true, "{refused}");
+    let rejected = alice.store(&bob, "over", "1");
+    assert_eq!(outcome(&rejected), "inbox_full", "{rejected}");
+    assert_eq!(rejected["error"]["retry"], true, "{rejected}");
     // The sender's node counts the refusal.
     assert_eq!(
         cluster.nodes[0].metric("ringpost_messages_inbox_full_total"),
@@ -43,7 +43,7 @@ fn an_inbox_with_too_many_messages_refuses_more_until_some_are_acked() {
 }
 
 #[test]
-fn a_full_inbox_refuses_many_messages_at_once_without_delay() {
+fn a_full_inbox_rejects_many_messages_at_once_without_delay() {
     let cluster = Cluster::of(3, &["--max-inbox-messages", "10"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
@@ -70,7 +70,7 @@ fn a_full_inbox_refuses_many_messages_at_once_without_delay() {
 }
 
 #[test]
-fn an_inbox_with_too_many_bytes_refuses_more_until_some_are_acked() {
+fn an_inbox_with_too_many_bytes_rejects_more_until_some_are_acked() {
     let flags = ["--max-inbox-bytes", "20000", "--max-message-bytes", "8000"];
     let cluster = Cluster::of(2, &flags);
     let bob = cluster.user_of(1, "bob");

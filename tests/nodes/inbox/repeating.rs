@@ -94,7 +94,7 @@ fn a_failed_message_may_be_sent_again_under_its_id() {
 }
 
 #[test]
-fn an_id_that_was_used_for_another_recipient_is_refused() {
+fn an_id_that_was_used_for_another_recipient_is_rejected() {
     let cluster = Cluster::of(2, &[]);
     let (mut sender, _) = session_at(&cluster, 0, "alice", "");
     sender.store_accepted("bob", "m1", "1");

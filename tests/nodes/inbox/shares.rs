@@ -16,9 +16,9 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
         greedy.send_stored(&format!("nobody{number}"), &format!("m{number}"), &body);
     }
     let receipts = (0..100).map(|number| greedy.reply_to(&format!("m{number}"), RECEIPT));
-    let refused: Vec<_> = receipts.filter(|r| outcome(r) != "accepted").collect();
-    assert!((50..95).contains(&refused.len()), "{}", refused.len());
-    for receipt in &refused {
+    let rejected: Vec<_> = receipts.filter(|r| outcome(r) != "accepted").collect();
+    assert!((50..95).contains(&rejected.len()), "{}", rejected.len());
+    for receipt in &rejected {
         assert_eq!(outcome(receipt), "inbox_full", "{receipt}");
         let why = receipt["error"]["message"]
             .as_str()
@@ -34,7 +34,7 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
     };
     assert_eq!(
         metric("ringpost_messages_over_share_total"),
-        refused.len() as u64
+        rejected.len() as u64
     );
     assert_eq!(metric("ringpost_messages_inbox_full_total"), 0);
     let log = cluster.nodes[0].log_with("share of a node's memory");
@@ -56,9 +56,9 @@ fn one_sender_can_fill_half_of_an_inbox_and_backends_can_send_to_a_full_one() {
     for name in &names {
         eve.store_accepted(&bob, name, "1");
     }
-    let refused = eve.store(&bob, "over", "1");
-    assert_eq!(outcome(&refused), "inbox_full", "{refused}");
-    let why = refused["error"]["message"]
+    let rejected = eve.store(&bob, "over", "1");
+    assert_eq!(outcome(&rejected), "inbox_full", "{rejected}");
+    let why = rejected["error"]["message"]
         .as_str()
         .expect("the error has a message");
     assert!(why.contains("your share of the recipient's inbox"), "{why}");

@@ -111,9 +111,9 @@ fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
     bobs.expect_messages(&["m1", "m2"]);
     let receipt = alice.reply_to("m2", PATIENCE);
     assert_eq!(outcome(&receipt), "unknown", "{receipt}");
-    let refused = alice.store(&bob, "m3", "1");
-    assert_eq!(outcome(&refused), "unreachable", "{refused}");
-    assert_eq!(refused["error"]["retry"], true, "{refused}");
+    let rejected = alice.store(&bob, "m3", "1");
+    assert_eq!(outcome(&rejected), "unreachable", "{rejected}");
+    assert_eq!(rejected["error"]["retry"], true, "{rejected}");
     cluster.nodes[1].signal(Signal::Continue);
     cluster.wait_settled(3 * PATIENCE);
     let again = alice.store(&bob, "m2", "1");

@@ -53,11 +53,11 @@ fn answers_for_a_single_client_are_not_cached() {
 }
 
 #[test]
-fn refused_lookups_are_not_cached() {
+fn rejected_lookups_are_not_cached() {
     let cluster = Cluster::of(1, &["--locate-rate", "1"]);
     let answers: Vec<Response> = (0..20)
         .map(|_| cluster.nodes[0].get("/locate?user=a"))
         .collect();
-    let refused = answers.iter().find(|answer| answer.status == 429);
-    assert_not_cached(refused.expect("the node refuses a lookup"), 429);
+    let rejected = answers.iter().find(|answer| answer.status == 429);
+    assert_not_cached(rejected.expect("the node refuses a lookup"), 429);
 }

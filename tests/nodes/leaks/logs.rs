@@ -60,14 +60,14 @@ fn names_of_users_cannot_forge_log_lines() {
             match Handshake::to(&url).connect() {
                 Ok(_) if controls => panic!("{user:?} was accepted"),
                 Ok(client) => client.close(),
-                Err(refusal) if controls => {
-                    assert_eq!(refusal.status, 400, "{user:?}: {refusal:?}");
+                Err(rejection) if controls => {
+                    assert_eq!(rejection.status, 400, "{user:?}: {rejection:?}");
                     assert!(
-                        !refusal.text().trim_end().contains(char::is_control),
-                        "{refusal:?}"
+                        !rejection.text().trim_end().contains(char::is_control),
+                        "{rejection:?}"
                     );
                 }
-                Err(refusal) => assert_eq!(refusal.status, 307, "{user:?}: {refusal:?}"),
+                Err(rejection) => assert_eq!(rejection.status, 307, "{user:?}: {rejection:?}"),
             }
         }
         let located = node.get(&format!("/locate?user={}", escaped(user)));
@@ -165,7 +165,7 @@ fn credentials_of_clients_do_not_appear_in_logs_or_answers() {
                     .header("Sec-WebSocket-Protocol", &protocols)
                     .header("Cookie", &format!("token={SECRET}"));
                 match handshake.connect() {
-                    Err(refusal) => answers.push(format!("{refusal:?} {}", refusal.text())),
+                    Err(rejection) => answers.push(format!("{rejection:?} {}", rejection.text())),
                     Ok(mut client) => {
                         answers.push(format!("{:?}", client.head));
                         client.send_json(&json!({"type": "auth", "id": "a", "token": SECRET}));

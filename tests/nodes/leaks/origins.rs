@@ -65,14 +65,14 @@ fn pages_of_allowed_origins_can_connect_and_others_cannot() {
     for origin in GOOD {
         let client = Handshake::to(&url).header("Origin", origin).connect();
         client
-            .unwrap_or_else(|refusal| panic!("{origin}: {refusal:?}"))
+            .unwrap_or_else(|rejection| panic!("{origin}: {rejection:?}"))
             .close();
     }
     for origin in BAD {
-        let refusal = Handshake::to(&url).header("Origin", origin).connect();
-        let refusal = refusal.expect_err(origin);
-        assert_eq!(refusal.status, 403, "{origin}: {refusal:?}");
-        assert_has_no_cors_fields(&refusal);
+        let rejection = Handshake::to(&url).header("Origin", origin).connect();
+        let rejection = rejection.expect_err(origin);
+        assert_eq!(rejection.status, 403, "{origin}: {rejection:?}");
+        assert_has_no_cors_fields(&rejection);
     }
     let twice = Handshake::to(&url)
         .header("Origin", GOOD[0])
@@ -114,7 +114,7 @@ fn only_pages_of_allowed_origins_can_read_the_answers_of_locate() {
 }
 
 #[test]
-fn a_list_of_origins_that_allows_every_page_is_refused_at_start() {
+fn a_list_of_origins_that_allows_every_page_is_rejected_at_start() {
     let cluster = Cluster::reserve(1);
     for list in [
         "*",

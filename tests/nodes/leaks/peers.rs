@@ -47,7 +47,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         draining: false,
         leaving: false,
         restarts: false,
-        unsteady: None,
+        unstable: None,
         disk: None,
         state: MemberState::Alive,
     });
@@ -77,11 +77,11 @@ fn a_peer_of_another_cluster_cannot_forge_log_lines() {
                 caller: Some(caller),
                 packet: "no packet".into(),
             };
-            let refused = client
+            let rejected = client
                 .gossip(tokio_stream::once(packet))
                 .await
                 .expect_err("the node refuses the call");
-            assert!(refused.message().len() < 2_000, "{refused:?}");
+            assert!(rejected.message().len() < 2_000, "{rejected:?}");
         }
     });
     let log = logged(&cluster);
@@ -90,7 +90,7 @@ fn a_peer_of_another_cluster_cannot_forge_log_lines() {
 }
 
 #[test]
-fn a_peer_with_another_protocol_version_is_refused_and_told_why() {
+fn a_peer_with_another_protocol_version_is_rejected_and_told_why() {
     let cluster = talkative(1, &[]);
     let node = &cluster.nodes[0];
     Runtime::new().expect("the runtime starts").block_on(async {
@@ -98,11 +98,11 @@ fn a_peer_with_another_protocol_version_is_refused_and_told_why() {
         for version in [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1] {
             let mut call = exchange("127.0.0.1:1", "ws://n9");
             call.caller.as_mut().expect("a caller").protocol_version = version;
-            let refused = client.exchange(call).await;
-            let refused = refused.expect_err("the node refuses the call");
+            let rejected = client.exchange(call).await;
+            let rejected = rejected.expect_err("the node refuses the call");
             let why =
                 format!("speaks version {version} of the protocol, this node {PROTOCOL_VERSION}");
-            assert!(refused.message().contains(&why), "{refused:?}");
+            assert!(rejected.message().contains(&why), "{rejected:?}");
         }
     });
     node.log_with("of the protocol");
@@ -149,14 +149,14 @@ fn a_peer_with_an_invalid_address_does_not_become_a_member() {
             ("127.0.0.1:1", "ws://n9\u{202e}"),
             ("127.0.0.1:1\nERROR forged", "ws://n9"),
         ] {
-            let refused = client
+            let rejected = client
                 .exchange(exchange(peer, url))
                 .await
                 .expect_err("the node refuses the call");
             assert_eq!(
-                refused.code(),
+                rejected.code(),
                 Code::InvalidArgument,
-                "{peer:?} {url:?}: {refused:?}"
+                "{peer:?} {url:?}: {rejected:?}"
             );
         }
     });

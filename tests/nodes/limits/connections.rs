@@ -10,17 +10,17 @@ use super::{
 use crate::support::{Client, Cluster, Handshake, PATIENCE, http, wait_until};
 
 #[test]
-fn a_node_with_too_many_connections_refuses_more_until_one_ends() {
+fn a_node_with_too_many_connections_rejects_more_until_one_ends() {
     let cluster = Cluster::of(1, &["--max-connections", "3"]);
     let node = &cluster.nodes[0];
     let mut clients: Vec<_> = ["a", "b", "c"]
         .map(|user| Client::welcomed(&node.url(user)).0)
         .into();
-    let refusal = Client::connect(&node.url("d")).expect_err("the node has three connections");
-    assert_says_when(&refusal, 503);
+    let rejection = Client::connect(&node.url("d")).expect_err("the node has three connections");
+    assert_says_when(&rejection, 503);
     let in_frames = format!("{}&redirect=frame", node.url("d"));
-    let refusal = Client::connect(&in_frames).expect_err("the node has three connections");
-    assert_says_when(&refusal, 503);
+    let rejection = Client::connect(&in_frames).expect_err("the node has three connections");
+    assert_says_when(&rejection, 503);
     assert_says_when(&node.get("/locate?user=a"), 503);
     assert_eq!(node.get("/healthz").status, 200);
     assert_eq!(node.metric("ringpost_connections_over_limit_total"), 3);
@@ -56,7 +56,7 @@ fn plain_http_requests_do_not_extend_the_handshake_timeout() {
 }
 
 #[test]
-fn when_too_many_connections_wait_for_a_refusal_more_are_closed_at_once() {
+fn when_too_many_connections_wait_for_a_rejection_more_are_closed_at_once() {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
     let flags = ["--max-connections", "1", "--handshake-timeout", "60s"];
     let cluster = Cluster::of(1, &flags);
@@ -76,20 +76,20 @@ fn when_too_many_connections_wait_for_a_refusal_more_are_closed_at_once() {
     drop(silent);
     wait_until(PATIENCE, "the next client gets a refusal", || {
         let answered = Handshake::to(&node.url("d")).try_connect();
-        answered.is_ok_and(|answer| answer.is_err_and(|refusal| refusal.status == 503))
+        answered.is_ok_and(|answer| answer.is_err_and(|rejection| rejection.status == 503))
     });
     client.assert_quiet_and_alive();
 }
 
 #[test]
-fn an_address_with_too_many_connections_is_refused_and_others_are_served() {
+fn an_address_with_too_many_connections_is_rejected_and_others_are_served() {
     let flags = [&["--max-connections-per-address", "2"], &BOUNDED[..]].concat();
     let cluster = Cluster::of(1, &flags);
     let node = &cluster.nodes[0];
     let (mut first, _) = Client::welcomed(&node.url("a"));
     let (second, _) = Client::welcomed(&node.url("b"));
-    let refusal = Client::connect(&node.url("c")).expect_err("the address has two connections");
-    assert_says_when(&refusal, 429);
+    let rejection = Client::connect(&node.url("c")).expect_err("the address has two connections");
+    assert_says_when(&rejection, 429);
     assert_says_when(&node.get("/locate?user=a"), 429);
     assert_told_in_frames(node, "rate_limited");
     assert_eq!(

@@ -15,7 +15,7 @@ fn receipt(text: &str) -> Value {
 }
 
 #[test]
-fn messages_above_the_rate_are_refused_and_not_delivered() {
+fn messages_above_the_rate_are_rejected_and_not_delivered() {
     let cluster = Cluster::of(2, &["--message-rate", "10", "--message-burst", "20"]);
     let bob = cluster.user_of(1, "bob");
     let (mut bobs, _) = Client::welcomed(&cluster.nodes[1].url(&bob));
@@ -29,7 +29,7 @@ fn messages_above_the_rate_are_refused_and_not_delivered() {
         alices.send_text(&send(id));
     }
     let mut accepted = Vec::new();
-    let mut refused = 0;
+    let mut rejected = 0;
     for _ in 0..40 {
         let receipt = alices.expect("receipt");
         let id = receipt["id"].as_str().unwrap().to_owned();
@@ -38,13 +38,13 @@ fn messages_above_the_rate_are_refused_and_not_delivered() {
         } else {
             assert_eq!(receipt["error"]["code"], "rate_limited", "{receipt}");
             assert_eq!(receipt["error"]["retry"], true, "{receipt}");
-            refused += 1;
+            rejected += 1;
         }
     }
     let tenths = usize::try_from(start.elapsed().as_millis()).unwrap() / 100;
     assert!((20..=21 + tenths).contains(&accepted.len()), "{accepted:?}");
     let node = &cluster.nodes[0];
-    assert_eq!(node.metric("ringpost_rate_limited_total"), refused);
+    assert_eq!(node.metric("ringpost_rate_limited_total"), rejected);
     assert_eq!(node.metric("ringpost_sessions_over_rate_total"), 0);
     // The accepted messages arrive in order, and the refused ones do not.
     for id in &accepted {
@@ -94,7 +94,7 @@ fn all_requests_except_acks_and_pings_count_towards_the_message_rate() {
 }
 
 #[test]
-fn each_refused_message_of_one_write_is_answered() {
+fn each_rejected_message_of_one_write_is_answered() {
     let limits = ["--message-rate", "100", "--message-burst", "500"];
     let cluster = Cluster::of(
         1,
@@ -110,8 +110,8 @@ fn each_refused_message_of_one_write_is_answered() {
             .iter()
             .map(|receipt| receipt["id"].as_str().unwrap().to_owned());
         assert_eq!(answered.collect::<BTreeSet<_>>(), ids);
-        let is_refused = |receipt: &&Value| receipt["error"]["code"] == "rate_limited";
-        receipts.iter().filter(is_refused).count()
+        let is_rejected = |receipt: &&Value| receipt["error"]["code"] == "rate_limited";
+        receipts.iter().filter(is_rejected).count()
     };
     send_at_once(500);
     // The answers are larger than the queue. So the node has to pause between the requests, also if it accepts the first.
@@ -119,7 +119,7 @@ fn each_refused_message_of_one_write_is_answered() {
 }
 
 #[test]
-fn a_refused_message_ends_a_row_of_invalid_ones() {
+fn a_rejected_message_ends_a_row_of_invalid_ones() {
     let cluster = Cluster::of(1, &FLAGS);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("a"));
     let valid = || send_text("nobody", "x", "1");

@@ -72,7 +72,7 @@ fn flood_with(
     receipts
 }
 
-fn is_refusal(receipt: &Value) -> bool {
+fn is_rejection(receipt: &Value) -> bool {
     receipt["status"] == "failed"
 }
 
@@ -84,15 +84,15 @@ fn assert_is_overload(receipt: &Value) {
 }
 
 #[test]
-fn a_refused_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
+fn a_rejected_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
     let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], cluster.user_of(1, "reader"));
     let mut greedy = session_at(node, "greedy");
-    let receipts = flood(&mut greedy, &to, is_refusal);
-    let first = receipts.iter().position(is_refusal).unwrap();
+    let receipts = flood(&mut greedy, &to, is_rejection);
+    let first = receipts.iter().position(is_rejection).unwrap();
     receipts[first..].iter().for_each(assert_is_overload);
-    let refused = (receipts.len() - first) as u64;
-    assert_eq!(node.metric("ringpost_requests_shed_total"), refused);
+    let rejected = (receipts.len() - first) as u64;
+    assert_eq!(node.metric("ringpost_requests_shed_total"), rejected);
     node.log_with("those of the busiest senders are refused");
 
     greedy.store_accepted(&to, &first.to_string(), "1");
@@ -104,18 +104,18 @@ fn a_refused_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
 }
 
 #[test]
-fn a_client_that_does_not_repeat_a_refused_message_may_send_others_later() {
+fn a_client_that_does_not_repeat_a_rejected_message_may_send_others_later() {
     let (cluster, _network) = slow_cluster();
     let (mut greedy, to) = (session_at(&cluster.nodes[0], "greedy"), "reader");
-    let count = flood(&mut greedy, to, is_refusal).len();
+    let count = flood(&mut greedy, to, is_rejection).len();
     let mut numbers = count..;
     wait_until(PATIENCE, "a new message is accepted", || {
-        !is_refusal(&greedy.store(to, &numbers.next().unwrap().to_string(), "1"))
+        !is_rejection(&greedy.store(to, &numbers.next().unwrap().to_string(), "1"))
     });
 }
 
 #[test]
-fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
+fn a_flood_with_qos_0_is_rejected_in_part_and_then_accepted_again() {
     let cluster = impatient_cluster().started();
     let to = cluster.user_of(1, "absent");
     let text = |number: usize| {
@@ -148,7 +148,7 @@ fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
 }
 
 #[test]
-fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() {
+fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_rejected() {
     let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let shed = || node.metric("ringpost_requests_shed_total");
@@ -162,9 +162,9 @@ fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() 
         wait_until(RECEIPT, "greedy users are refused", || shed() > 0);
         // It is answered when the messages that came before the first refusal are finished.
         wait_until(RECEIPT, "the first backlog is gone", || {
-            !is_refusal(&quiet.store(to, "first", "1"))
+            !is_rejection(&quiet.store(to, "first", "1"))
         });
-        let (mut refused, shed_before, mut numbers) = (BTreeSet::new(), shed(), 0..);
+        let (mut rejected, shed_before, mut numbers) = (BTreeSet::new(), shed(), 0..);
         while shed() < shed_before + 10 * WINDOW as u64 {
             let id = format!("q{}", numbers.next().unwrap());
             let message = json!({"from": "shop", "to": {"user": to}, "id": id, "body": 1});
@@ -174,17 +174,17 @@ fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() 
                 &JSON,
                 message.to_string().as_bytes(),
             );
-            if is_refusal(&quiet.store(to, &id, "1")) || of_backend.unwrap().status != 200 {
-                refused.insert(id);
+            if is_rejection(&quiet.store(to, &id, "1")) || of_backend.unwrap().status != 200 {
+                rejected.insert(id);
             }
         }
         is_over.store(true, Ordering::Relaxed);
-        assert_eq!(refused, BTreeSet::new());
+        assert_eq!(rejected, BTreeSet::new());
     });
 }
 
 #[test]
-fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
+fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_rejected() {
     let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let publish = json!({"publish": {"channel": format!("#{to}"), "data": 1}});
@@ -194,7 +194,7 @@ fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
     commands.resize(100, publish);
     let batch = json!({"commands": commands}).to_string();
     let is_over = &AtomicBool::new(false);
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     thread::scope(|scope| {
         for number in 0..4 {
             let mut greedy = session_at(node, &format!("greedy{number}"));
@@ -206,13 +206,13 @@ fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
             let answer = answer.unwrap().json();
             let codes = answer["replies"].as_array().unwrap().iter();
             let codes = codes.map(|reply| reply["error"]["code"].as_u64());
-            refused = codes.skip_while(Option::is_none).collect();
-            !refused.is_empty()
+            rejected = codes.skip_while(Option::is_none).collect();
+            !rejected.is_empty()
         });
         is_over.store(true, Ordering::Relaxed);
     });
     // "Too many requests".
-    assert_eq!(BTreeSet::from_iter(refused), [Some(111)].into());
+    assert_eq!(BTreeSet::from_iter(rejected), [Some(111)].into());
 }
 
 #[test]
@@ -237,11 +237,15 @@ fn logins_that_would_wait_too_long_are_told_to_come_again() {
     let answers = streams
         .iter_mut()
         .map(|stream| http::read_response(stream).unwrap().0);
-    let refused: Vec<_> = answers.filter(|answer| answer.status != 101).collect();
-    assert!((1..=200 - 8).contains(&refused.len()), "{}", refused.len());
-    for answer in &refused {
+    let rejected: Vec<_> = answers.filter(|answer| answer.status != 101).collect();
+    assert!(
+        (1..=200 - 8).contains(&rejected.len()),
+        "{}",
+        rejected.len()
+    );
+    for answer in &rejected {
         super::assert_says_when(answer, 503);
     }
     let counted = node.metric("ringpost_requests_shed_total");
-    assert_eq!(counted, refused.len() as u64);
+    assert_eq!(counted, rejected.len() as u64);
 }

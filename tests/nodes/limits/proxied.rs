@@ -141,14 +141,14 @@ fn health_checks_of_proxies_need_no_client_address() {
 }
 
 #[test]
-fn malformed_slow_and_untrusted_proxy_headers_are_refused_and_counted() {
+fn malformed_slow_and_untrusted_proxy_headers_are_rejected_and_counted() {
     let cluster = cluster(&["--handshake-timeout", "1s"]);
     let node = &cluster.nodes[0];
-    let mut refused = 0;
+    let mut rejected = 0;
     let mut counts = |what: &str| {
-        refused += 1;
+        rejected += 1;
         let counted = || node.metric("ringpost_proxy_headers_refused_total");
-        wait_until(PATIENCE, what, || counted() == refused);
+        wait_until(PATIENCE, what, || counted() == rejected);
     };
     let good = b"PROXY TCP4 192.0.3.1 10.0.0.1 4711 80\r\n";
     assert_eq!(status_behind(ELSEWHERE, node, good), Some(400));

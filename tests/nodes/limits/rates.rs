@@ -49,7 +49,7 @@ fn after_a_burst_an_address_can_make_a_limited_number_of_handshakes_a_second() {
 }
 
 #[test]
-fn a_refused_handshake_or_lookup_says_when_to_try_again() {
+fn a_rejected_handshake_or_lookup_says_when_to_try_again() {
     let flags = ["--handshake-rate", "1", "--handshake-burst", "20"];
     let cluster = Cluster::of(1, &[&flags, &BOUNDED[..]].concat());
     let node = &cluster.nodes[0];
@@ -60,7 +60,7 @@ fn a_refused_handshake_or_lookup_says_when_to_try_again() {
         node.listen
     );
     let mut answered = 0;
-    let refusal = loop {
+    let rejection = loop {
         stream.write_all(request.as_bytes()).unwrap();
         let (answer, _) = http::read_response(&mut stream).unwrap();
         if answer.status != 200 {
@@ -73,12 +73,12 @@ fn a_refused_handshake_or_lookup_says_when_to_try_again() {
         answered >= 20,
         "only {answered} lookups of the burst passed"
     );
-    assert_says_when(&refusal, 429);
-    assert_eq!(refusal.header("cache-control"), Some("no-store"));
+    assert_says_when(&rejection, 429);
+    assert_eq!(rejection.header("cache-control"), Some("no-store"));
     // One more handshake may be allowed by now.
-    let refusal = (0..5).find_map(|_| Client::connect(&node.url("a")).err());
-    let refusal = refusal.expect("the address is over the rate");
-    assert_says_when(&refusal, 429);
+    let rejection = (0..5).find_map(|_| Client::connect(&node.url("a")).err());
+    let rejection = rejection.expect("the address is over the rate");
+    assert_says_when(&rejection, 429);
     let told = (0..5).any(|_| is_told_in_frames(node, "rate_limited"));
     assert!(told, "no handshake was refused");
     assert_served_elsewhere(node);
@@ -90,14 +90,14 @@ fn a_node_answers_a_limited_number_of_lookups_a_second() {
     let node = &cluster.nodes[0];
     let answers: Vec<_> = (0..50).map(|_| node.get("/locate?user=a")).collect();
     assert!(answers[..5].iter().all(|answer| answer.status == 200));
-    let refused: Vec<_> = answers
+    let rejected: Vec<_> = answers
         .iter()
         .filter(|answer| answer.status == 429)
         .collect();
-    assert!(!refused.is_empty());
-    assert_eq!(refused[0].header("retry-after"), Some("1"));
+    assert!(!rejected.is_empty());
+    assert_eq!(rejected[0].header("retry-after"), Some("1"));
     let counted = node.metric("ringpost_locates_over_rate_total");
-    assert_eq!(usize::try_from(counted).unwrap(), refused.len());
+    assert_eq!(usize::try_from(counted).unwrap(), rejected.len());
     // Handshakes are not affected.
     Client::welcomed(&node.url("a")).0.assert_quiet_and_alive();
 }

@@ -90,7 +90,7 @@ fn a_client_that_sends_requests_but_reads_no_answers_is_dropped() {
 }
 
 #[test]
-fn a_request_with_too_many_or_too_long_header_fields_is_refused_and_counted() {
+fn a_request_with_too_many_or_too_long_header_fields_is_rejected_and_counted() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let good = handshake(node, "user=a");

@@ -34,7 +34,7 @@ fn streaming(node: &Node) -> (TcpStream, Value) {
 }
 
 #[test]
-fn a_made_up_or_ended_session_is_refused_without_asking_its_node() {
+fn a_made_up_or_ended_session_is_rejected_without_asking_its_node() {
     let mut cluster = Cluster::of(2, &[]);
     let (stream, ended) = streaming(&cluster.nodes[1]);
     let status = |cluster: &Cluster, request| emulate(&cluster.nodes[0], request);
@@ -115,7 +115,7 @@ fn the_oldest_unfinished_requests_give_way_to_newer_ones() {
 }
 
 #[test]
-fn a_first_message_of_very_many_compressed_blocks_is_refused() {
+fn a_first_message_of_very_many_compressed_blocks_is_rejected() {
     let cluster = Cluster::of(1, &["--compression", "auto"]);
     let address = cluster.nodes[0].listen.to_string();
     let answer = |empty_blocks| {

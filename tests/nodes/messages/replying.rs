@@ -9,7 +9,7 @@ use crate::support::raw_ws::{ClientFrame, RawWs};
 use crate::support::{Client, Cluster, Event, PATIENCE};
 
 #[test]
-fn every_refused_request_gets_one_reply_with_its_id_and_an_error_code() {
+fn every_rejected_request_gets_one_reply_with_its_id_and_an_error_code() {
     let cluster = Cluster::of(2, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     let to = json!({"user": "alice"});

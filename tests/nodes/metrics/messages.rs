@@ -102,7 +102,7 @@ fn a_failed_message_counts_as_a_receipt_and_not_as_a_delivery() {
 }
 
 #[test]
-fn refused_requests_are_counted_by_the_limit_that_they_exceed() {
+fn rejected_requests_are_counted_by_the_limit_that_they_exceed() {
     let limits = ["--max-presence-users", "2", "--max-rooms-per-session", "2"];
     let cluster = Cluster::of(1, &limits);
     let mut client = session_at(&cluster, 0, "ann");
@@ -128,11 +128,11 @@ fn refused_requests_are_counted_by_the_limit_that_they_exceed() {
 }
 
 #[test]
-fn a_handshake_that_is_refused_by_a_frame_counts_as_refused() {
+fn a_handshake_that_is_rejected_by_a_frame_counts_as_rejected() {
     let flags = ["--handshake-timeout", "3s", "--suspicion-timeout", "60s"];
     let mut cluster = Cluster::of(2, &flags);
     let user = cluster.user_of(1, "user");
-    let refused = |cluster: &Cluster| {
+    let rejected = |cluster: &Cluster| {
         let name = "ringpost_handshakes_refused_total";
         scrape(&cluster.nodes[0]).value(name)
     };
@@ -142,12 +142,12 @@ fn a_handshake_that_is_refused_by_a_frame_counts_as_refused() {
     };
     let nobody = format!("ws://{}/ws?redirect=frame", cluster.nodes[0].listen);
     assert_eq!(close_of(&nobody), Some(4501));
-    assert!(is(refused(&cluster), 1));
+    assert!(is(rejected(&cluster), 1));
     // The owner of this guest does not answer.
     cluster.nodes[1].signal(Signal::Stop);
     let guest = format!("{}&redirect=never", cluster.nodes[0].url(&user));
     assert_eq!(close_of(&guest), Some(1013));
-    assert!(is(refused(&cluster), 2));
+    assert!(is(rejected(&cluster), 2));
     cluster.nodes[1].signal(Signal::Continue);
 }
 

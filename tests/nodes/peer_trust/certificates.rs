@@ -94,17 +94,17 @@ fn a_certificate_is_valid_only_for_its_own_node() {
 }
 
 #[test]
-fn peers_without_a_valid_certificate_are_refused() {
+fn peers_without_a_valid_certificate_are_rejected() {
     let (ca, theirs) = (Ca::new("ours"), Ca::new("theirs"));
     let cluster = cluster_and_stranger(1, &ca);
     let foreign = theirs.certify("n2");
     peer::runtime().block_on(async {
         for own in [None, Some(&foreign)] {
-            let refused = match peer::with_certificate(&cluster.nodes[0], &ca, own).await {
+            let rejected = match peer::with_certificate(&cluster.nodes[0], &ca, own).await {
                 Ok(mut client) => client.exchange(Caller::new("n2").exchange("n2")).await,
                 Err(status) => Err(status),
             };
-            let status = refused.expect_err("the node refuses the peer");
+            let status = rejected.expect_err("the node refuses the peer");
             assert_ne!(
                 status.code(),
                 Code::PermissionDenied,
@@ -117,7 +117,7 @@ fn peers_without_a_valid_certificate_are_refused() {
 
 /// The record of n9 has the address of n2, which has a valid certificate of its own.
 #[test]
-fn a_link_is_refused_if_another_node_answers() {
+fn a_link_is_rejected_if_another_node_answers() {
     let ca = Ca::new("ours");
     let cluster = cluster_and_stranger(2, &ca);
     let [n1, n2] = &cluster.nodes[..2] else {

@@ -125,8 +125,8 @@ fn only_a_member_gets_a_tunnel_and_only_to_another_member() {
             (&member, "n1", "the target is not a member"),
             (&member, &address, "the call names no target"),
         ] {
-            let refused = peer::tunnel(relay, caller, target, OPENING).await;
-            assert_eq!(refused.expect_err(reason).message(), reason);
+            let rejected = peer::tunnel(relay, caller, target, OPENING).await;
+            assert_eq!(rejected.expect_err(reason).message(), reason);
         }
         let tunnel = peer::tunnel(relay, &member, "n3", OPENING).await;
         let answer = tunnel.expect("a tunnel").message().await;

@@ -130,7 +130,7 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
 }
 
 #[test]
-fn a_node_with_another_number_of_partitions_is_refused_with_both_numbers() {
+fn a_node_with_another_number_of_partitions_is_rejected_with_both_numbers() {
     let cluster = cluster(1).started();
     let node = &cluster.nodes[0];
     let mut exchange = Caller::new("n9").exchange("n9");
@@ -139,17 +139,17 @@ fn a_node_with_another_number_of_partitions_is_refused_with_both_numbers() {
         .as_mut()
         .expect("the exchange has a caller")
         .partitions = 8192;
-    let refused = peer::runtime().block_on(async {
+    let rejected = peer::runtime().block_on(async {
         let mut client = peer::plain(node).await.expect("the node listens");
         client
             .exchange(exchange)
             .await
             .expect_err("the node refuses the call")
     });
-    assert_eq!(refused.code(), Code::FailedPrecondition);
+    assert_eq!(rejected.code(), Code::FailedPrecondition);
     let count = Partitions::DEFAULT.count();
     let said = format!("node \"n9\" has 8192 partitions, this node {count}");
-    assert_eq!(refused.message(), said);
+    assert_eq!(rejected.message(), said);
     wait_until(PATIENCE, "the node logs the refusal", || {
         node.log_text().contains("8192")
     });

@@ -197,7 +197,7 @@ impl Caller {
             draining: false,
             leaving: false,
             restarts: false,
-            unsteady: None,
+            unstable: None,
             disk: None,
             state: MemberState::Alive,
         }

@@ -71,7 +71,7 @@ fn a_node_with_another_secret_stays_alone() {
 }
 
 #[test]
-fn a_node_without_a_secret_is_refused_and_stays_alone() {
+fn a_node_without_a_secret_is_rejected_and_stays_alone() {
     let mut cluster = cluster_and_stranger(2);
     cluster.nodes[2].start();
     wait_until(PATIENCE, "n1 refuses the new node", || {
@@ -84,7 +84,7 @@ fn a_node_without_a_secret_is_refused_and_stays_alone() {
 }
 
 #[test]
-fn a_node_with_a_secret_and_one_without_refuse_each_other() {
+fn a_node_with_a_secret_and_one_without_reject_each_other() {
     let mut cluster = Cluster::reserve(2);
     give_secrets(&mut cluster, 0, &[secret("ours")]);
     cluster.start_in_order(&[0, 1]);
@@ -100,14 +100,14 @@ fn a_node_with_a_secret_and_one_without_refuse_each_other() {
 fn a_port_with_tls_does_not_answer_plain_grpc() {
     let cluster = cluster_and_stranger(1);
     let node = &cluster.nodes[0];
-    let refused = peer::runtime().block_on(async {
+    let rejected = peer::runtime().block_on(async {
         let mut client = peer::plain(node).await?;
         // The client may wait for ever if the node closes the connection before the client has sent anything.
         let answer = client.exchange(Caller::new("n9").exchange("n9"));
         let answer = tokio::time::timeout(PATIENCE, answer).await;
         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
     });
-    assert!(refused.is_err(), "the node answered without TLS");
+    assert!(rejected.is_err(), "the node answered without TLS");
     let mut stream = TcpStream::connect(node.peer).expect("the node listens");
     stream
         .set_read_timeout(Some(PATIENCE))

@@ -206,7 +206,7 @@ fn edits_and_deletes_reach_rows_and_readers() {
 }
 
 #[test]
-fn rights_and_hidden_history_hold_in_the_archive() {
+fn permissions_and_hidden_history_hold_in_the_archive() {
     let cluster =
         Cluster::reserve(1).with(&["--max-conversation-messages=5", "--max-room-messages=5"]);
     let issuer = Issuer::new("k");
@@ -228,8 +228,8 @@ fn rights_and_hidden_history_hold_in_the_archive() {
         outline(&around(&mut bob, 10, 5)),
         (vec![10, 11, 12], false, true)
     );
-    let refusal = bob.request(&json!({"type": "history", "id": "s", "stream": "room:secret"}));
-    assert!(refusal.to_string().contains("not_allowed"), "{refusal}");
+    let rejection = bob.request(&json!({"type": "history", "id": "s", "stream": "room:secret"}));
+    assert!(rejection.to_string().contains("not_allowed"), "{rejection}");
 }
 
 #[test]
@@ -280,8 +280,8 @@ fn without_the_database_messages_go_on_and_old_history_is_unreachable() {
         (&recent["messages"][0]["body"], &recent["more"]),
         (&json!(15), &json!(true))
     );
-    let refusal = page(&mut ann, 50, Some(&recent["messages"][0]));
-    assert!(refusal.to_string().contains("unreachable"), "{refusal}");
+    let rejection = page(&mut ann, 50, Some(&recent["messages"][0]));
+    assert!(rejection.to_string().contains("unreachable"), "{rejection}");
     assert_eq!(node.get_admin("/v1/rooms/r/messages").status, 503);
     assert_eq!(change(&mut ann, "delete", "d", "0"), "unreachable");
     assert_eq!(
@@ -343,7 +343,7 @@ fn an_id_names_a_new_row_after_the_dedupe_window_and_a_delete_takes_both() {
 }
 
 #[test]
-fn a_row_that_the_database_refuses_leaves_a_gap_and_a_full_database_does_not() {
+fn a_row_that_the_database_rejects_leaves_a_gap_and_a_full_database_does_not() {
     let Some((cluster, database)) = small(1, &[]) else {
         return;
     };

@@ -200,7 +200,7 @@ fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
 }
 
 #[test]
-fn a_delete_that_a_new_table_refuses_waits_and_its_text_does_not_come_back() {
+fn a_delete_that_a_new_table_rejects_waits_and_its_text_does_not_come_back() {
     const BODIES: &str = "SELECT body FROM ringpost_messages";
     let Some((cluster, _database, mut sql)) = started() else {
         return;

@@ -12,7 +12,7 @@ use crate::support::postgres::{PASSWORD, Postgres, Psql, relay_of, with_url};
 use crate::support::{Cluster, Signal};
 
 #[test]
-fn a_url_in_place_of_its_file_is_refused_without_its_password() {
+fn a_url_in_place_of_its_file_is_rejected_without_its_password() {
     let url = format!("postgres://app:{PASSWORD}@127.0.0.1/shop");
     let cluster = Cluster::reserve(1).with(&["--check", "--outbox", "--postgres-url-file", &url]);
     let output = cluster.nodes[0]

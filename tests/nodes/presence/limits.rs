@@ -30,14 +30,14 @@ fn race(cluster: &Cluster, user: &str) -> (Vec<Client>, Vec<Option<u16>>) {
             .map(|thread| thread.join().expect("the client connects"))
             .collect()
     });
-    let (mut welcomed, mut refused) = (Vec::new(), Vec::new());
+    let (mut welcomed, mut rejected) = (Vec::new(), Vec::new());
     for one in all {
         match one {
             Ok(client) => welcomed.push(client),
-            Err(code) => refused.push(code),
+            Err(code) => rejected.push(code),
         }
     }
-    (welcomed, refused)
+    (welcomed, rejected)
 }
 
 fn sessions(cluster: &Cluster, user: &str) -> usize {
@@ -51,13 +51,13 @@ fn sessions(cluster: &Cluster, user: &str) -> usize {
 }
 
 #[test]
-fn sessions_above_the_limit_are_refused_when_ten_open_at_once_at_all_nodes() {
+fn sessions_above_the_limit_are_rejected_when_ten_open_at_once_at_all_nodes() {
     let cluster = Cluster::of(3, &["--max-sessions-per-user", "3"]);
     for owner in 0..3 {
         let user = cluster.user_of(owner, "racer");
-        let (mut welcomed, refused) = race(&cluster, &user);
-        assert_eq!(welcomed.len(), 3, "{refused:?}");
-        assert_eq!(refused, [Some(4509); 7]);
+        let (mut welcomed, rejected) = race(&cluster, &user);
+        assert_eq!(welcomed.len(), 3, "{rejected:?}");
+        assert_eq!(rejected, [Some(4509); 7]);
         for client in &mut welcomed {
             client.assert_quiet_and_alive();
         }
@@ -66,15 +66,15 @@ fn sessions_above_the_limit_are_refused_when_ten_open_at_once_at_all_nodes() {
         wait_until(PATIENCE, "the session has ended", || {
             sessions(&cluster, &user) == 2
         });
-        let (more, refused) = race(&cluster, &user);
-        assert_eq!((more.len(), refused.len()), (1, 9));
+        let (more, rejected) = race(&cluster, &user);
+        assert_eq!((more.len(), rejected.len()), (1, 9));
     }
     for name in ["sessions_over_limit", "handshakes_refused"] {
         let nodes = cluster.nodes.iter();
-        let refused: u64 = nodes
+        let rejected: u64 = nodes
             .map(|node| node.metric(&format!("ringpost_{name}_total")))
             .sum();
-        assert_eq!(refused, 3 * (7 + 9), "{name}");
+        assert_eq!(rejected, 3 * (7 + 9), "{name}");
     }
 }
 
@@ -128,7 +128,7 @@ fn a_change_of_owner_closes_no_session_and_keeps_the_limit() {
 }
 
 #[test]
-fn requests_before_the_welcome_wait_and_are_dropped_if_the_session_is_refused() {
+fn requests_before_the_welcome_wait_and_are_dropped_if_the_session_is_rejected() {
     // The other node must not consider the stopped one dead.
     let flags = ["--max-sessions-per-user", "1", "--suspicion-timeout", "30s"];
     let mut cluster = Cluster::of(2, &flags);
@@ -178,7 +178,7 @@ fn follow(client: &mut Client, reason: &str) {
 }
 
 #[test]
-fn a_rolling_restart_refuses_no_session_of_users_at_their_limit() {
+fn a_rolling_restart_rejects_no_session_of_users_at_their_limit() {
     for limit in [1, 2] {
         let mut cluster = Cluster::of(3, &["--max-sessions-per-user", &limit.to_string()]);
         let users: Vec<_> = (0..3).map(|owner| cluster.user_of(owner, "user")).collect();
@@ -210,8 +210,8 @@ fn a_rolling_restart_refuses_no_session_of_users_at_their_limit() {
             wait_until(PATIENCE, "only the current sessions are left", || {
                 sessions(&cluster, user) == limit
             });
-            let (more, refused) = race(&cluster, user);
-            assert_eq!((more.len(), refused), (0, vec![Some(4509); 10]));
+            let (more, rejected) = race(&cluster, user);
+            assert_eq!((more.len(), rejected), (0, vec![Some(4509); 10]));
             for device in devices {
                 device.send_text(r#"{"type":"ping","id":"p"}"#);
                 assert_eq!(device.reply_to("p", PATIENCE)["type"], "pong");

@@ -124,7 +124,7 @@ fn a_full_room_drops_old_messages_and_accepts_new_ones() {
 }
 
 #[test]
-fn new_ids_above_the_dedupe_limit_are_refused_at_once_but_repeats_are_not() {
+fn new_ids_above_the_dedupe_limit_are_rejected_at_once_but_repeats_are_not() {
     let args = ["--max-room-dedupe-ids", "3", "--max-dedupe-ids", "9"];
     let cluster = Cluster::of(2, &args);
     for owner in 0..2 {
@@ -148,8 +148,8 @@ fn new_ids_above_the_dedupe_limit_are_refused_at_once_but_repeats_are_not() {
             assert_eq!(receipt["error"]["code"], "rate_limited", "{receipt}");
         }
     }
-    let refused = cluster.nodes[0].metric("ringpost_messages_over_room_rate_total");
-    assert_eq!(refused, 2 * 201);
+    let rejected = cluster.nodes[0].metric("ringpost_messages_over_room_rate_total");
+    assert_eq!(rejected, 2 * 201);
 }
 
 #[test]

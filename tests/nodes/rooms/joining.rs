@@ -97,14 +97,14 @@ fn a_session_may_join_a_limited_number_of_rooms() {
     let mut client = session_at(&cluster, 0, "ann");
     join(&mut client, "a");
     join(&mut client, "b");
-    let refused = join_many(&mut client, &named(&["c", "d"]));
-    assert_eq!(outcome(&refused), "not_allowed", "{refused}");
+    let rejected = join_many(&mut client, &named(&["c", "d"]));
+    assert_eq!(outcome(&rejected), "not_allowed", "{rejected}");
     // A request joins all its rooms or none. Rooms that the session is already in do not count again.
     assert!(present(&mut client, "c").is_empty());
     let receipt = join_many(&mut client, &named(&["a", "b", "c"]));
     assert_eq!(outcome(&receipt), "joined", "{receipt}");
-    let refused = ask(&mut client, json!({"type":"join","room":"d"}));
-    assert_eq!(outcome(&refused), "not_allowed", "{refused}");
+    let rejected = ask(&mut client, json!({"type":"join","room":"d"}));
+    assert_eq!(outcome(&rejected), "not_allowed", "{rejected}");
     leave(&mut client, "b");
     join(&mut client, "d");
     for (room, there) in [("a", true), ("b", false), ("c", true), ("d", true)] {
@@ -112,8 +112,8 @@ fn a_session_may_join_a_limited_number_of_rooms() {
     }
     // The limit is per session.
     join(&mut session_at(&cluster, 0, "ann"), "e");
-    let refused = join_many(&mut client, &named(&["a", "b", "c", "d"]));
-    assert_eq!(outcome(&refused), "too_large", "{refused}");
+    let rejected = join_many(&mut client, &named(&["a", "b", "c", "d"]));
+    assert_eq!(outcome(&rejected), "too_large", "{rejected}");
 }
 
 #[test]
@@ -138,8 +138,8 @@ fn a_session_may_join_a_thousand_rooms_by_default() {
             .all(|room| room["offset"].is_u64()),
         "{joined}"
     );
-    let refused = ask(&mut client, json!({"type":"join","room":"one more"}));
-    assert_eq!(outcome(&refused), "not_allowed", "{refused}");
+    let rejected = ask(&mut client, json!({"type":"join","room":"one more"}));
+    assert_eq!(outcome(&rejected), "not_allowed", "{rejected}");
     let mut sender = session_at(&cluster, 1, "eve");
     for room in &rooms {
         sender.send_json(&to_room(room, room, &json!(1)));
@@ -155,7 +155,7 @@ fn a_session_may_join_a_thousand_rooms_by_default() {
 }
 
 #[test]
-fn invalid_requests_are_refused_without_effect() {
+fn invalid_requests_are_rejected_without_effect() {
     let cluster = Cluster::of(1, &[]);
     let mut client = session_at(&cluster, 0, "ann");
     let long = "x".repeat(257);
@@ -175,8 +175,8 @@ fn invalid_requests_are_refused_without_effect() {
         json!({"type":"leave"}),
     ];
     for request in requests {
-        let refused = ask(&mut client, request);
-        assert_eq!(outcome(&refused), "bad_request", "{refused}");
+        let rejected = ask(&mut client, request);
+        assert_eq!(outcome(&rejected), "bad_request", "{rejected}");
     }
     assert!(present(&mut client, "a").is_empty());
     join(&mut client, &long[1..]);

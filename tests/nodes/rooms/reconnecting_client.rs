@@ -228,8 +228,8 @@ impl Shared {
         let mut client = loop {
             match Handshake::to(&url).try_connect().ok()? {
                 Ok(client) => break client,
-                Err(refusal) if refusal.status == 307 => {
-                    refusal.header("location")?.clone_into(&mut url);
+                Err(rejection) if rejection.status == 307 => {
+                    rejection.header("location")?.clone_into(&mut url);
                 }
                 Err(_) => return None,
             }

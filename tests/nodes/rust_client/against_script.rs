@@ -161,7 +161,7 @@ async fn a_move_keeps_the_old_connection_until_the_new_one_has_its_welcome() {
 }
 
 #[tokio::test]
-async fn after_a_move_the_new_node_decides_on_messages_that_the_old_one_refused() {
+async fn after_a_move_the_new_node_decides_on_messages_that_the_old_one_rejected() {
     let (old_server, new_server) = (Server::start().await, Server::start().await);
     let (client, mut old) = old_server.client(hasty("alice"), json!({})).await;
     connected(&client).await;
@@ -339,7 +339,7 @@ async fn a_gateway_cannot_end_the_client_but_a_node_can() {
         _ => None,
     })
     .await;
-    assert!(matches!(end, Error::Refused { status: 403, .. }), "{end}");
+    assert!(matches!(end, Error::Rejected { status: 403, .. }), "{end}");
 }
 
 #[tokio::test]
@@ -411,7 +411,7 @@ async fn dropping_the_last_handle_of_a_client_ends_its_connection() {
 }
 
 #[tokio::test]
-async fn invalid_options_are_refused_before_the_client_connects() {
+async fn invalid_options_are_rejected_before_the_client_connects() {
     let user = || Options::for_user("alice");
     let form = Client::connect("ftp://x", user()).await.unwrap_err();
     assert!(matches!(form, Error::Invalid(_)), "{form}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringpost::client::{Change, ChangeOptions, Changed, Client, Event, Message, MessageState};
-use ringpost::client::{Recipient, Rights, SendError, SendOptions, http};
+use ringpost::client::{Permissions, Recipient, SendError, SendOptions, http};
 
 use super::cluster::Cluster;
 use super::proxy::Proxy;
@@ -114,7 +114,7 @@ async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
         .await
         .unwrap();
     let first = &page.members[0];
-    assert_eq!((page.count, first.rights), (2, Rights::ReadWrite));
+    assert_eq!((page.count, first.permissions), (2, Permissions::ReadWrite));
     let rest = soon("the rest", bob.members("ticket", page.next.as_deref(), 1)).await;
     assert_ne!(rest.unwrap().members[0].user, first.user);
 }

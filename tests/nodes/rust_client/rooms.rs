@@ -133,11 +133,11 @@ async fn messages_to_everyone_reach_all_clients_if_clients_may_broadcast() {
 
     let cluster = Cluster::start().await;
     let alice = cluster.client("alice").await;
-    let refused = alice.send(&Recipient::Everyone, "all", SendOptions::default());
-    let refused = soon("the receipt", refused).await.unwrap_err();
+    let rejected = alice.send(&Recipient::Everyone, "all", SendOptions::default());
+    let rejected = soon("the receipt", rejected).await.unwrap_err();
     assert!(
-        matches!(&refused, SendError::Failed(failure) if !failure.retry),
-        "{refused}"
+        matches!(&rejected, SendError::Failed(failure) if !failure.retry),
+        "{rejected}"
     );
 }
 

@@ -91,15 +91,15 @@ fn the_admin_address_requires_tls_except_for_probes() {
     let admin = Admin::start();
     let node = admin.node();
     for path in ["/v1/cluster", "/metrics", "/"] {
-        let refused = node.get_admin(path);
-        assert_eq!(refused.status, 400, "{path}: {refused:?}");
-        assert!(refused.text().contains("use https://"), "{refused:?}");
+        let rejected = node.get_admin(path);
+        assert_eq!(rejected.status, 400, "{path}: {rejected:?}");
+        assert!(rejected.text().contains("use https://"), "{rejected:?}");
         assert_eq!(admin.connect().get(path).status, 200, "{path}");
     }
     let plain = node.admin.to_string();
     assert!(run(&["health", "--ready", "--node", &plain]).1);
-    let refused = http::call(node.admin, ("POST", "/v1/send"), &[], b"{}").unwrap();
-    assert_eq!(refused.status, 400, "{refused:?}");
+    let rejected = http::call(node.admin, ("POST", "/v1/send"), &[], b"{}").unwrap();
+    assert_eq!(rejected.status, 400, "{rejected:?}");
     drop(std::net::TcpStream::connect(node.admin).unwrap());
     wait_until(PATIENCE, "the failed handshake is counted", || {
         let metrics = admin.connect().get("/metrics").text();

@@ -138,8 +138,8 @@ fn questions_about_access_go_to_an_https_url_with_a_host_name() {
         alice.send_json(&json!({"type": "join", "id": id, "room": "lobby"}));
         alice.reply_to(id, PATIENCE)
     };
-    let refused = join("j1");
-    assert_eq!(refused["error"]["code"], "unreachable", "{refused}");
+    let rejected = join("j1");
+    assert_eq!(rejected["error"]["code"], "unreachable", "{rejected}");
     assert_eq!(node.metric("ringpost_access_unanswered_total"), 1);
     node.log_with("no connection to localhost:");
     write(&ca, &authority.pem());

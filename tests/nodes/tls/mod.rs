@@ -145,24 +145,24 @@ fn a_node_with_a_certificate_sends_clients_to_wss() {
 }
 
 #[test]
-fn plain_http_and_failed_tls_handshakes_are_refused_and_counted() {
+fn plain_http_and_failed_tls_handshakes_are_rejected_and_counted() {
     let served = Served::start(&[]);
     let node = served.node();
     let errors = || node.metric("ringpost_tls_errors_total");
     // Plain HTTP.
-    let refusal = http::get(node.listen, "/ws?user=alice").expect("an answer");
-    assert_eq!(refusal.status, 400);
+    let rejection = http::get(node.listen, "/ws?user=alice").expect("an answer");
+    assert_eq!(rejection.status, 400);
     assert!(
-        refusal.text().contains("use wss:// or https://"),
-        "{refusal:?}"
+        rejection.text().contains("use wss:// or https://"),
+        "{rejection:?}"
     );
     wait_until(PATIENCE, "the error is counted", || errors() == 1);
     // A client that offers only HTTP/2.
     let mut config = (*served.authority.client(rustls::DEFAULT_VERSIONS)).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let refusal = Secure::connect(node.listen, &config.into()).map(drop);
+    let rejection = Secure::connect(node.listen, &config.into()).map(drop);
     assert!(
-        refusal
+        rejection
             .unwrap_err()
             .to_string()
             .contains("NoApplicationProtocol")
@@ -301,8 +301,8 @@ fn the_rust_client_uses_tls_and_trusts_only_the_given_ca() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let mut options = Options::for_user("alice");
-        let refused = Client::connect(&node, options.clone()).await.unwrap_err();
-        assert!(matches!(refused, Error::Connect { .. }), "{refused}");
+        let rejected = Client::connect(&node, options.clone()).await.unwrap_err();
+        assert!(matches!(rejected, Error::Connect { .. }), "{rejected}");
         let roots = RootCertificates::from_pem(served.authority.pem().as_bytes());
         options.root_certificates = roots.unwrap();
         let alice = Client::connect(&node, options).await.unwrap();
@@ -326,7 +326,7 @@ fn the_rust_client_uses_tls_and_trusts_only_the_given_ca() {
 }
 
 #[test]
-fn invalid_certificate_and_key_files_are_refused_at_start() {
+fn invalid_certificate_and_key_files_are_rejected_at_start() {
     let cluster = Cluster::reserve(1);
     let authority = Authority::new();
     let good = authority.issue(cluster.ip);

@@ -58,7 +58,7 @@ fn send(client: &mut Client, to: &Value) -> Value {
 }
 
 #[track_caller]
-pub(super) fn assert_refused(reply: &Value, words: &str) {
+pub(super) fn assert_rejected(reply: &Value, words: &str) {
     assert_eq!(reply["error"]["code"], "not_allowed", "{reply}");
     assert_eq!(reply["error"]["retry"], false, "{reply}");
     let message = reply["error"]["message"].as_str().expect("a sentence");
@@ -66,7 +66,7 @@ pub(super) fn assert_refused(reply: &Value, words: &str) {
 }
 
 #[test]
-fn a_token_without_rights_allows_nothing_and_errors_name_the_missing_right() {
+fn a_token_without_permissions_allows_nothing_and_errors_name_the_missing_right() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &[]);
@@ -103,19 +103,19 @@ fn a_token_without_rights_allows_nothing_and_errors_name_the_missing_right() {
             r#""users":{"bob":"r"}"#,
         ),
     ] {
-        assert_refused(&ask(&mut alice, request), words);
+        assert_rejected(&ask(&mut alice, request), words);
     }
     let joined = ask(
         &mut alice,
         json!({"type": "join", "rooms": [{"room": "a"}, {"room": "b"}]}),
     );
-    assert_refused(&joined["rooms"][0], r#""rooms":{"a":"r"}"#);
-    assert_refused(&joined["rooms"][1], r#""rooms":{"b":"r"}"#);
+    assert_rejected(&joined["rooms"][0], r#""rooms":{"a":"r"}"#);
+    assert_rejected(&joined["rooms"][1], r#""rooms":{"b":"r"}"#);
     assert_eq!(cluster.nodes[0].metric("ringpost_not_allowed_total"), 9);
 }
 
 #[test]
-fn a_redirect_preserves_the_rights_of_the_token() {
+fn a_redirect_preserves_the_permissions_of_the_token() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -129,13 +129,13 @@ fn a_redirect_preserves_the_rights_of_the_token() {
     let mut client = Client::connect_following(&start);
     assert_eq!(client.expect("welcome")["node"], "n2");
     assert_eq!(join(&mut client, "ticket:1")["status"], "joined");
-    assert_refused(&join(&mut client, "other"), "other");
-    assert_refused(&send(&mut client, &json!({"room": "ticket:1"})), "ticket:1");
+    assert_rejected(&join(&mut client, "other"), "other");
+    assert_rejected(&send(&mut client, &json!({"room": "ticket:1"})), "ticket:1");
     assert_eq!(
         send(&mut client, &json!({"user": user}))["status"],
         "accepted"
     );
-    assert_refused(&send(&mut client, &json!({"user": "bob"})), "bob");
+    assert_rejected(&send(&mut client, &json!({"user": "bob"})), "bob");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_client_whose_claims_do_not_fit_into_a_ticket_is_not_redirected() {
 }
 
 #[test]
-fn a_new_token_changes_rights_at_once_and_ends_joins_that_it_does_not_allow() {
+fn a_new_token_changes_permissions_at_once_and_ends_joins_that_it_does_not_allow() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(2, &keys, &[]);
@@ -166,7 +166,7 @@ fn a_new_token_changes_rights_at_once_and_ends_joins_that_it_does_not_allow() {
     }
     let watch = json!({"type": "presence", "users": ["bob"], "subscribe": true});
     assert_eq!(ask(&mut alice, watch)["online"]["bob"], false);
-    assert_refused(&join(&mut alice, "c"), "c");
+    assert_rejected(&join(&mut alice, "c"), "c");
     let after = token(&issuer, "alice", &json!({"rooms": {"b": "r", "c": "r"}}));
     let renewed = ask(&mut alice, json!({"type": "auth", "token": after}));
     assert_eq!(renewed["status"], "accepted");
@@ -215,8 +215,8 @@ fn rules_have_priority_over_tokens_and_are_reloaded() {
         session(&cluster, 0, &issuer, "bob", &all),
     );
     let lobby = json!({"room": "lobby"});
-    assert_refused(&send(&mut alice, &lobby), "join it first");
-    assert_refused(&send(&mut bob, &lobby), "join it first");
+    assert_rejected(&send(&mut alice, &lobby), "join it first");
+    assert_rejected(&send(&mut bob, &lobby), "join it first");
     assert_eq!(join(&mut alice, "lobby")["status"], "joined");
     assert_eq!(send(&mut alice, &lobby)["status"], "accepted");
     let watch = json!({"type": "presence", "room": "lobby", "subscribe": true});
@@ -227,11 +227,11 @@ fn rules_have_priority_over_tokens_and_are_reloaded() {
     let ended = bob.find(PATIENCE, |message| message["type"] == "error");
     let message = ended.expect("the subscription ends")["message"].to_string();
     assert!(message.contains("see who is in"), "{message}");
-    assert_refused(&join(&mut bob, "lobby"), r#"join = "nobody""#);
+    assert_rejected(&join(&mut bob, "lobby"), r#"join = "nobody""#);
     cluster.write_rules("[[room]]");
     let errors = || cluster.nodes[0].metric("ringpost_key_reload_errors_total");
     wait_until(PATIENCE, "the broken file is counted", || errors() == 1);
-    assert_refused(&join(&mut bob, "lobby"), r#"join = "nobody""#);
+    assert_rejected(&join(&mut bob, "lobby"), r#"join = "nobody""#);
 }
 
 /// The questions that a backend has received.
@@ -337,7 +337,7 @@ fn start_with_backend(
 }
 
 #[test]
-fn no_refusal_is_final_while_the_memberships_of_the_user_are_unavailable() {
+fn no_rejection_is_final_while_the_memberships_of_the_user_are_unavailable() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let (address, _) =
@@ -399,7 +399,7 @@ fn a_rule_may_leave_the_decision_to_a_backend_whose_answers_are_cached() {
         (&json!("alice"), &json!("yes"))
     );
     assert_eq!(question["claims"]["team"], "red");
-    assert_refused(&join(&mut alice, "no"), "the backend refuses it");
+    assert_rejected(&join(&mut alice, "no"), "the backend refuses it");
     for room in ["odd", "silent"] {
         let reply = join(&mut alice, room);
         assert_eq!(reply["error"]["code"], "unreachable", "{reply}");
@@ -455,7 +455,7 @@ fn a_backend_answers_the_calls_of_clients() {
         (&reply["type"], &reply["body"]),
         (&json!("result"), &json!({"of": 3}))
     );
-    assert_refused(&call("closed"), "not today");
+    assert_rejected(&call("closed"), "not today");
     let nothing = call("nothing");
     assert_eq!(
         (&nothing["type"], &nothing["body"]),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::access::{
-    ask, asking, assert_left, assert_refused, backend, join, join_16, session, token,
+    ask, asking, assert_left, assert_rejected, backend, join, join_16, session, token,
 };
 use super::issuer::{Issuer, KeyFile, now};
 use super::{bearer, cluster, url, with_header};
@@ -81,33 +81,33 @@ fn a_subscription_token_opens_no_session_and_renews_none() {
     let cluster = cluster(1, &keys, &[]);
     let node = &cluster.nodes[0];
     let of_channel = token(&issuer, "alice", &json!({"channel": "news"}));
-    let refused = with_header(&url(node, ""), &of_channel).connect().err();
-    assert_eq!(refused.map(|response| response.status), Some(401));
+    let rejected = with_header(&url(node, ""), &of_channel).connect().err();
+    assert_eq!(rejected.map(|response| response.status), Some(401));
     let header = bearer(&of_channel);
     let located = http::get_with(node.listen, "/locate", &[("Authorization", &header)]);
     assert_eq!(located.expect("an answer").status, 401);
     let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
     let renewed = ask(&mut alice, json!({"type": "auth", "token": of_channel}));
-    assert_refused(&renewed, "the token of a subscription");
+    assert_rejected(&renewed, "the token of a subscription");
 }
 
 #[test]
-fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_refused() {
+fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_rejected() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--message-rate", "1", "--message-burst", "10"]);
-    let (_alice, subscribed, refused) = at_expiry(|exp| {
+    let (_alice, subscribed, rejected) = at_expiry(|exp| {
         let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
         let subscribed = command(&mut alice, &subscribe(&issuer, "paid", exp));
         let leave = json!({"id": 6, "unsubscribe": {"channel": "paid"}});
         alice.send_text(&format!("{}{leave}", "{\"id\":2}\n".repeat(15)));
-        let refused = alice
+        let rejected = alice
             .find(PATIENCE, |message| message["id"] == 6)
             .expect("a reply");
-        (alice, subscribed, refused)
+        (alice, subscribed, rejected)
     });
     assert!(subscribed["subscribe"].is_object(), "{subscribed}");
-    assert_eq!(refused["error"]["code"], 111);
+    assert_eq!(rejected["error"]["code"], 111);
     let is_out = || members(&cluster, "paid") == 0;
     wait_until(PATIENCE, "the subscription ends", is_out);
 }
@@ -181,8 +181,8 @@ fn rules_decide_about_the_claim_channels_and_nobody_stops_subscription_tokens() 
         json!({"channels": ["a", "b", "ask-no", "ask-yes", "shut"], "subs": {"shut2": {}}});
     let (mut alice, channels) = centrifuge(&cluster, &token(&issuer, "alice", &claims));
     assert_eq!(channels, ["#alice", "a", "ask-yes", "b"]);
-    let refused = command(&mut alice, &subscribe(&issuer, "shut", now() + 600));
-    assert_eq!(refused["error"]["code"], 103, "{refused}");
+    let rejected = command(&mut alice, &subscribe(&issuer, "shut", now() + 600));
+    assert_eq!(rejected["error"]["code"], 103, "{rejected}");
     // Channels that were refused are no change.
     let same = json!({"id": 5, "refresh": {"token": token(&issuer, "alice", &claims)}});
     assert!(command(&mut alice, &same)["refresh"].is_object());
@@ -223,7 +223,7 @@ fn allowing(
 }
 
 #[test]
-fn a_right_is_renewed_until_the_backend_refuses_it_while_clients_take_all_its_turns() {
+fn a_right_is_renewed_until_the_backend_rejects_it_while_clients_take_all_its_turns() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let (cluster, allows, asked) = allowing(&keys, 1000, r#"{"allow":false}"#);
@@ -289,9 +289,9 @@ fn new_tokens_of_other_users_hold_up_neither_renewals_nor_cached_answers() {
         let token = token(&issuer, user, claims);
         ask(client, json!({"type": "auth", "token": token}));
     };
-    let refused = json!({"team": "refused", "exp": now() + 600});
-    let mut bob = session(&cluster, 0, &issuer, "bob", &refused);
-    assert_refused(&join(&mut bob, "b"), "the backend refuses it");
+    let rejected = json!({"team": "refused", "exp": now() + 600});
+    let mut bob = session(&cluster, 0, &issuer, "bob", &rejected);
+    assert_rejected(&join(&mut bob, "b"), "the backend refuses it");
     auth(&mut bob, "bob", &json!({}));
     assert_eq!(join(&mut bob, "b")["status"], "joined");
     let mut others = ["u1", "u2", "u3", "u4", "u5", "u6"].map(|user| {
@@ -306,7 +306,7 @@ fn new_tokens_of_other_users_hold_up_neither_renewals_nor_cached_answers() {
     }
     wait_until(PATIENCE, "64 turns are taken", || count("silent") == 64);
     let before = count("renewed");
-    auth(&mut bob, "bob", &refused);
+    auth(&mut bob, "bob", &rejected);
     assert_left(&mut bob, "bob", "b", "the backend refuses it");
     wait_until(PATIENCE, "a right is renewed", || count("renewed") > before);
 }
@@ -398,6 +398,6 @@ fn closing_the_sessions_of_a_user_makes_every_node_forget_the_answers() {
     let closed = http::call(cluster.nodes[0].admin, close, &[], b"");
     assert_eq!(closed.expect("an answer").status, 200);
     for node in 0..2 {
-        assert_refused(&joins(node), "the backend refuses it");
+        assert_rejected(&joins(node), "the backend refuses it");
     }
 }

@@ -9,7 +9,7 @@ use std::thread;
 use ringpost::client::{self, Options};
 use serde_json::{Value, json};
 
-use super::access::{Asked, ask, assert_refused, backend, join};
+use super::access::{Asked, ask, assert_rejected, backend, join};
 use super::issuer::now;
 use super::{url, with_header};
 use crate::docs::snippets::{signed, taking_tokens};
@@ -90,7 +90,7 @@ fn with_cookie(cluster: &Cluster, cookie: &str) -> Handshake {
 fn status(handshake: &Handshake) -> u16 {
     handshake
         .connect()
-        .map_or_else(|refused| refused.status, |_| 101)
+        .map_or_else(|rejected| rejected.status, |_| 101)
 }
 
 fn welcomed(handshake: &Handshake) -> (Client, Value) {
@@ -315,7 +315,7 @@ fn what_a_rule_turns_off_is_not_available_to_centrifugos_clients() {
     }
     let (mut alice, _) = welcomed(&with_cookie(&cluster, "user=alice"));
     let presence = json!({"type": "presence", "room": "blind"});
-    assert_refused(&ask(&mut alice, presence), "nobody");
+    assert_rejected(&ask(&mut alice, presence), "nobody");
 }
 
 #[test]
@@ -341,7 +341,7 @@ fn an_anonymous_client_has_no_inbox_and_may_do_only_what_is_public() {
         json!({"type": "history", "stream": "inbox"}),
         json!({"type": "call", "method": "m", "body": 1}),
     ] {
-        assert_refused(&ask(&mut stranger, request), "anonymous");
+        assert_rejected(&ask(&mut stranger, request), "anonymous");
     }
     assert!(asked.lock().unwrap().is_empty());
 
@@ -349,7 +349,7 @@ fn an_anonymous_client_has_no_inbox_and_may_do_only_what_is_public() {
     let (mut alice, _) = welcomed(&Handshake::to(&never).header("Cookie", "user=alice"));
     let send =
         |qos| json!({"type": "send", "to": {"user": welcome["user"]}, "body": qos, "qos": qos});
-    assert_refused(&ask(&mut alice, send(1)), "no inbox");
+    assert_rejected(&ask(&mut alice, send(1)), "no inbox");
     assert_eq!(outcome(&ask(&mut alice, send(0))), "sent");
     assert_eq!(stranger.expect("message")["body"], 0);
     let body = send(1)
@@ -377,12 +377,12 @@ fn an_anonymous_client_has_no_inbox_and_may_do_only_what_is_public() {
         assert_eq!(outcome(&ask(&mut other, renewal)), "accepted");
     }
     let impostor = signed(json!({"sub": welcome["user"]}));
-    for refused in [
+    for rejected in [
         with_cookie(&cluster, "wrong"),
         with_header(&at, "wrong"),
         with_header(&at, &impostor),
     ] {
-        assert_eq!(status(&refused), 401);
+        assert_eq!(status(&rejected), 401);
     }
 }
 
@@ -414,7 +414,7 @@ fn a_subscription_to_presence_for_members_ends_when_the_session_leaves() {
     let (cluster, _) = logging_in(1, &[], by_cookie);
     let (mut alice, _) = welcomed(&with_cookie(&cluster, "user=alice"));
     let watch = json!({"type": "presence", "room": "club", "subscribe": true});
-    assert_refused(&ask(&mut alice, watch.clone()), "only members");
+    assert_rejected(&ask(&mut alice, watch.clone()), "only members");
     join(&mut alice, "club");
     assert_eq!(ask(&mut alice, watch)["type"], "presence");
     alice.send_json(&json!({"type": "leave", "id": "l", "room": "club"}));

@@ -90,7 +90,7 @@ fn a_token_is_accepted_in_the_header_the_subprotocol_and_the_query() {
 }
 
 #[test]
-fn invalid_tokens_are_refused_with_a_status_or_a_close_code() {
+fn invalid_tokens_are_rejected_with_a_status_or_a_close_code() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--jwt-audience", "chat"]);
@@ -121,16 +121,16 @@ fn invalid_tokens_are_refused_with_a_status_or_a_close_code() {
             &query
         };
         for target in ["/ws", "/locate"] {
-            let refused = if target == "/ws" {
+            let rejected = if target == "/ws" {
                 Handshake::to(&url(node, query)).connect().err().unwrap()
             } else {
                 node.get(&format!("{target}?{query}"))
             };
-            assert_eq!(refused.status, 401, "{word}: {refused:?}");
-            assert_eq!(refused.header("www-authenticate"), Some("Bearer"));
-            assert_eq!(refused.header("cache-control"), Some("no-store"));
-            assert!(refused.text().contains(word), "{refused:?}");
-            let shown = format!("{refused:?}");
+            assert_eq!(rejected.status, 401, "{word}: {rejected:?}");
+            assert_eq!(rejected.header("www-authenticate"), Some("Bearer"));
+            assert_eq!(rejected.header("cache-control"), Some("no-store"));
+            assert!(rejected.text().contains(word), "{rejected:?}");
+            let shown = format!("{rejected:?}");
             assert!(token.is_empty() || !shown.contains(token), "{shown}");
         }
         let framed = url(node, &format!("{query}&redirect=frame"));
@@ -260,8 +260,8 @@ fn a_draining_node_does_not_use_up_tickets() {
         cluster.nodes[1].get_admin("/readyz").status == 503
     });
     for _ in 0..2 {
-        let refusal = Client::connect(&to).expect_err("a draining node refuses the client");
-        assert_eq!(refusal.status, 503, "{refusal:?}");
+        let rejection = Client::connect(&to).expect_err("a draining node refuses the client");
+        assert_eq!(rejection.status, 503, "{rejection:?}");
     }
 }
 

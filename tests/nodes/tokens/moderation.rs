@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::access::{Asked, ask, assert_refused, backend, session, with_backend};
+use super::access::{Asked, ask, assert_rejected, backend, session, with_backend};
 use super::issuer::{Issuer, KeyFile};
 use crate::support::{Client, Cluster, PATIENCE};
 
@@ -96,21 +96,21 @@ fn request(fields: &Value) -> Value {
 }
 
 #[test]
-fn the_backend_allows_refuses_or_replaces_messages_and_edits() {
+fn the_backend_allows_rejects_or_replaces_messages_and_edits() {
     let mut chat = Moderated::start();
     let first = chat.request(&json!({"body": "hello"}))["id"].clone();
-    assert_refused(&chat.request(&json!({"body": "spam"})), "no spam");
+    assert_rejected(&chat.request(&json!({"body": "spam"})), "no spam");
     assert_eq!(chat.request(&json!({"body": "rude"}))["status"], "accepted");
     assert_eq!(
         chat.request(&json!({"body": "huge"}))["error"]["code"],
         "too_large"
     );
     let edit = |body| json!({"type": "edit", "target": first, "body": body});
-    assert_refused(&chat.request(&edit("spam")), "no spam");
+    assert_rejected(&chat.request(&edit("spam")), "no spam");
     assert_eq!(chat.stored(), ["hello", "***"]);
     chat.request(&edit("rude"));
     assert_eq!(chat.stored(), ["***", "***"]);
-    assert_refused(
+    assert_rejected(
         &chat.request(&json!({"to": {"user": "child"}, "body": "spam"})),
         "no spam",
     );
@@ -152,7 +152,7 @@ fn transient_messages_are_checked_like_stored_ones_unless_the_rule_leaves_them_o
         json!("everyone"),
     ] {
         let reply = chat.request(&json!({"to": to, "body": "spam", "qos": 0}));
-        assert_refused(&reply, "no spam");
+        assert_rejected(&reply, "no spam");
         let question = chat.questions().pop().expect("a question");
         assert_eq!((&question["to"], &question["qos"]), (&to, &json!(0)));
     }
@@ -169,21 +169,21 @@ fn transient_messages_are_checked_like_stored_ones_unless_the_rule_leaves_them_o
         let asked = chat.questions().len();
         chat.request(&json!({"to": to, "body": "spam", "qos": 0}));
         assert_eq!(chat.questions().len(), asked, "{to}");
-        assert_refused(&chat.request(&json!({"to": to, "body": "spam"})), "no spam");
+        assert_rejected(&chat.request(&json!({"to": to, "body": "spam"})), "no spam");
     }
 }
 
 #[test]
 fn a_client_cannot_get_text_past_the_backend_by_appends() {
     let mut chat = Moderated::start();
-    assert_refused(
+    assert_rejected(
         &chat.request(&json!({"body": "", "open": true})),
         "cannot grow",
     );
     let open = request(&json!({"from": "alice", "id": "m", "body": "sp", "open": true}));
     chat.cluster.nodes[0].call_admin("POST", "/v1/send", &open.to_string());
     let append = json!({"type": "append", "target": "m", "text": "am"});
-    assert_refused(&chat.request(&append), "cannot grow");
+    assert_rejected(&chat.request(&append), "cannot grow");
     assert_eq!(chat.stored(), ["sp"]);
 }
 
@@ -218,7 +218,7 @@ fn the_backend_sees_the_name_of_a_reaction_unless_it_is_taken_off() {
     chat.cluster.nodes[0].call_admin("POST", "/v1/send", &message.to_string());
     let react =
         |name, on| json!({"type": "react", "author": "bob", "target": "m", "name": name, "on": on});
-    assert_refused(&chat.request(&react("spam", true)), "no spam");
+    assert_rejected(&chat.request(&react("spam", true)), "no spam");
     assert_eq!(chat.request(&react("huge", true))["status"], "failed");
     for (name, on) in [("rude", true), ("nice", true), ("nice", false)] {
         assert_eq!(chat.request(&react(name, on))["status"], "accepted");

@@ -107,7 +107,7 @@ fn a_new_key_under_the_old_kid_gets_in_at_once_and_forgeries_cause_few_fetches()
 }
 
 #[test]
-fn strangers_cause_few_fetches_and_then_unknown_keys_are_refused_only_for_now() {
+fn strangers_cause_few_fetches_and_then_unknown_keys_are_rejected_only_for_now() {
     let (provider, known) = (Provider::start(), Issuer::new("known"));
     provider.publish(&[&known], LONG);
     let cluster = Cluster::of(1, &["--jwt-keys", &provider.url("/keys")]);
@@ -170,9 +170,9 @@ fn while_the_provider_fails_the_last_keys_work_also_after_a_restart() {
 
     provider.hang();
     assert_eq!(status(node, &unknown), 503);
-    let (mut refused, reply) = centrifuge(node, &unknown);
+    let (mut rejected, reply) = centrifuge(node, &unknown);
     assert_eq!(reply["error"]["temporary"], true, "{reply}");
-    assert_eq!(refused.read_to_close(PATIENCE).1, Some(1013));
+    assert_eq!(rejected.read_to_close(PATIENCE).1, Some(1013));
     let of_room = new.sign(&json!({"sub": "alice", "channel": "paid"}));
     for (id, name, fields) in [
         (2, "refresh", json!({"token": unknown})),

@@ -179,7 +179,7 @@ fn a_user_whose_events_get_no_answer_delays_few_other_users() {
 }
 
 #[test]
-fn an_event_refused_with_400_leaves_a_gap_and_the_others_are_sent() {
+fn an_event_rejected_with_400_leaves_a_gap_and_the_others_are_sent() {
     let held = Arc::new(AtomicBool::new(true));
     let holding = Arc::clone(&held);
     let (cluster, receiver) = cluster_and_receiver(2, &[MESSAGES], move |request| {

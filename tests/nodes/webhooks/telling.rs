@@ -84,7 +84,7 @@ fn a_killed_node_is_reported_and_one_that_drains_is_not() {
 }
 
 #[test]
-fn several_refusals_of_a_full_inbox_cause_one_event() {
+fn several_rejections_of_a_full_inbox_cause_one_event() {
     let flags = ["--max-inbox-messages=2", "--unread-after=1h"];
     let (cluster, receiver) = cluster_and_receiver(2, &flags, |_| 200);
     let bob = cluster.user_of(1, "bob");

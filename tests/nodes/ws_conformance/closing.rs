@@ -103,7 +103,7 @@ fn section_7_closes_are_answered_and_end_the_connection() {
 }
 
 #[test]
-fn section_7_valid_close_codes_are_echoed_and_others_refused() {
+fn section_7_valid_close_codes_are_echoed_and_others_rejected() {
     let mut cases = Vec::new();
     for code in [
         1000, 1001, 1002, 1003, 1007, 1008, 1009, 1010, 1011, 1012, 1013, 1014, 3000, 3999, 4000,

@@ -109,7 +109,7 @@ fn section_5_fragments_are_joined_with_control_frames_between_them() {
 }
 
 #[test]
-fn section_5_fragments_out_of_order_are_refused() {
+fn section_5_fragments_out_of_order_are_rejected() {
     let bad = |name, frames: &[ClientFrame], answers: &[(u8, &str)]| {
         fragmented(name, frames, answers, Some(PROTOCOL))
     };

@@ -6,7 +6,7 @@ use super::case::{
 use super::raw_ws::{BINARY, CLOSE, ClientFrame, LengthForm, PING, PONG, TEXT};
 
 #[test]
-fn section_3_reserved_bits_are_refused() {
+fn section_3_reserved_bits_are_rejected() {
     let mut cases = Vec::new();
     for rsv in 1..=7 {
         for opcode in [TEXT, BINARY, PING, PONG, CLOSE] {
@@ -31,7 +31,7 @@ fn section_3_reserved_bits_are_refused() {
 }
 
 #[test]
-fn section_4_reserved_opcodes_are_refused() {
+fn section_4_reserved_opcodes_are_rejected() {
     let mut cases = Vec::new();
     for opcode in (0x3..=0x7).chain(0xb..=0xf) {
         for payload in ["", "reserved opcode payload"] {
@@ -120,7 +120,7 @@ fn frames_need_a_mask_and_the_shortest_form_of_the_length() {
 }
 
 #[test]
-fn a_message_over_the_limit_is_refused_as_soon_as_a_header_announces_it() {
+fn a_message_over_the_limit_is_rejected_as_soon_as_a_header_announces_it() {
     let limit = MESSAGE_BYTES_MAX as u64;
     let announce = |length| ClientFrame::binary("").length(LengthForm::Bits64(length));
     let half = vec![0; MESSAGE_BYTES_MAX / 2];

@@ -61,7 +61,7 @@ const INVALID_UTF8_AT: [(&[u8], usize); 27] = [
 ];
 
 #[test]
-fn section_6_text_that_is_not_utf8_is_refused_at_once() {
+fn section_6_text_that_is_not_utf8_is_rejected_at_once() {
     let mut cases = Vec::new();
     for text in VALID_UTF8 {
         let name = text.escape_ascii();

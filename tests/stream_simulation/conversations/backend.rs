@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::error::Refusal;
+use ringpost::error::Rejection;
 use ringpost_chat::Data;
 use ringpost_messaging::conversations;
 use ringpost_messaging::subsystem::Caller;
@@ -192,6 +192,6 @@ fn update_for(user: usize, change: Change) -> MemberUpdate {
 }
 
 /// Returns a caller that tells `reply` whether the call has succeeded.
-fn caller<T>(reply: impl FnOnce(bool) + Send + Sync + 'static) -> Caller<Result<T, Refusal>> {
-    Caller::new(|result: Result<T, Refusal>| reply(result.is_ok()))
+fn caller<T>(reply: impl FnOnce(bool) + Send + Sync + 'static) -> Caller<Result<T, Rejection>> {
+    Caller::new(|result: Result<T, Rejection>| reply(result.is_ok()))
 }

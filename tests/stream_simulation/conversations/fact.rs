@@ -10,7 +10,7 @@ pub struct Fact {
     pub attempts: u32,
     pub is_confirmed: bool,
     /// It was refused, and no other attempt can take effect.
-    pub is_refused: bool,
+    pub is_rejected: bool,
 }
 
 impl Fact {
@@ -20,7 +20,7 @@ impl Fact {
             ended: u64::MAX,
             attempts: 0,
             is_confirmed: false,
-            is_refused: false,
+            is_rejected: false,
         }
     }
 

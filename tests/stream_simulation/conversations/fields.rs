@@ -55,7 +55,7 @@ impl Patch {
             self.fact.end(now, true);
         }
         // After a refusal, an earlier attempt may still be on its way.
-        self.fact.is_refused = !is_accepted && self.fact.attempts == 1;
+        self.fact.is_rejected = !is_accepted && self.fact.attempts == 1;
     }
 }
 
@@ -102,7 +102,7 @@ pub fn possible<V: Clone>(first: V, all: &[Assignment<V>], asked: u64, loss: Las
                 || keeps_order && later.client == *client && later_index > *index
         });
         // A partition that has lost the id of a request takes a late repeat for a new one.
-        !fact.is_refused && (!is_replaced || loss.is_since(fact.began))
+        !fact.is_rejected && (!is_replaced || loss.is_since(fact.began))
     };
     let staying = all.iter().enumerate().filter(stays);
     let first = holding().next().is_none().then_some(first);

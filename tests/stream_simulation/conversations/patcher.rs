@@ -222,7 +222,7 @@ impl World {
                 self.is_due_for_reaction(client, (room, message), began, code)
             }
             (_, None) => self.may_be_member(client, room, began),
-            (_, Some("not_allowed")) => self.may_be_refused(client, room, began),
+            (_, Some("not_allowed")) => self.may_be_rejected(client, room, began),
             _ => false,
         };
         if !is_due {
@@ -257,7 +257,7 @@ impl World {
                     && (is_archived || !room.amended.contains(&target));
                 !is_deleted && (has_own_right || self.may_be_member(client, number, began))
             }
-            Some("not_allowed") => !has_own_right && self.may_be_refused(client, number, began),
+            Some("not_allowed") => !has_own_right && self.may_be_rejected(client, number, began),
             Some("not_found") => {
                 !is_archived && room.may_drop && self.floor(Target::Room(number)) > 0
                     || loss.is_since(message.sent.began)

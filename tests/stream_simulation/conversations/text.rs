@@ -161,7 +161,8 @@ impl Message {
     }
 
     pub fn may_be_deleted(&self) -> bool {
-        self.deletion().is_some_and(|deletion| !deletion.is_refused)
+        self.deletion()
+            .is_some_and(|deletion| !deletion.is_rejected)
     }
 
     /// Returns whether the author may begin another change.
@@ -204,7 +205,7 @@ impl Message {
     /// Returns whether anybody but the author may have closed the message.
     pub fn may_be_cancelled(&self, now: u64, loss: LastLoss) -> bool {
         self.is_open
-            && (self.cancel.is_some_and(|cancel| !cancel.is_refused)
+            && (self.cancel.is_some_and(|cancel| !cancel.is_rejected)
                 || self.may_time_out(now, loss))
     }
 
@@ -229,7 +230,7 @@ impl Message {
         (asked, now): (u64, u64),
         loss: LastLoss,
     ) -> Result<(), WrongText> {
-        require(!self.sent.is_refused, WrongText::Impossible)?;
+        require(!self.sent.is_rejected, WrongText::Impossible)?;
         require(text.is_silent == self.is_silent, WrongText::Impossible)?;
         if text.state == "deleted" {
             return require(
@@ -258,7 +259,7 @@ impl Message {
             let Some((number, (Revision::Edit, fact))) = edit else {
                 return Err(WrongText::Impossible);
             };
-            require(!fact.is_refused, WrongText::Impossible)?;
+            require(!fact.is_rejected, WrongText::Impossible)?;
             require(number + 1 >= least, WrongText::Stale)?;
             // An edit without mentions keeps those of an earlier one, which may have been lost.
             let edited = self.edited_mentions.range(..=number).next_back();
@@ -288,7 +289,7 @@ impl Message {
         // The preview of a list has only the `text` of its parts, not their `head`.
         let is_own = self.has_parts || name(&text.body) == name(&self.first_word);
         require(
-            is_own && !self.sent.is_refused && text.mentions == self.mentions,
+            is_own && !self.sent.is_rejected && text.mentions == self.mentions,
             WrongText::Impossible,
         )
     }
@@ -317,8 +318,8 @@ impl Message {
             is_prefix && words.len() <= appends.len(),
             WrongText::Impossible,
         )?;
-        let has_refused = words.iter().any(|word| appends[*word].1.is_refused);
-        require(!has_refused, WrongText::Impossible)?;
+        let has_rejected = words.iter().any(|word| appends[*word].1.is_rejected);
+        require(!has_rejected, WrongText::Impossible)?;
         let is_finished = words
             .last()
             .is_some_and(|index| appends[*index].0 == Revision::Finish);
@@ -327,7 +328,7 @@ impl Message {
             "" => (!self.is_open || is_finished, !is_cancelled),
             "open" => (self.is_open && !is_finished, !is_cancelled),
             "cancelled" => (
-                self.is_open && self.cancel.is_some_and(|cancel| !cancel.is_refused),
+                self.is_open && self.cancel.is_some_and(|cancel| !cancel.is_rejected),
                 !is_finished,
             ),
             "timed_out" => (

@@ -101,7 +101,7 @@ impl World {
                     .is_member
         };
         let is_late = all.iter().any(has_lost_its_place);
-        self.excuse(Excuse::RefusalUnheard, is_late)
+        self.excuse(Excuse::RejectionUnheard, is_late)
     }
 
     /// Checks fields for somebody who has asked at `asked`.

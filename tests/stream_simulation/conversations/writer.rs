@@ -258,7 +258,7 @@ impl World {
             fact.end(now, true);
         }
         // After a refusal, an earlier attempt may still be on its way.
-        fact.is_refused = code.is_some() && fact.attempts == 1;
+        fact.is_rejected = code.is_some() && fact.attempts == 1;
         let (began, loss) = (fact.began, self.last_loss(Target::Room(write.room)));
         self.chat.devices[client]
             .writes
@@ -284,7 +284,7 @@ impl World {
     }
 
     /// Returns whether a client may be told that it is no member, for a request that began at `began`.
-    pub fn may_be_refused(&self, client: usize, room: usize, began: u64) -> bool {
+    pub fn may_be_rejected(&self, client: usize, room: usize, began: u64) -> bool {
         !self.is_known_member(client, room, began)
     }
 
@@ -317,9 +317,9 @@ impl World {
             (_, None) => has_own_right || self.may_be_member(client, write.room, began),
             (part, Some("not_allowed")) => {
                 let is_stored = part == Part::Send
-                    && message.sent.is_refused
+                    && message.sent.is_rejected
                     && self.has_place(Target::Room(write.room), write.message);
-                !has_own_right && !is_stored && self.may_be_refused(client, write.room, began)
+                !has_own_right && !is_stored && self.may_be_rejected(client, write.room, began)
             }
             (_, Some("inbox_full")) => room.may_drop,
             (Part::Revision(_) | Part::Cancel, Some("not_found")) => {

@@ -9,7 +9,7 @@ fn config() -> Config {
 }
 
 /// Asserts that the changed configuration is refused for `key`, with an error that contains `words`.
-fn refused(key: &str, words: &str, change: impl FnOnce(&mut Config)) {
+fn rejected(key: &str, words: &str, change: impl FnOnce(&mut Config)) {
     let mut config = config();
     change(&mut config);
     let error = config.check().expect_err(key);
@@ -30,52 +30,52 @@ fn address(text: &str) -> SocketAddr {
 #[test]
 fn user_checks_need_either_tokens_or_insecure_users() {
     accepted(|_| {});
-    refused("insecure-users", "--jwt-keys", |config| {
+    rejected("insecure-users", "--jwt-keys", |config| {
         config.insecure_users = false;
     });
-    refused("insecure-users", "keys", |config| {
+    rejected("insecure-users", "keys", |config| {
         config.users.jwt_keys = vec!["keys.json".into()];
     });
     accepted(|config| {
         config.insecure_users = false;
         config.users.jwt_secrets = vec!["secret".into()];
     });
-    refused("jwt-leeway", "at most 5m", |config| {
+    rejected("jwt-leeway", "at most 5m", |config| {
         config.users.leeway = Duration::from_secs(301);
     });
 }
 
 #[test]
 fn id_weight_and_threads_are_bounded() {
-    refused("cluster", "1 to 64", |config| config.cluster.clear());
-    refused("cluster", "control", |config| {
+    rejected("cluster", "1 to 64", |config| config.cluster.clear());
+    rejected("cluster", "control", |config| {
         config.cluster = "a\nb".into();
     });
-    refused("weight", "1 to 64", |config| config.weight = 0);
-    refused("threads", "1 to 1024", |config| config.threads = Some(0));
-    refused("weight", "1 to 64", |config| config.weight = 65);
+    rejected("weight", "1 to 64", |config| config.weight = 0);
+    rejected("threads", "1 to 1024", |config| config.threads = Some(0));
+    rejected("weight", "1 to 64", |config| config.weight = 65);
     accepted(|config| config.weight = Config::WEIGHT_MAX);
 }
 
 #[test]
 fn a_wildcard_address_needs_an_advertised_one() {
-    refused("listen", "--advertise-url", |config| {
+    rejected("listen", "--advertise-url", |config| {
         config.listen = address("0.0.0.0:1");
     });
-    refused("listen", "--advertise-url", |config| {
+    rejected("listen", "--advertise-url", |config| {
         config.listen = address("[::]:1");
     });
-    refused("peer-listen", "--advertise-peer", |config| {
+    rejected("peer-listen", "--advertise-peer", |config| {
         config.insecure_peers = true;
         config.peer_listen = address("0.0.0.0:1");
     });
-    refused("advertise-url", "wildcard", |config| {
+    rejected("advertise-url", "wildcard", |config| {
         config.advertise_url = Some("ws://0.0.0.0:1".into());
     });
-    refused("advertise-peer", "wildcard", |config| {
+    rejected("advertise-peer", "wildcard", |config| {
         config.advertise_peer = Some("0.0.0.0:1".into());
     });
-    refused("advertise-peer", "port", |config| {
+    rejected("advertise-peer", "port", |config| {
         config.advertise_peer = Some("127.0.0.1:0".into());
     });
     accepted(|config| {
@@ -93,13 +93,13 @@ fn a_wildcard_address_needs_an_advertised_one() {
 
 #[test]
 fn seeds_are_host_and_port() {
-    refused("seeds", "port is missing", |config| {
+    rejected("seeds", "port is missing", |config| {
         config.seeds = vec!["127.0.0.1".into()];
     });
-    refused("seeds", "host:port", |config| {
+    rejected("seeds", "host:port", |config| {
         config.seeds = vec!["http://a:1".into()];
     });
-    refused("seeds", "--insecure-peers", |config| {
+    rejected("seeds", "--insecure-peers", |config| {
         config.seeds = vec!["10.0.0.1:7101".into()];
     });
     accepted(|config| config.seeds = vec!["localhost:7101".into(), "ringpost.svc:7101".into()]);
@@ -107,13 +107,13 @@ fn seeds_are_host_and_port() {
 
 #[test]
 fn unauthenticated_addresses_need_insecure_peers_or_loopback() {
-    refused("peer-listen", "--insecure-peers", |config| {
+    rejected("peer-listen", "--insecure-peers", |config| {
         config.peer_listen = address("10.0.0.1:1");
     });
-    refused("advertise-peer", "--insecure-peers", |config| {
+    rejected("advertise-peer", "--insecure-peers", |config| {
         config.advertise_peer = Some("10.0.0.1:1".into());
     });
-    refused("admin-listen", "--insecure-peers", |config| {
+    rejected("admin-listen", "--insecure-peers", |config| {
         config.admin_listen = address("0.0.0.0:1");
     });
     accepted(|config| {
@@ -126,22 +126,22 @@ fn unauthenticated_addresses_need_insecure_peers_or_loopback() {
 #[test]
 fn the_failure_detector_has_time_for_an_answer() {
     let ms = Duration::from_millis;
-    refused("probe-timeout", "--probe-period", |config| {
+    rejected("probe-timeout", "--probe-period", |config| {
         config.gossip.probe_timeout = ms(250);
     });
-    refused("suspicion-timeout", "two probe periods, 500ms", |config| {
+    rejected("suspicion-timeout", "two probe periods, 500ms", |config| {
         config.gossip.suspicion_timeout = ms(499);
     });
     accepted(|config| config.gossip.suspicion_timeout = ms(500));
-    refused("probe-period", "1ms", |config| {
+    rejected("probe-period", "1ms", |config| {
         config.gossip.probe_period = Duration::ZERO;
     });
 }
 
 #[test]
 fn min_members_is_bounded() {
-    refused("min-members", "1 to 1024", |config| config.min_members = 0);
-    refused("min-members", "1 to 1024", |config| {
+    rejected("min-members", "1 to 1024", |config| config.min_members = 0);
+    rejected("min-members", "1 to 1024", |config| {
         config.min_members = 1025;
     });
     accepted(|config| config.min_members = 3);
@@ -149,15 +149,15 @@ fn min_members_is_bounded() {
 
 #[test]
 fn the_number_of_copies_is_bounded() {
-    refused("replicas", "1 to 5", |config| config.replicas = 0);
-    refused("replicas", "1 to 5", |config| config.replicas = 6);
-    refused("min-copies", "1 to --replicas, 2", |config| {
+    rejected("replicas", "1 to 5", |config| config.replicas = 0);
+    rejected("replicas", "1 to 5", |config| config.replicas = 6);
+    rejected("min-copies", "1 to --replicas, 2", |config| {
         config.min_copies = MinCopies::Fixed(0);
     });
-    refused("min-copies", "1 to --replicas, 2", |config| {
+    rejected("min-copies", "1 to --replicas, 2", |config| {
         config.min_copies = MinCopies::Fixed(3);
     });
-    refused("min-copies", "--replicas, 1", |config| {
+    rejected("min-copies", "--replicas, 1", |config| {
         config.replicas = 1;
         config.min_copies = MinCopies::Fixed(2);
     });
@@ -170,19 +170,19 @@ fn the_number_of_copies_is_bounded() {
 
 #[test]
 fn an_inbox_fits_one_message_and_a_node_fits_one_inbox() {
-    refused("max-inbox-messages", "at least 1", |config| {
+    rejected("max-inbox-messages", "at least 1", |config| {
         config.inbox.messages_max = 0;
     });
-    refused("max-inbox-bytes", "--max-message-bytes, 65536", |config| {
+    rejected("max-inbox-bytes", "--max-message-bytes, 65536", |config| {
         config.inbox.bytes_max = 65535;
     });
-    refused("max-user-node-share", "1 to 100", |config| {
+    rejected("max-user-node-share", "1 to 100", |config| {
         config.inbox.shares.user_of_node = 0;
     });
-    refused("max-user-inbox-share", "1 to 100", |config| {
+    rejected("max-user-inbox-share", "1 to 100", |config| {
         config.inbox.shares.user_of_inbox = 101;
     });
-    refused(
+    rejected(
         "max-node-inbox-bytes",
         "--max-inbox-bytes, 70000",
         |config| {
@@ -201,8 +201,8 @@ fn an_inbox_fits_one_message_and_a_node_fits_one_inbox() {
             config.inbox.dedupe_ids_max = if key == "max-dedupe-ids" { ids } else { 1 };
             config.room.dedupe_ids_max = if key == "max-dedupe-ids" { 1 } else { ids };
         };
-        refused(key, "1 to 1000000", |config| set(config, 0));
-        refused(key, "1 to 1000000", |config| set(config, 1_000_001));
+        rejected(key, "1 to 1000000", |config| set(config, 0));
+        rejected(key, "1 to 1000000", |config| set(config, 1_000_001));
         accepted(|config| set(config, 1_000_000));
     }
 }
@@ -210,13 +210,13 @@ fn an_inbox_fits_one_message_and_a_node_fits_one_inbox() {
 #[test]
 fn repeats_are_recognised_for_longer_than_clients_send_them() {
     let secs = Duration::from_secs;
-    refused(
+    rejected(
         "dedupe-window",
         "two request time-outs, 30s with a --request-timeout of 15s",
         |config| config.inbox.dedupe_window = secs(29),
     );
     accepted(|config| config.inbox.dedupe_window = secs(30));
-    refused("dedupe-window", "two request time-outs, 602s", |config| {
+    rejected("dedupe-window", "two request time-outs, 602s", |config| {
         config.limits.request_timeout = secs(301);
     });
 }
@@ -232,22 +232,22 @@ fn messages_are_stored_for_at_most_thirty_days() {
         ("dedupe-window", |i| &mut i.dedupe_window),
     ] {
         for wrong in [Duration::ZERO, month + Duration::from_millis(1)] {
-            refused(key, "1ms to 30d", |config| {
+            rejected(key, "1ms to 30d", |config| {
                 *field(&mut config.inbox) = wrong;
             });
         }
         accepted(|config| *field(&mut config.inbox) = month);
     }
-    refused("request-timeout", "24h", |config| {
+    rejected("request-timeout", "24h", |config| {
         config.limits.request_timeout = month;
     });
 }
 
 #[test]
-fn a_refused_duration_is_shown_in_the_largest_unit_that_divides_it() {
+fn a_rejected_duration_is_shown_in_the_largest_unit_that_divides_it() {
     for text in ["366d", "8761h", "525601m", "31536001s", "999ms", "0s"] {
         let time = crate::config::parse_duration(text).unwrap();
-        refused("max-absence", &format!("= {text}"), |config| {
+        rejected("max-absence", &format!("= {text}"), |config| {
             config.max_absence = Some(time);
         });
     }
@@ -255,22 +255,22 @@ fn a_refused_duration_is_shown_in_the_largest_unit_that_divides_it() {
 
 #[test]
 fn no_limit_is_zero() {
-    refused("rebalance-rate", "at least 1", |config| {
+    rejected("rebalance-rate", "at least 1", |config| {
         config.rebalance_rate = 0;
     });
-    refused("max-message-bytes", "at least 1", |config| {
+    rejected("max-message-bytes", "at least 1", |config| {
         config.limits.message_bytes_max = 0;
     });
-    refused("max-outbound-bytes", "at least", |config| {
+    rejected("max-outbound-bytes", "at least", |config| {
         config.limits.outbound_bytes_max = 0;
     });
-    refused("max-presence-users", "at least 1", |config| {
+    rejected("max-presence-users", "at least 1", |config| {
         config.limits.presence_users_max = 0;
     });
-    refused("max-pending-sends", "at least 1", |config| {
+    rejected("max-pending-sends", "at least 1", |config| {
         config.limits.pending_sends_max = 0;
     });
-    refused("locate-rate", "at least 1", |config| {
+    rejected("locate-rate", "at least 1", |config| {
         config.limits.locate_rate = 0;
     });
     for (key, field) in [
@@ -284,11 +284,11 @@ fn no_limit_is_zero() {
         ("heartbeat-timeout", |limits| &mut limits.heartbeat_timeout),
         ("request-timeout", |limits| &mut limits.request_timeout),
     ] {
-        refused(key, "1ms to 24h", |config| {
+        rejected(key, "1ms to 24h", |config| {
             *field(&mut config.limits) = Duration::ZERO;
         });
     }
-    refused("max-header-bytes", "8192", |config| {
+    rejected("max-header-bytes", "8192", |config| {
         config.limits.header_bytes_max = 8191;
     });
     accepted(|config| config.drain_timeout = Duration::ZERO);
@@ -296,7 +296,7 @@ fn no_limit_is_zero() {
 
 #[test]
 fn a_queue_fits_at_least_one_message() {
-    refused(
+    rejected(
         "max-outbound-bytes",
         "--max-message-bytes, 65536",
         |config| {
@@ -338,15 +338,15 @@ fn a_node_and_its_seeds_must_be_in_the_peer_networks() {
         config.advertise_peer = Some("n1.example:7101".into());
         config.peers.secret = Some("file".into());
     });
-    refused("peer-listen", "--peer-networks", |config| {
+    rejected("peer-listen", "--peer-networks", |config| {
         networks(config);
         config.peer_listen = address("[::1]:7101");
     });
-    refused("advertise-peer", "--insecure-peers", |config| {
+    rejected("advertise-peer", "--insecure-peers", |config| {
         networks(config);
         config.advertise_peer = Some("10.0.0.1:7101".into());
     });
-    refused("seeds", "not in --peer-networks", |config| {
+    rejected("seeds", "not in --peer-networks", |config| {
         networks(config);
         config.peers.secret = Some("file".into());
         config.seeds = vec!["10.0.0.1:7101".into()];
@@ -354,27 +354,27 @@ fn a_node_and_its_seeds_must_be_in_the_peer_networks() {
 }
 
 #[test]
-fn options_without_effect_are_refused() {
-    refused("tls-key", "--tls-cert", |config| {
+fn options_without_effect_are_rejected() {
+    rejected("tls-key", "--tls-cert", |config| {
         config.tls_key = Some("key".into());
     });
-    refused("peer-ca", "--peer-cert", |config| {
+    rejected("peer-ca", "--peer-cert", |config| {
         config.peers.ca = Some("ca".into());
     });
-    refused("webhook-secret-file", "no use", |config| {
+    rejected("webhook-secret-file", "no use", |config| {
         config.webhook.secret_file = Some("secret".into());
     });
-    refused("webhook-events", "at least 1", |config| {
+    rejected("webhook-events", "at least 1", |config| {
         config.webhook.url = Some("http://127.0.0.1:1/".into());
         config.webhook.events.clear();
     });
-    refused("webhook-queue-bytes", "--max-message-bytes", |config| {
+    rejected("webhook-queue-bytes", "--max-message-bytes", |config| {
         config.webhook.queue_bytes_max = 65_535;
     });
-    refused("webhook-timeout", "1ms", |config| {
+    rejected("webhook-timeout", "1ms", |config| {
         config.webhook.timeout = Duration::ZERO;
     });
-    refused("webhook-retry-for", "24h", |config| {
+    rejected("webhook-retry-for", "24h", |config| {
         config.webhook.retry_for = 25 * DAY;
     });
 }

@@ -137,7 +137,7 @@ mod tests {
     fn an_increase_counts_until_it_leaves_the_window() {
         let mut node = Node::ready();
         for _ in 0..2 {
-            node.counters.disk_errors.add();
+            node.counters.disk_errors.inc();
             assert_eq!(node.after(10)[0].name, "RingpostDiskErrors");
             assert!(node.after(1).is_empty());
         }
@@ -157,9 +157,9 @@ mod tests {
             let mut node = Node::ready();
             node.readings.members_alive = 3;
             node.readings.links_connected = 2;
-            node.counters.slow_readers.add_many(30);
-            node.counters.unauthorized.add_many(300);
-            node.counters.unknown.add();
+            node.counters.slow_readers.inc_by(30);
+            node.counters.unauthorized.inc_by(300);
+            node.counters.unknown.inc();
             node.gauges.key_urls_failing.replace(0, 1);
             let timings = &node.timings;
             for durations in [&timings.hop, &timings.replication, &timings.receipts[1]] {
@@ -175,8 +175,8 @@ mod tests {
         check("not ready", |node| node.readings.ready = false);
         check("a majority", |node| node.readings.has_majority = false);
         check("cannot pass", |node| node.readings.members_suspect = 1);
-        check("peer address", |node| node.counters.peer_tls_errors.add());
-        check("unreachable", |node| node.counters.unreachable.add());
+        check("peer address", |node| node.counters.peer_tls_errors.inc());
+        check("unreachable", |node| node.counters.unreachable.inc());
         check("between nodes are slow: 1 in 100 takes over 1 s", |node| {
             node.timings.hop.record(SLOW);
         });
@@ -184,8 +184,8 @@ mod tests {
         check("its queue has 1", |node| {
             node.gauges.webhook_queued.replace(0, 1);
         });
-        check("too slowly", |node| node.counters.slow_readers.add());
-        check("many tokens", |node| node.counters.unauthorized.add());
-        check("cannot fetch", |node| node.counters.key_fetch_errors.add());
+        check("too slowly", |node| node.counters.slow_readers.inc());
+        check("many tokens", |node| node.counters.unauthorized.inc());
+        check("cannot fetch", |node| node.counters.key_fetch_errors.inc());
     }
 }

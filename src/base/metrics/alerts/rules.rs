@@ -300,8 +300,8 @@ fn link_down(query: &mut Query) -> Option<Finding> {
 }
 
 fn peers_refused(query: &mut Query) -> Option<Finding> {
-    let refused = query.rate("ringpost_peers_refused_total");
-    above(refused + query.rate("ringpost_peer_tls_errors_total"), 0.0)
+    let rejected = query.rate("ringpost_peers_refused_total");
+    above(rejected + query.rate("ringpost_peer_tls_errors_total"), 0.0)
 }
 
 fn messages_fail(query: &mut Query) -> Option<Finding> {

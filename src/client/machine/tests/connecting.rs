@@ -76,17 +76,17 @@ fn a_new_client_retries_for_5_s_while_a_load_balancer_has_no_node() {
         let mut script = Script::of(&["a:1"], |_| {});
         let start = script.now;
         let first = script.connects_to("a:1");
-        script.input(first, Input::Ended(refusal(status)));
+        script.input(first, Input::Ended(rejection(status)));
         script.pass_to_deadline();
         let mut next = script.connects_to("a:1");
         while script.now < start + 5 * SECOND {
-            script.input(next, Input::Ended(refusal(status)));
+            script.input(next, Input::Ended(rejection(status)));
             script.pass_to_deadline();
             next = script.connects_to("a:1");
         }
         assert_eq!(script.end(), None);
-        script.input(next, Input::Ended(refusal(status)));
-        assert_eq!(script.end(), Some(&refusal(status)));
+        script.input(next, Input::Ended(rejection(status)));
+        assert_eq!(script.end(), Some(&rejection(status)));
     }
 }
 
@@ -206,26 +206,26 @@ fn after_a_lost_connection_the_client_resumes_through_its_own_nodes() {
 }
 
 #[test]
-fn only_a_permanent_refusal_ends_the_client() {
+fn only_a_permanent_rejection_ends_the_client() {
     for (status, again) in [(401, false), (404, true), (429, true), (503, true)] {
         let (mut script, connection) = Script::welcomed(|_| {});
         script.broken(connection);
         script.pass_to_deadline();
         let next = script.connects_to("a:1");
-        script.input(next, Input::Ended(refusal(status)));
+        script.input(next, Input::Ended(rejection(status)));
         assert_eq!(script.end().is_none(), again, "{status}");
     }
 }
 
 #[test]
-fn a_client_with_a_refused_ticket_returns_to_its_own_nodes() {
+fn a_client_with_a_rejected_ticket_returns_to_its_own_nodes() {
     let (mut script, connection) = Script::welcomed(|_| {});
     script.broken(connection);
     script.pass_to_deadline();
     let next = script.connects_to("a:1");
     script.redirected(next, "//b:2/ws?ticket=spent");
     let next = script.connects_to("b:2");
-    script.input(next, Input::Ended(refusal(401)));
+    script.input(next, Input::Ended(rejection(401)));
     assert_eq!(script.end(), None);
     script.pass_to_deadline();
     script.connects_to("a:1");

@@ -102,9 +102,9 @@ impl Member {
         self.gets(&reply);
     }
 
-    fn refuse(&mut self, request: &Value, retry: bool) {
+    fn reject(&mut self, request: &Value, retry: bool) {
         let id = request["id"].as_str().unwrap();
-        self.script.refused(self.connection, id, retry);
+        self.script.rejected(self.connection, id, retry);
     }
 
     /// Answers the request for the list, and returns it.
@@ -207,7 +207,7 @@ fn the_list_is_read_to_its_end_and_again_while_rooms_are_unavailable() {
     let mut member = Member::new();
     member.reconnect();
     let request = member.request("rooms");
-    member.refuse(&request, true);
+    member.reject(&request, true);
     member.list(json!({"rooms": [], "unavailable": ["r"], "next": "n"}));
     assert_eq!(member.list(json!({"rooms": []}))["after"], "n");
     member.script.pass(SECOND);
@@ -217,17 +217,17 @@ fn the_list_is_read_to_its_end_and_again_while_rooms_are_unavailable() {
 }
 
 #[test]
-fn history_that_is_gone_or_refused_is_a_gap() {
+fn history_that_is_gone_or_rejected_is_a_gap() {
     let mut member = Member::new();
     member.reconnect();
     member.list(json!({"rooms": [listed("r", 0, 9)]}));
     let request = member.asks_since(4);
-    member.refuse(&request, true);
+    member.reject(&request, true);
     let request = member.asks_since(4);
     let page = json!({"epoch": "e", "offset": 8, "messages": [message("r", 8)], "more": true, "recovered": false});
     member.answer(&request, page);
     let request = member.asks_since(8);
-    member.refuse(&request, false);
+    member.reject(&request, false);
     member.gets(&message("r", 10));
     assert_eq!(member.entries(), "gap m8 gap m10");
 }
@@ -346,7 +346,7 @@ fn a_rejoin_loses_no_change_although_the_client_knows_of_no_membership() {
 }
 
 #[test]
-fn skipped_entries_follow_the_gap_if_the_history_is_refused() {
+fn skipped_entries_follow_the_gap_if_the_history_is_rejected() {
     let mut member = Member::new();
     member.reconnect();
     member.gets(&message("r", 7));
@@ -356,11 +356,11 @@ fn skipped_entries_follow_the_gap_if_the_history_is_refused() {
     member.gets(&changed(8));
     let requests = member.requests();
     member.answer(&requests[0], json!({"rooms": [listed("r", 0, 8)]}));
-    member.refuse(&requests[1], false);
+    member.reject(&requests[1], false);
     member.gets(&appended(9));
     assert_eq!(member.entries(), "gap m7 c8 a9");
     let request = member.asks_since(2);
-    member.refuse(&request, false);
+    member.reject(&request, false);
     assert_eq!(member.entries(), "gap m3");
 }
 
@@ -448,7 +448,7 @@ fn rooms_with_live_entries_catch_up_before_quiet_ones() {
 }
 
 #[test]
-fn a_change_of_rights_costs_no_request_and_loses_nothing() {
+fn a_change_of_permissions_costs_no_request_and_loses_nothing() {
     let mut member = Member::new();
     member.is_added("r", 4);
     assert!(member.requests().is_empty());

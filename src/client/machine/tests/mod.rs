@@ -325,8 +325,8 @@ fn connect_error() -> Error {
     }
 }
 
-fn refusal(status: u16) -> Error {
-    Error::Refused {
+fn rejection(status: u16) -> Error {
+    Error::Rejected {
         node: "a:1".parse().unwrap(),
         status,
         answer: status.to_string(),

@@ -151,7 +151,7 @@ fn a_late_failure_does_not_settle_a_request_that_waits_for_a_connection() {
 }
 
 #[test]
-fn a_query_refused_on_the_old_connection_is_answered_on_the_new_one() {
+fn a_query_rejected_on_the_old_connection_is_answered_on_the_new_one() {
     let (mut script, old, new) = moving();
     let number = script.request("p", true);
     script.welcome(new, "n2");
@@ -176,7 +176,7 @@ fn a_client_whose_node_closes_early_moves_at_once() {
 #[test]
 fn after_a_failed_move_the_client_stays_and_asks_its_own_nodes() {
     let (mut script, old, new) = moving();
-    script.input(new, Input::Ended(refusal(401)));
+    script.input(new, Input::Ended(rejection(401)));
     script.pass(Duration::ZERO);
     let next = script.connects_to("a:1");
     script.input(next, Input::Ended(connect_error()));

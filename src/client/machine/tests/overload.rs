@@ -41,7 +41,7 @@ impl Script {
     }
 
     /// Takes the failures of requests. Drops other outputs.
-    fn refusals(&mut self) -> Vec<Failure> {
+    fn rejections(&mut self) -> Vec<Failure> {
         let failure = |(_, outcome)| match outcome {
             Err(SendError::Failed(failure)) => *failure,
             other => panic!("{other:?}"),
@@ -51,7 +51,7 @@ impl Script {
 
     /// Refuses a handshake with 503 and `Retry-After`.
     fn turned_away(&mut self, connection: ConnectionId) {
-        let error = Error::Refused {
+        let error = Error::Rejected {
             node: "a:1".parse().unwrap(),
             status: 503,
             answer: String::new(),
@@ -62,7 +62,7 @@ impl Script {
 }
 
 #[test]
-fn refused_sends_are_repeated_after_the_wait_in_their_order_and_in_a_growing_window() {
+fn rejected_sends_are_repeated_after_the_wait_in_their_order_and_in_a_growing_window() {
     let (mut script, connection) = Script::sending(&["a", "b", "c"]);
     script.overloaded(connection, "a");
     script.try_request("d", RequestKind::AtLeastOnce).unwrap();
@@ -81,7 +81,7 @@ fn refused_sends_are_repeated_after_the_wait_in_their_order_and_in_a_growing_win
 }
 
 #[test]
-fn the_wait_is_random_and_further_refusals_do_not_draw_it_again() {
+fn the_wait_is_random_and_further_rejections_do_not_draw_it_again() {
     let now = Instant::now();
     let mut pace = Pace::default();
     pace.pause(now, NAMED, 0.5);
@@ -92,7 +92,7 @@ fn the_wait_is_random_and_further_refusals_do_not_draw_it_again() {
 }
 
 #[test]
-fn a_repeat_waits_for_later_sends_that_may_yet_be_refused_and_not_for_earlier_ones() {
+fn a_repeat_waits_for_later_sends_that_may_yet_be_rejected_and_not_for_earlier_ones() {
     let (mut script, connection) = Script::sending(&["slow", "a", "b"]);
     script.overloaded(connection, "a");
     script.pass(LONGEST);
@@ -103,20 +103,20 @@ fn a_repeat_waits_for_later_sends_that_may_yet_be_refused_and_not_for_earlier_on
 }
 
 #[test]
-fn a_refusal_without_a_time_goes_to_the_program_and_holds_nothing_back() {
+fn a_rejection_without_a_time_goes_to_the_program_and_holds_nothing_back() {
     let (mut script, connection) = Script::sending(&["a"]);
     script.failed(connection, "a", "rate_limited");
-    assert_eq!(script.refusals()[0].retry_after_ms, None);
+    assert_eq!(script.rejections()[0].retry_after_ms, None);
     script.request("b", true);
     assert_eq!(script.texts(), ["b"]);
 }
 
 #[test]
-fn a_client_that_does_not_repeat_reports_the_refusal_and_holds_nothing_back() {
+fn a_client_that_does_not_repeat_reports_the_rejection_and_holds_nothing_back() {
     let (mut script, connection) = Script::welcomed(|options| options.wait_out_overload = false);
     script.request("a", true);
     script.overloaded(connection, "a");
-    assert_eq!(script.refusals()[0].retry_after_ms, Some(8000));
+    assert_eq!(script.rejections()[0].retry_after_ms, Some(8000));
     script.request("b", true);
     assert_eq!(script.texts(), ["b"]);
 }
@@ -126,7 +126,7 @@ fn a_transient_message_fails_and_acks_are_written_during_the_wait() {
     let (mut script, connection) = Script::sending(&[]);
     script.request("transient", false);
     script.overloaded(connection, "transient");
-    assert_eq!(script.refusals()[0].retry_after_ms, Some(8000));
+    assert_eq!(script.rejections()[0].retry_after_ms, Some(8000));
     script.request("a", true);
     script.message(connection, "m", Some(1));
     script.events();
@@ -137,7 +137,7 @@ fn a_transient_message_fails_and_acks_are_written_during_the_wait() {
 }
 
 #[test]
-fn a_new_connection_gets_all_waiting_requests_and_a_refused_attempt_leaves_no_doubt() {
+fn a_new_connection_gets_all_waiting_requests_and_a_rejected_attempt_leaves_no_doubt() {
     let (mut script, first) = Script::sending(&["a", "b"]);
     script.overloaded(first, "a");
     script.request("c", true);
@@ -150,18 +150,18 @@ fn a_new_connection_gets_all_waiting_requests_and_a_refused_attempt_leaves_no_do
     script.pass(LONGEST);
     script.failed(second, "a", "inbox_full");
     script.failed(second, "b", "inbox_full");
-    let failures = script.refusals();
+    let failures = script.rejections();
     assert_eq!((failures[0].definite, failures[1].definite), (true, false));
 }
 
 #[test]
-fn the_program_gets_the_refusal_if_the_client_is_closed_before_the_repeat() {
+fn the_program_gets_the_rejection_if_the_client_is_closed_before_the_repeat() {
     let (mut script, connection) = Script::sending(&["a"]);
     script.overloaded(connection, "a");
     script.machine.close(script.now);
     script.pass_to_deadline();
     assert_eq!(script.end(), Some(&Error::ByProgram));
-    let failure = &script.refusals()[0];
+    let failure = &script.rejections()[0];
     assert_eq!(
         (failure.retry_after_ms, failure.definite),
         (Some(8000), true)
@@ -176,7 +176,7 @@ fn a_join_is_not_repeated_behind_the_leave_that_has_ended_it() {
     script.leave("l", "left");
     script.overloaded(connection, "j1");
     script.overloaded(connection, "j2");
-    assert_eq!(script.refusals().len(), 1);
+    assert_eq!(script.rejections().len(), 1);
     script.text(connection, r#"{"type":"receipt","id":"l","status":"left"}"#);
     script.pass(LONGEST);
     assert_eq!(script.fields("id"), ["j2"]);
@@ -203,7 +203,7 @@ fn the_requests_of_the_client_itself_wait_too_and_the_program_hears_nothing_of_i
 }
 
 #[test]
-fn after_a_refused_handshake_other_nodes_are_asked_at_once_and_that_one_after_its_time() {
+fn after_a_rejected_handshake_other_nodes_are_asked_at_once_and_that_one_after_its_time() {
     let mut script = Script::of(&["a:1", "b:2"], |options| options.keep_trying = true);
     let (started, first) = (script.now, script.connects_to("a:1"));
     script.turned_away(first);

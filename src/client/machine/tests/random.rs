@@ -72,7 +72,7 @@ struct World {
     /// Ids of requests that the server has accepted, with or without a receipt.
     taken: HashSet<u32>,
     /// Ids of requests that the server has refused at least once.
-    refused: HashSet<u32>,
+    rejected: HashSet<u32>,
     /// Ids of requests that failed definitely.
     definite: HashSet<u32>,
 }
@@ -105,7 +105,7 @@ impl World {
             first_read: Vec::new(),
             read_once: HashSet::new(),
             taken: HashSet::new(),
-            refused: HashSet::new(),
+            rejected: HashSet::new(),
             definite: HashSet::new(),
         };
         let number = world.script.join("join", "r", Some(0));
@@ -156,7 +156,7 @@ impl World {
                 Output::Settle(number, outcome) => {
                     assert!(self.settled.insert(number), "{number} settled twice");
                     let (id, repeatable) = self.requests[&number];
-                    let excused = !repeatable || self.refused.contains(&id);
+                    let excused = !repeatable || self.rejected.contains(&id);
                     assert!(outcome.is_ok() || excused, "{id}: {outcome:?}");
                     if outcome.is_err_and(|error| error.is_definite()) {
                         self.definite.insert(id);
@@ -338,7 +338,7 @@ impl World {
                 json!({"type": "receipt", "id": id, "status": "left"})
             }
             "rooms" | "history" if self.random.random_bool(0.1) => {
-                return self.script.refused(connection, id, true);
+                return self.script.rejected(connection, id, true);
             }
             "rooms" => {
                 // A client that has had no list on its first connection can only begin at the read position.
@@ -349,7 +349,7 @@ impl World {
                 self.chat.list(id, top, &self.peers[&connection].in_chat)
             }
             "history" if self.setting == Setting::NoHistory => {
-                return self.script.refused(connection, id, false);
+                return self.script.rejected(connection, id, false);
             }
             "history" => {
                 let since = request["since"]["offset"].as_u64().unwrap();
@@ -391,7 +391,7 @@ impl World {
             self.first_read.push(id);
         }
         if self.random.random_bool(0.1) {
-            self.refused.insert(id);
+            self.rejected.insert(id);
             self.script
                 .failed(connection, &id.to_string(), "unreachable");
             return;

@@ -29,7 +29,7 @@ impl Script {
         self.text(connection, &text);
     }
 
-    pub(super) fn refused(&mut self, connection: ConnectionId, id: &str, retry: bool) {
+    pub(super) fn rejected(&mut self, connection: ConnectionId, id: &str, retry: bool) {
         let text = format!(
             r#"{{"type":"receipt","id":"{id}","status":"failed","error":{{"code":"x","message":"x","retry":{retry}}}}}"#
         );
@@ -300,7 +300,7 @@ fn only_the_new_connection_settles_a_join_during_a_move() {
     let new = script.connects_to("b:2");
     script.welcome(new, "n2");
     assert_eq!(id_of(&script.one_write(new)), "j");
-    script.refused(old, "j", true);
+    script.rejected(old, "j", true);
     assert_eq!(script.outputs(), []);
     // Later messages on the old connection are ignored.
     script.joined(old, "j", 3);
@@ -361,7 +361,7 @@ fn a_room_that_the_client_loses_is_reported_and_not_rejoined() {
 }
 
 #[test]
-fn after_a_refused_rejoin_a_room_is_retried_or_dropped() {
+fn after_a_rejected_rejoin_a_room_is_retried_or_dropped() {
     let (mut script, first) = in_a_room();
     script.join("j2", "a", None);
     script.joined(first, "j2", 1);
@@ -385,7 +385,7 @@ fn after_a_refused_rejoin_a_room_is_retried_or_dropped() {
     let asked = script.one_write(second);
     assert_eq!(asked_rooms(&asked), rooms(&[("r", 4)]));
     // A refusal of the whole list has the same effect.
-    script.refused(second, &id_of(&asked), true);
+    script.rejected(second, &id_of(&asked), true);
     assert_eq!(script.events().len(), 1);
     script.pass(5 * SECOND);
     let asked = script.one_write(second);
@@ -510,7 +510,7 @@ fn a_failed_join_is_reported_and_a_joined_room_is_rejoined() {
     let (mut script, first) = Script::welcomed(|_| {});
     let number = script.join("j", "r", None);
     script.outputs();
-    script.refused(first, "j", true);
+    script.rejected(first, "j", true);
     let outputs = script.outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Err(SendError::Failed(_)))] if *n == number),
@@ -521,7 +521,7 @@ fn a_failed_join_is_reported_and_a_joined_room_is_rejoined() {
 
     let (mut script, first) = in_a_room();
     script.join("j2", "r", None);
-    script.refused(first, "j2", true);
+    script.rejected(first, "j2", true);
     script.outputs();
     script.pass(5 * SECOND);
     let asked = script.one_write(first);

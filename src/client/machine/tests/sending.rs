@@ -188,28 +188,28 @@ fn the_end_fails_all_requests_and_tells_which_were_never_sent() {
     let waits = script.request("2", false);
     script.pass_to_deadline();
     let second = script.connects_to("a:1");
-    script.input(second, Input::Ended(refusal(403)));
+    script.input(second, Input::Ended(rejection(403)));
     assert_eq!(
         script.outputs(),
         [
-            Output::Settle(written, Err(SendError::Unknown(refusal(403)))),
-            Output::Settle(waits, Err(SendError::NotSent(refusal(403)))),
+            Output::Settle(written, Err(SendError::Unknown(rejection(403)))),
+            Output::Settle(waits, Err(SendError::NotSent(rejection(403)))),
         ]
     );
-    assert_eq!(script.events().last(), Some(&Event::Ended(refusal(403))));
+    assert_eq!(script.events().last(), Some(&Event::Ended(rejection(403))));
     let after = script.try_request("3", RequestKind::Other);
-    assert_eq!(after, Err(SendError::NotSent(refusal(403))));
+    assert_eq!(after, Err(SendError::NotSent(rejection(403))));
 }
 
 #[test]
-fn close_waits_for_receipts_and_refuses_new_requests() {
+fn close_waits_for_receipts_and_rejects_new_requests() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.request("1", true);
     script.machine.close(script.now);
     script.message(first, "late", Some(1));
     script.outputs();
-    let refused = script.try_request("2", RequestKind::Other);
-    assert_eq!(refused, Err(SendError::NotSent(Error::ByProgram)));
+    let rejected = script.try_request("2", RequestKind::Other);
+    assert_eq!(rejected, Err(SendError::NotSent(Error::ByProgram)));
     assert_eq!(script.end(), None);
     script.sent(first, "1");
     let outputs = script.outputs();

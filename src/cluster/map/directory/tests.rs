@@ -28,7 +28,7 @@ fn change(map: &mut PartitionMap, kind: EntryChangeKind) {
 }
 
 fn elect(map: &mut PartitionMap, name: &str) {
-    change(map, EntryChangeKind::Elect(map.members[name].holder));
+    change(map, EntryChangeKind::Elect(map.members[name].incarnation));
 }
 
 /// Returns a map in which the first directory of `b` has the only replica of the partition.
@@ -69,23 +69,29 @@ fn a_partition_continues_only_from_its_own_directory_or_a_declared_restore() {
 }
 
 #[test]
-fn an_intact_directory_returns_as_the_same_holder_even_after_max_absence() {
+fn an_intact_directory_returns_as_the_same_incarnation_even_after_max_absence() {
     let mut map = with_last_replica();
-    let holder = map.members["b"].holder;
+    let incarnation = map.members["b"].incarnation;
     map.apply(&map.removal(&node("b"), Removal::Absent).unwrap());
     step(&mut map, &on_empty(2)).unwrap();
     step(&mut map, &on_empty(3)).unwrap();
     assert!(!allows_loss(&map));
     step(&mut map, &after(&on_empty(1), Coverage::Complete, 4)).unwrap();
-    assert_eq!((map.members["b"].holder, map.missing.len()), (holder, 0));
+    assert_eq!(
+        (map.members["b"].incarnation, map.missing.len()),
+        (incarnation, 0)
+    );
 }
 
 #[test]
 fn a_missing_directory_is_forgotten_once_another_replica_has_replaced_it() {
     let name = |map: &mut PartitionMap| {
-        let holders = map.members.values().map(|member| member.holder);
-        let copies = holders
-            .map(|holder| ProposedCopy { holder, first: 0 })
+        let incarnations = map.members.values().map(|member| member.incarnation);
+        let copies = incarnations
+            .map(|incarnation| ProposedCopy {
+                incarnation,
+                first: 0,
+            })
             .collect();
         change(map, EntryChangeKind::Name(copies));
     };
@@ -105,7 +111,7 @@ fn a_directory_that_was_given_up_stays_out_while_its_node_stays_in() {
     let records: Vec<Record> = map.loss_acceptances(&node("b"), true, 5);
     assert_eq!(records.len(), 1);
     assert!(map.apply(&records[0]).is_some() && map.apply(&records[0]).is_none());
-    assert!(allows_loss(&map) && on_empty(2).holder(&map).is_some());
+    assert!(allows_loss(&map) && on_empty(2).incarnation(&map).is_some());
     assert_eq!(
         step(&mut map, &after(&on_empty(1), Coverage::Complete, 3)),
         None

@@ -26,7 +26,7 @@ impl Cluster {
         let partition = view.partitions.all().find(is_in_order).unwrap();
         let mut map = begun(&view);
         let copies = [("a", 0), (other, first)].map(|(name, first)| ProposedCopy {
-            holder: map.members[name].holder,
+            incarnation: map.members[name].incarnation,
             first,
         });
         let kind = EntryChangeKind::Name(copies.into());
@@ -68,7 +68,7 @@ impl Cluster {
         let entry = self.map.entries.of(self.partition);
         let owner = entry.owner.filter(|_| entry.epoch != epoch)?;
         let mut members = self.map.members.iter();
-        let (node, _) = members.find(|(_, member)| member.holder == owner.holder)?;
+        let (node, _) = members.find(|(_, member)| member.incarnation == owner.incarnation)?;
         Some(node.as_str())
     }
 }
@@ -81,7 +81,7 @@ fn a_new_partition_goes_to_the_first_node_of_the_ring_and_waits_for_it_at_first(
             let (rank, member) = view.home(partition).enumerate().find_map(|(rank, place)| {
                 Some((rank, map.members.get(&view.members[place].id)?))
             })?;
-            let kind = EntryChangeKind::Elect(member.holder);
+            let kind = EntryChangeKind::Elect(member.incarnation);
             (rank == 0 || !awaits_joins).then(|| Entry::default().change(partition, kind))
         });
         let expected: Vec<_> = expected.collect();
@@ -118,7 +118,7 @@ fn a_live_owner_without_a_lease_is_replaced() {
         view,
         partition,
     } = Cluster::naming("c", 0);
-    let kind = EntryChangeKind::Elect(map.members["c"].holder);
+    let kind = EntryChangeKind::Elect(map.members["c"].incarnation);
     let expected = map.entries.of(partition).change(partition, kind);
     assert_eq!(
         elections(&map, &view, |id| *id != node("a"), false),
@@ -141,10 +141,10 @@ fn an_owner_that_has_restarted_with_its_disk_gets_a_new_epoch_once_it_has_joined
 }
 
 #[test]
-fn an_owner_whose_disk_refuses_gives_way_only_to_an_in_sync_copy() {
+fn an_owner_whose_disk_rejects_gives_way_only_to_an_in_sync_copy() {
     for (first, expected) in [(0, Some("c")), (7, None)] {
         let mut cluster = Cluster::naming("c", first);
-        let state = DiskState::Refusing;
+        let state = DiskState::Rejecting;
         cluster.see("a", |member| member.disk = Some(Disk { state }));
         assert_eq!(cluster.elect(), expected);
     }
@@ -163,7 +163,7 @@ fn a_partition_without_a_live_copy_waits_until_all_in_sync_ones_are_gone() {
 }
 
 #[test]
-fn a_stand_in_tries_to_rebuild_its_partition_until_an_in_sync_copy_returns() {
+fn a_temp_replica_tries_to_rebuild_its_partition_until_an_in_sync_copy_returns() {
     let mut cluster = Cluster::naming("d", 7);
     cluster.kill("a");
     assert_eq!(cluster.elect(), Some("d"));

@@ -29,8 +29,8 @@ impl Cluster {
         self.0.entries.of(PARTITION)
     }
 
-    fn holder(&self, name: &str) -> Holder {
-        self.0.members[name].holder
+    fn incarnation(&self, name: &str) -> Incarnation {
+        self.0.members[name].incarnation
     }
 
     /// Applies a change of the present entry. Returns false if it is refused, which raises only the
@@ -44,7 +44,7 @@ impl Cluster {
     }
 
     fn elect(&mut self, name: &str) -> bool {
-        self.change(Elect(self.holder(name)))
+        self.change(Elect(self.incarnation(name)))
     }
 
     fn rebuild(&mut self, is_loss: bool) -> bool {
@@ -53,7 +53,7 @@ impl Cluster {
 
     fn proposal(&self, copies: &[(&str, Offset)]) -> EntryChangeKind {
         let copy = |&(name, first): &(&str, Offset)| ProposedCopy {
-            holder: self.holder(name),
+            incarnation: self.incarnation(name),
             first,
         };
         Name(copies.iter().map(copy).collect())
@@ -95,7 +95,7 @@ fn an_election_begins_an_epoch_and_leaves_the_named_copies() {
     let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
     let election = cluster
         .entry()
-        .change(PARTITION, Elect(cluster.holder("b")));
+        .change(PARTITION, Elect(cluster.incarnation("b")));
     let (unix_us, all) = (300, vec![election]);
     cluster
         .0
@@ -106,7 +106,7 @@ fn an_election_begins_an_epoch_and_leaves_the_named_copies() {
         ..EpochId::numbered(2)
     };
     let owner = Owner {
-        holder: cluster.holder("b"),
+        incarnation: cluster.incarnation("b"),
         process: Process::new(&node("b"), cluster.0.members["b"].process),
     };
     assert_eq!((entry.epoch, entry.owner), (epoch, Some(owner)));
@@ -123,15 +123,15 @@ fn only_the_first_of_two_changes_for_one_state_of_an_entry_counts() {
         let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
         let kinds = [
             cluster.proposal(&[("a", 0), ("c", 0)]),
-            Elect(cluster.holder("b")),
+            Elect(cluster.incarnation("b")),
         ];
         let mut changes = kinds.map(|kind| cluster.entry().change(PARTITION, kind));
         changes.rotate_left(is_election_first.into());
         submit(&mut cluster.0, changes.to_vec());
         let entry = cluster.entry().clone();
-        let is_elected = entry.owner.unwrap().holder == cluster.holder("b");
+        let is_elected = entry.owner.unwrap().incarnation == cluster.incarnation("b");
         assert_eq!(
-            [is_elected, entry.names(cluster.holder("b"))],
+            [is_elected, entry.names(cluster.incarnation("b"))],
             [is_election_first; 2]
         );
         assert_eq!(submit(&mut cluster.0, changes.to_vec()), None);
@@ -143,7 +143,7 @@ fn only_the_first_of_two_changes_for_one_state_of_an_entry_counts() {
 fn a_change_for_another_epoch_with_the_same_version_is_ignored() {
     let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
     let entry = cluster.entry().clone();
-    let mut change = entry.change(PARTITION, Elect(cluster.holder("b")));
+    let mut change = entry.change(PARTITION, Elect(cluster.incarnation("b")));
     change.epoch.began_us += 1;
     submit(&mut cluster.0, vec![change]);
     assert_eq!(*cluster.entry(), entry);
@@ -160,9 +160,9 @@ fn only_an_owner_that_is_and_stays_in_sync_names_copies() {
 }
 
 #[test]
-fn a_holder_that_is_gone_is_neither_elected_nor_named() {
+fn a_incarnation_that_is_gone_is_neither_elected_nor_named() {
     let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
-    let gone = cluster.holder("c");
+    let gone = cluster.incarnation("c");
     let naming = cluster.proposal(&[("a", 0), ("c", 0)]);
     step(&mut cluster.0, &process("c", 2)).unwrap();
     for kind in [Elect(gone), HandOver(gone), naming] {
@@ -171,7 +171,7 @@ fn a_holder_that_is_gone_is_neither_elected_nor_named() {
 }
 
 #[test]
-fn an_entry_remembers_who_has_left_it_only_while_it_has_a_stand_in() {
+fn an_entry_remembers_who_has_left_it_only_while_it_has_a_temp_replica() {
     let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
     for (copies, former) in [
         (&[("a", 0), ("c", 7)][..], vec![node("b")]),
@@ -190,7 +190,7 @@ fn an_entry_remembers_who_has_left_it_only_while_it_has_a_stand_in() {
 }
 
 #[test]
-fn a_partition_with_a_past_is_rebuilt_without_a_loss_only_with_a_stand_in_that_is_not_gone() {
+fn a_partition_with_a_past_is_rebuilt_without_a_loss_only_with_a_temp_replica_that_is_not_gone() {
     for (first, is_gone, is_rebuilt) in [(7, false, true), (7, true, false), (0, false, false)] {
         let mut cluster = Cluster::naming(&[("a", 0), ("b", first)]);
         if is_gone {
@@ -221,10 +221,10 @@ fn a_partition_begins_again_only_when_its_in_sync_copies_are_gone_and_their_leas
 }
 
 #[test]
-fn a_founding_ends_the_epoch_and_an_exact_map_keeps_the_named_copies() {
+fn a_bootstrap_ends_the_epoch_and_an_exact_map_keeps_the_named_copies() {
     let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
     let old = cluster.entry().clone();
-    let late = old.change(PARTITION, Elect(cluster.holder("b")));
+    let late = old.change(PARTITION, Elect(cluster.incarnation("b")));
     cluster.0 = cluster.0.refounded(NEXT_GENERATION, true);
     assert_eq!(submit(&mut cluster.0, vec![late]), None);
     assert_eq!(
@@ -252,7 +252,7 @@ fn under_a_map_in_doubt_a_partition_has_only_former_copies_and_goes_on_as_after_
 #[test]
 fn each_change_is_logged_with_its_reason() {
     let mut cluster = Cluster::new();
-    let [a, b, c] = ["a", "b", "c"].map(|name| cluster.holder(name));
+    let [a, b, c] = ["a", "b", "c"].map(|name| cluster.incarnation(name));
     for (kind, line) in [
         (Elect(a), "the map is new: a takes over 1 partition"),
         (Rebuilt { is_loss: false }, "a is in sync for 1 partition"),
@@ -282,7 +282,7 @@ fn each_change_is_logged_with_its_reason() {
 fn the_elections_of_many_records_make_one_line() {
     let mut map = map_of(&["n1", "n2", "n3"]);
     let mut elect = |name: &str, partitions: std::ops::Range<u16>| {
-        let kind = Elect(map.members[name].holder);
+        let kind = Elect(map.members[name].incarnation);
         let change = |id| map.entries.of(id).change(id, kind.clone());
         let all = partitions.map(PartitionId).map(change).collect();
         match submit(&mut map, all) {

@@ -25,7 +25,7 @@ pub use self::lease::{Basis, Change, Lease, Leased};
 pub use self::moderation::{AnswerError, Check, CheckAnswer};
 
 use ringpost_base::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::json::Verbatim;
 use ringpost_base::util::map::Map;
@@ -35,7 +35,7 @@ use ringpost_protocol::client::json::objects::{self, CheckedJson};
 use ringpost_protocol::client::{Qos, Recipient, SendKind, SendRequest};
 
 use self::name::Restriction;
-use super::login::{Claims, Rights, SessionClaims};
+use super::login::{Claims, Permissions, SessionClaims};
 
 /// Everything that decides what clients may do: the rules, and the settings that take precedence over them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct Subject<'a> {
     /// All claims, parsed when a pattern uses one.
     parsed: OnceCell<Claims>,
     /// The rights of the user as a member of the action's room.
-    membership: Option<ringpost_chat::Rights>,
+    membership: Option<ringpost_chat::Permissions>,
 }
 
 /// Something that a client needs a right for. `is_subscriber` is true if the client's session has joined the room.
@@ -84,7 +84,7 @@ pub enum Action<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessVerdict {
     Allowed,
-    Refused,
+    Rejected,
     /// The rules leave the decision to the backend. The caller has to send it a [`Question`].
     AskBackend,
 }
@@ -115,7 +115,7 @@ enum MembershipEffect {
     /// Without the membership the action would be refused, or the backend would be asked.
     Allowed,
     /// The member may only read.
-    Refused,
+    Rejected,
 }
 
 /// What a rule says about an action.
@@ -190,24 +190,24 @@ impl Access {
         // The restriction guards only the entry. A session that has joined the room is treated as in any other room.
         let restriction = restriction.filter(|_| !action.is_by_subscriber());
         let source = restriction.map_or(source, |_| Source::Token);
-        let rights = grant
+        let permissions = grant
             .as_ref()
-            .and_then(|grant| subject.rights(grant.is_room));
-        let is_given = |(rights, Grant { name, is_write, .. }): (&Rights, Grant<'_>)| {
-            rights.valid.iter().any(|right| {
+            .and_then(|grant| subject.permissions(grant.is_room));
+        let is_given = |(permissions, Grant { name, is_write, .. }): (&Permissions, Grant<'_>)| {
+            permissions.valid.iter().any(|right| {
                 let is_enough = if is_write { right.write } else { right.read };
                 is_enough && pattern::matches(&right.pattern, name, Some(subject))
             })
         };
-        let has_right = source == Source::Token && rights.zip(grant).is_some_and(is_given);
+        let has_right = source == Source::Token && permissions.zip(grant).is_some_and(is_given);
         let verdict = match source {
             Source::Public => AccessVerdict::Allowed,
-            _ if is_anonymous => AccessVerdict::Refused,
+            _ if is_anonymous => AccessVerdict::Rejected,
             Source::Backend => AccessVerdict::AskBackend,
             Source::Anyone => AccessVerdict::Allowed,
             Source::Members if action.is_by_subscriber() => AccessVerdict::Allowed,
             Source::Token if has_right => AccessVerdict::Allowed,
-            Source::Members | Source::Token | Source::Nobody => AccessVerdict::Refused,
+            Source::Members | Source::Token | Source::Nobody => AccessVerdict::Rejected,
         };
         // Unless the rule has a key `history`, the backend is asked about a join.
         let action = match action {
@@ -223,7 +223,7 @@ impl Access {
             rule,
             restriction,
             is_anonymous,
-            is_claim_malformed: rights.is_some_and(|rights| rights.is_malformed),
+            is_claim_malformed: permissions.is_some_and(|permissions| permissions.is_malformed),
             is_no_longer_claimed: false,
             membership_effect: MembershipEffect::Nothing,
         }
@@ -253,25 +253,25 @@ impl Access {
             Basis::Program | Basis::Backend => true,
         };
         if decision.is_no_longer_claimed {
-            decision.verdict = AccessVerdict::Refused;
+            decision.verdict = AccessVerdict::Rejected;
         } else if is_allowed {
             decision.verdict = AccessVerdict::Allowed;
         }
         // A membership allows reading, and also sending if its rights say so.
-        if let Some(rights) = subject.membership
+        if let Some(permissions) = subject.membership
             && let Some(grant) = action.grant().filter(|grant| grant.is_room)
             && decision.source != Source::Nobody
             && !decision.is_no_longer_claimed
         {
-            if !grant.is_write || rights == ringpost_chat::Rights::ReadWrite {
+            if !grant.is_write || permissions == ringpost_chat::Permissions::ReadWrite {
                 if decision.verdict != AccessVerdict::Allowed {
                     decision.verdict = AccessVerdict::Allowed;
                     decision.membership_effect = MembershipEffect::Allowed;
                 }
-            } else if decision.verdict == AccessVerdict::Refused || self.refuses_readers(&decision)
+            } else if decision.verdict == AccessVerdict::Rejected || self.rejects_readers(&decision)
             {
-                decision.verdict = AccessVerdict::Refused;
-                decision.membership_effect = MembershipEffect::Refused;
+                decision.verdict = AccessVerdict::Rejected;
+                decision.membership_effect = MembershipEffect::Rejected;
             }
         }
         decision
@@ -282,7 +282,7 @@ impl Access {
     pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
         if decision.rests_on_membership() {
             SendCondition::Writer
-        } else if is_member && self.refuses_readers(decision) {
+        } else if is_member && self.rejects_readers(decision) {
             SendCondition::NotReader
         } else {
             SendCondition::Always
@@ -290,7 +290,7 @@ impl Access {
     }
 
     /// Returns whether a read-only member must be refused a send, although a user who is no member might be allowed it.
-    fn refuses_readers(&self, decision: &Decision<'_>) -> bool {
+    fn rejects_readers(&self, decision: &Decision<'_>) -> bool {
         self.is_open || decision.source == Source::Members
     }
 
@@ -342,7 +342,7 @@ impl<'a> Subject<'a> {
 
     /// Returns the subject with its rights as a member of the room that the action is about.
     #[must_use]
-    pub fn with_membership(self, membership: Option<ringpost_chat::Rights>) -> Self {
+    pub fn with_membership(self, membership: Option<ringpost_chat::Permissions>) -> Self {
         Self { membership, ..self }
     }
 
@@ -357,7 +357,7 @@ impl<'a> Subject<'a> {
         }
     }
 
-    fn rights(&self, is_room: bool) -> Option<&'a Rights> {
+    fn permissions(&self, is_room: bool) -> Option<&'a Permissions> {
         let SessionClaims { rooms, users, .. } = self.claims?;
         Some(if is_room { rooms } else { users })
     }
@@ -406,7 +406,7 @@ impl<'a> Action<'a> {
     }
 
     /// Returns the refusal for the case that the backend has to decide, and does not answer.
-    pub fn unanswered(&self) -> Refusal {
+    pub fn unanswered(&self) -> Rejection {
         unanswered(self)
     }
 
@@ -457,25 +457,25 @@ impl fmt::Display for Decision<'_> {
         let action = &self.action;
         let verdict = match self.verdict {
             AccessVerdict::Allowed => "allowed",
-            AccessVerdict::Refused => "not allowed",
+            AccessVerdict::Rejected => "not allowed",
             AccessVerdict::AskBackend => "the backend decides whether",
         };
         write!(f, "{verdict} to {action}: ")?;
         match self.membership_effect {
             MembershipEffect::Nothing => {}
             MembershipEffect::Allowed => return f.write_str("the user is a member"),
-            MembershipEffect::Refused => {
+            MembershipEffect::Rejected => {
                 return f.write_str("the user is a member who may only read");
             }
         }
         if self.is_no_longer_claimed {
             return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
         }
-        if let (Some(restriction), AccessVerdict::Refused) = (self.restriction, self.verdict) {
+        if let (Some(restriction), AccessVerdict::Rejected) = (self.restriction, self.verdict) {
             write!(f, "{restriction}, so ")?;
         }
         if self.is_anonymous
-            && self.verdict == AccessVerdict::Refused
+            && self.verdict == AccessVerdict::Rejected
             && self.source != Source::Nobody
         {
             return f.write_str(match (self.restriction, action) {
@@ -498,7 +498,7 @@ impl fmt::Display for Decision<'_> {
                 grant.claim()
             ),
             (Source::Token, ..) => write!(f, "the token needs {grant}"),
-            (Source::Members, AccessVerdict::Refused, _) => {
+            (Source::Members, AccessVerdict::Rejected, _) => {
                 f.write_str("only members of the room may do that: join it first")
             }
             (_, _, Some(MatchedRule { name, key, source })) => {
@@ -617,7 +617,7 @@ impl Rules {
             let message = error.message().to_owned();
             RulesError::Syntax { line, message }
         })?;
-        let refuse = |name: &str, reason: &str| {
+        let reject = |name: &str, reason: &str| {
             let (name, reason) = (name.to_owned(), reason.to_owned());
             Err(RulesError::Rule { name, reason })
         };
@@ -630,18 +630,18 @@ impl Rules {
             return Err(RulesError::Namespace(wrong.clone()));
         }
         for rule in &rules.room {
-            let refuse = |reason: &str| refuse(&rule.name, reason);
+            let reject = |reason: &str| reject(&rule.name, reason);
             if rule.join == Source::Members {
-                return refuse(
+                return reject(
                     "join cannot be \"members\", which is for send, history and presence",
                 );
             }
             let most = InboxConfig::BYTES_MAX;
             if rule.bytes.is_some_and(|bytes| bytes > most) {
-                return refuse(&format!("bytes must be at most {most}"));
+                return reject(&format!("bytes must be at most {most}"));
             }
             if rule.age.is_some_and(|age| age.is_zero() || age > AGE_MAX) {
-                return refuse("age must be 1ms to 30d");
+                return reject("age must be 1ms to 30d");
             }
         }
         let rooms = rules
@@ -654,12 +654,12 @@ impl Rules {
             .map(|rule| (&rule.name, rule.check, rule.check_transient));
         for (name, check, check_transient) in rooms.chain(users) {
             if check.is_none() && check_transient.is_some() {
-                return refuse(name, "check_transient needs check = \"backend\"");
+                return reject(name, "check_transient needs check = \"backend\"");
             }
         }
         for rule in &rules.user {
             if [rule.send, rule.presence].contains(&Source::Members) {
-                return refuse(&rule.name, "\"members\" is for rooms");
+                return reject(&rule.name, "\"members\" is for rooms");
             }
         }
         Ok(rules)
@@ -1028,13 +1028,13 @@ impl Question {
     }
 
     /// Returns the error for the client if the backend refuses the action.
-    pub fn refused(&self) -> Refusal {
+    pub fn rejected(&self) -> Rejection {
         let message = format!("not allowed to {}: the backend refuses it", self.action);
-        Refusal::new(ErrorCode::NotAllowed, message)
+        Rejection::new(ErrorCode::NotAllowed, message)
     }
 
     /// Returns the error for the client if the backend gives no valid answer in time.
-    pub fn unanswered(&self) -> Refusal {
+    pub fn unanswered(&self) -> Rejection {
         unanswered(&self.action)
     }
 
@@ -1044,9 +1044,9 @@ impl Question {
     }
 }
 
-fn unanswered(action: &dyn fmt::Display) -> Refusal {
+fn unanswered(action: &dyn fmt::Display) -> Rejection {
     let message = format!("cannot check whether you may {action}: the backend does not answer");
-    Refusal::new(ErrorCode::Unreachable, message)
+    Rejection::new(ErrorCode::Unreachable, message)
 }
 
 /// An answer of the backend, with the times at which it was asked for and at which it arrived.

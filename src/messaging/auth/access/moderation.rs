@@ -23,7 +23,7 @@ pub enum CheckAnswer {
     /// Send it with this body, a checked JSON value.
     Replace(String),
     /// Refuse it.
-    Refuse {
+    Reject {
         /// The text for the sender, if the backend gives one.
         reason: Option<String>,
     },
@@ -63,7 +63,7 @@ impl CheckAnswer {
         Ok(match (answer.allow, answer.body) {
             (true, None) => Self::Allow,
             (true, Some(body)) => Self::Replace(check_body(body.get())?.to_owned()),
-            (false, _) => Self::Refuse {
+            (false, _) => Self::Reject {
                 // A refusal holds even if its reason is no valid string.
                 reason: answer
                     .reason
@@ -81,15 +81,15 @@ mod tests {
     #[test]
     fn only_a_clear_yes_without_a_body_lets_the_text_through() {
         let replace = |body: &str| Ok(CheckAnswer::Replace(body.to_owned()));
-        let refuse = |reason| Ok(CheckAnswer::Refuse { reason });
+        let reject = |reason| Ok(CheckAnswer::Reject { reason });
         let long_reason = format!(r#"{{"allow":false,"reason":"{}"}}"#, "é".repeat(501));
         let long_number = format!(r#"{{"allow":true,"body":{}}}"#, "1".repeat(1001));
         for (json, expected) in [
             (r#"{"allow":true,"for_ms":5}"#, Ok(CheckAnswer::Allow)),
             (r#"{"allow":true,"body": [1.0, 2] }"#, replace("[1.0, 2]")),
             (r#"{"allow":true,"body":null}"#, replace("null")),
-            (r#"{"allow":false,"body":1,"reason":5}"#, refuse(None)),
-            (&long_reason, refuse(Some("é".repeat(500)))),
+            (r#"{"allow":false,"body":1,"reason":5}"#, reject(None)),
+            (&long_reason, reject(Some("é".repeat(500)))),
             (&long_number, Err(BodyError::LongNumber.into())),
             (r#"{"allow":"yes"}"#, Err(AnswerError::Malformed)),
             ("{}", Err(AnswerError::Malformed)),

@@ -105,7 +105,7 @@ fn the_number_of_cached_answers_is_bounded() {
 }
 
 #[test]
-fn a_refusal_or_a_disconnect_ends_a_cached_answer() {
+fn a_rejection_or_a_disconnect_ends_a_cached_answer() {
     let asked = question(&Action::Join(&RoomName::new("a").unwrap()));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);

@@ -75,7 +75,7 @@ fn a_member_who_may_only_read_is_told_so_unless_its_token_lets_it_send() {
     ] {
         let claims = claims.as_object().map(SessionClaims::new);
         let subject = Subject::new(&alice, claims.as_ref());
-        let reader = subject.with_membership(Some(ringpost_chat::Rights::Read));
+        let reader = subject.with_membership(Some(ringpost_chat::Permissions::Read));
         let action = Action::SendToRoom {
             room: &room,
             is_subscriber: true,
@@ -111,23 +111,23 @@ fn without_rules_the_claims_of_the_token_decide() {
         ),
         (
             to(&news, true),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#""rooms":{"news:1":"w"}"#,
         ),
         (
             Action::Join(&drop),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#""rooms":{"drop":"r"}"#,
         ),
         (to(&drop, false), AccessVerdict::Allowed, "has a match"),
         (
             Action::Join(&room("odd")),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#"{"odd":"r"}"#,
         ),
         (
             Action::Join(&room("older")),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#"{"older":"r"}"#,
         ),
         (
@@ -137,17 +137,17 @@ fn without_rules_the_claims_of_the_token_decide() {
         ),
         (
             Action::UserPresence(&support),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#""users":{"support-1":"r"}"#,
         ),
         (
             Action::SendToUser(&bob),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#""users":{"bob":"w"}"#,
         ),
         (
             Action::SendToEveryone,
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             "--clients-may-broadcast",
         ),
     ] {
@@ -156,7 +156,7 @@ fn without_rules_the_claims_of_the_token_decide() {
 }
 
 #[test]
-fn the_first_matching_rule_decides_and_its_refusal_is_final() {
+fn the_first_matching_rule_decides_and_its_rejection_is_final() {
     let access = access(RULES);
     let all = json!({"rooms": {"*": "rw"}, "users": {"*": "rw"}, "team": "red"});
     let (lobby, audit, red, blue) = (
@@ -179,7 +179,7 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
         (
             &all,
             to(&lobby, false),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             "join it first",
         ),
         (
@@ -191,7 +191,7 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
         (
             &all,
             Action::Join(&audit),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             r#"rule "audit:*" has join = "nobody""#,
         ),
         (
@@ -209,7 +209,7 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
         (
             &json!({"team": "red"}),
             to(&blue, false),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             "the token needs",
         ),
         (
@@ -221,7 +221,7 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
         (
             &json!({}),
             Action::UserPresence(&user("support-1")),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             "the token needs",
         ),
     ] {
@@ -230,7 +230,7 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
 }
 
 #[test]
-fn a_refusal_does_not_suggest_a_claim_that_would_match_other_names() {
+fn a_rejection_does_not_suggest_a_claim_that_would_match_other_names() {
     for name in ["*", "ticket:*", "{user}"] {
         let (room, user) = (room(name), user(name));
         for (action, claim) in [
@@ -238,7 +238,7 @@ fn a_refusal_does_not_suggest_a_claim_that_would_match_other_names() {
             (Action::SendToUser(&user), r#"needs "users":{…:"w"}"#),
         ] {
             let (verdict, reason) = decide(&Access::default(), &json!({}), action);
-            assert_eq!(verdict, AccessVerdict::Refused);
+            assert_eq!(verdict, AccessVerdict::Rejected);
             assert!(reason.contains(claim), "{reason}");
             assert!(!reason.contains(&format!("{{{name:?}:")), "{reason}");
         }
@@ -246,7 +246,7 @@ fn a_refusal_does_not_suggest_a_claim_that_would_match_other_names() {
 }
 
 #[test]
-fn a_refusal_names_a_malformed_claim() {
+fn a_rejection_names_a_malformed_claim() {
     let room = room("ticket:42");
     for (rooms, is_malformed) in [
         (json!(["ticket:42"]), true),
@@ -282,7 +282,7 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
         &access,
         &nobody,
         everyone,
-        AccessVerdict::Refused,
+        AccessVerdict::Rejected,
         "--clients-may-broadcast",
     );
     access.clients_may_broadcast = true;
@@ -311,7 +311,7 @@ fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
             &access,
             &claims,
             Action::Join(&room),
-            AccessVerdict::Refused,
+            AccessVerdict::Rejected,
             "the token needs",
         );
         started.elapsed()
@@ -425,13 +425,13 @@ fn rooms_of(entries: &[(String, String)]) -> Value {
     let entries = entries
         .iter()
         .cloned()
-        .map(|(name, rights)| (name, rights.into()));
+        .map(|(name, permissions)| (name, permissions.into()));
     json!({"rooms": entries.collect::<serde_json::Map<_, _>>()})
 }
 
 proptest! {
     #[test]
-    fn rights_of_several_patterns_add_up(
+    fn permissions_of_several_patterns_add_up(
         entries in prop::collection::vec((names(), "r|w|rw"), 0..5),
         name in "[ab]{1,3}",
         is_join: bool,
@@ -457,7 +457,7 @@ proptest! {
         let action = if is_room { Action::Join(&room) } else { Action::SendToUser(&user) };
         let access = Access::default();
         let (verdict, reason) = decide(&access, &json!({}), action);
-        prop_assert_eq!(verdict, AccessVerdict::Refused);
+        prop_assert_eq!(verdict, AccessVerdict::Rejected);
         let grant = action.grant().unwrap();
         prop_assert!(reason.ends_with(&grant.to_string()));
         let claims = serde_json::from_str(&format!("{{{grant}}}")).unwrap();
@@ -526,7 +526,7 @@ fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_subscriber: b
     ];
     let letters = actions.map(|action| match access.decide(subject, action).verdict {
         AccessVerdict::Allowed => 'y',
-        AccessVerdict::Refused => 'n',
+        AccessVerdict::Rejected => 'n',
         AccessVerdict::AskBackend => 'b',
     });
     letters.iter().collect()
@@ -625,11 +625,11 @@ fn an_anonymous_client_may_do_only_what_is_public() {
         let on = |basis, action| access.decide_on(basis, &subject, action).verdict;
         assert_eq!(
             on(Basis::Request, Action::SendToEveryone),
-            AccessVerdict::Refused
+            AccessVerdict::Rejected
         );
         assert_eq!(
             on(Basis::ChannelClaim, Action::Join(&private)),
-            AccessVerdict::Refused
+            AccessVerdict::Rejected
         );
         assert_eq!(
             on(Basis::SubscriptionToken, Action::Join(&private)),
@@ -673,7 +673,7 @@ fn a_rule_covers_the_private_rooms_of_its_names_and_a_right_in_a_token_does_not(
     );
     assert_eq!(access.rules.options_of("$$chat:1"), None);
     let to_other = decide(&access, &claims, Action::SendToUser(&user("$bob")));
-    assert_eq!(to_other.0, AccessVerdict::Refused);
+    assert_eq!(to_other.0, AccessVerdict::Rejected);
 }
 
 #[test]

@@ -38,8 +38,8 @@ const PER_TOKEN_CLAIMS: [&str; 5] = ["exp", "nbf", "iat", "jti", "expire_at"];
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionClaims {
     pub json: Box<str>,
-    pub rooms: Rights,
-    pub users: Rights,
+    pub rooms: Permissions,
+    pub users: Permissions,
     /// The names in the claims `channels` and `subs`, sorted, each once.
     pub channels: Box<[Box<str>]>,
     /// The claim `channels` is not a list of strings. The token is still valid, because not every protocol uses this claim.
@@ -52,7 +52,7 @@ pub struct SessionClaims {
 
 /// The claim `rooms` or `users`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rights {
+pub struct Permissions {
     pub valid: Box<[Right]>,
     /// The claim is no object, or has invalid entries.
     pub is_malformed: bool,
@@ -71,9 +71,9 @@ pub struct Right {
 impl SessionClaims {
     /// Parses the rights in `claims`, and stores all claims as JSON.
     pub fn new(claims: &Claims) -> Self {
-        let rights = |name| claims.get(name).map(Rights::of).unwrap_or_default();
+        let permissions = |name| claims.get(name).map(Permissions::of).unwrap_or_default();
         let json = serde_json::to_string(claims).expect("claims have a JSON form");
-        let (json, rooms, users) = (json.into(), rights("rooms"), rights("users"));
+        let (json, rooms, users) = (json.into(), permissions("rooms"), permissions("users"));
         let (info, subs_error) = (options::info(claims), options::subs(claims).err());
         Self {
             json,
@@ -147,16 +147,18 @@ fn channels(claims: &Claims, has_valid_subs: bool) -> Box<[Box<str>]> {
     names.into_iter().map(Box::from).collect()
 }
 
-impl Rights {
+impl Permissions {
     fn of(claim: &Value) -> Self {
         let entries = claim.as_object();
-        let right = |(pattern, rights): (&String, &Value)| {
-            let rights = rights.as_str()?;
-            ["r", "w", "rw", "wr"].contains(&rights).then(|| Right {
-                pattern: pattern.as_str().into(),
-                read: rights.contains('r'),
-                write: rights.contains('w'),
-            })
+        let right = |(pattern, permissions): (&String, &Value)| {
+            let permissions = permissions.as_str()?;
+            ["r", "w", "rw", "wr"]
+                .contains(&permissions)
+                .then(|| Right {
+                    pattern: pattern.as_str().into(),
+                    read: permissions.contains('r'),
+                    write: permissions.contains('w'),
+                })
         };
         let valid: Box<[_]> = entries.into_iter().flatten().filter_map(right).collect();
         Self {
@@ -217,17 +219,17 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_entry_gives_no_rights() {
+    fn an_invalid_entry_gives_no_permissions() {
         let session_claims = session_claims(&json!({
             "rooms": {"a": "r", "b": "w", "c": "wr", "d": "read", "e": ["r"], "f": ""},
             "users": "*",
         }));
-        let rights = session_claims.rooms.valid.iter();
-        let rights: Vec<_> = rights
+        let permissions = session_claims.rooms.valid.iter();
+        let permissions: Vec<_> = permissions
             .map(|right| (&*right.pattern, right.read, right.write))
             .collect();
         assert_eq!(
-            rights,
+            permissions,
             [("a", true, false), ("b", false, true), ("c", true, true)]
         );
         assert!(session_claims.users.valid.is_empty());

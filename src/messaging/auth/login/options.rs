@@ -153,8 +153,8 @@ mod tests {
             Ok(Some(r#"{"a":1}"#.into()))
         );
         for odd in [json!(STANDARD.encode([0xff])), json!("*"), json!(7)] {
-            let refused = info(json!({"b64info": odd}));
-            assert_eq!(refused, Err(OptionError::NotJson("b64info")));
+            let rejected = info(json!({"b64info": odd}));
+            assert_eq!(rejected, Err(OptionError::NotJson("b64info")));
         }
         let of_bytes = |bytes: usize| info(json!({"info": "x".repeat(bytes - 2)})).map(drop);
         assert_eq!(of_bytes(INFO_BYTES_MAX), Ok(()));

@@ -340,8 +340,8 @@ mod tests {
             Ok(())
         );
         for accepted in ["https://public.example", "https://id.example"] {
-            let refusal = DocumentError::IssuerNotAccepted("https://id.example/".into());
-            assert_eq!(read("https://id.example/", accepted), Err(refusal));
+            let rejection = DocumentError::IssuerNotAccepted("https://id.example/".into());
+            assert_eq!(read("https://id.example/", accepted), Err(rejection));
         }
     }
 
@@ -360,8 +360,8 @@ mod tests {
         let other = read("https://id.example/b", "https://keys.example");
         assert!(matches!(other, Err(DocumentError::OtherIssuer(_))));
         for keys in ["http://keys.example", "http://127.0.0.1/keys", "/keys"] {
-            let refused = read("https://id.example/a", keys);
-            assert!(matches!(refused, Err(DocumentError::KeysUrl(_))), "{keys}");
+            let rejected = read("https://id.example/a", keys);
+            assert!(matches!(rejected, Err(DocumentError::KeysUrl(_))), "{keys}");
         }
     }
 }

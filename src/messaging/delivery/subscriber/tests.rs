@@ -7,7 +7,7 @@ fn deliveries_to_a_slow_client_wait_longer_each_time() {
     let mut progress = Progress {
         resumed: Resumed::default(),
         confirmed: Position::START,
-        floor: 0,
+        low_watermark: 0,
         members_checked: 0,
         is_check_unacknowledged: false,
         members_searched: 0,

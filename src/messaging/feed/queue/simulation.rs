@@ -13,9 +13,9 @@ const GOOD: &str = "1";
 /// The answer of a receiver, and the time that it takes.
 type Answer = (Response, Duration);
 const TAKEN: Answer = (Response::Taken, STEP);
-const REFUSED: Answer = (Response::Refused, STEP);
+const REJECTED: Answer = (Response::Rejected, STEP);
 const BUSY: Answer = (Response::Again(Duration::ZERO), STEP);
-const TIMEOUT: Answer = (Response::Refused, Duration::from_secs(5));
+const TIMEOUT: Answer = (Response::Rejected, Duration::from_secs(5));
 
 struct Request {
     ends_at: Instant,
@@ -139,8 +139,8 @@ impl Node {
 fn an_outage_loses_no_event_and_causes_few_requests() {
     let down = (Response::Unreachable, STEP);
     for (failure, seconds) in [
-        (REFUSED, 2),
-        (REFUSED, 40),
+        (REJECTED, 2),
+        (REJECTED, 40),
         (BUSY, 40),
         (TIMEOUT, 40),
         (down, 40),
@@ -171,7 +171,7 @@ fn an_outage_loses_no_event_and_causes_few_requests() {
 
 #[test]
 fn one_bad_event_among_those_of_its_sender_is_the_only_loss() {
-    for (failure, seconds) in [(REFUSED, 2), (TIMEOUT, 25)] {
+    for (failure, seconds) in [(REJECTED, 2), (TIMEOUT, 25)] {
         for mut node in Node::each() {
             for number in 0..500 {
                 let body = if number == 200 { BAD } else { GOOD };
@@ -196,7 +196,7 @@ fn one_bad_event_among_those_of_its_sender_is_the_only_loss() {
 
 #[test]
 fn a_flood_of_bad_events_does_not_stop_those_of_other_senders() {
-    for (failure, seconds) in [(REFUSED, 3), (BUSY, 3), (TIMEOUT, 20)] {
+    for (failure, seconds) in [(REJECTED, 3), (BUSY, 3), (TIMEOUT, 20)] {
         for mut node in Node::each() {
             for second in 0..10 {
                 for number in 0..20 {
@@ -221,12 +221,12 @@ fn a_flood_of_bad_events_does_not_stop_those_of_other_senders() {
 fn a_new_event_does_not_wait_for_the_long_pause_of_a_bad_one() {
     for mut node in Node::each() {
         (0..100).for_each(|number| node.push("mallory", &format!("a{number}"), BAD));
-        node.run(60, TAKEN, REFUSED);
+        node.run(60, TAKEN, REJECTED);
         assert_eq!(node.dropped, 0, "the receiver may be down");
         node.push("shop", "bob", GOOD);
-        node.run(1, TAKEN, REFUSED);
+        node.run(1, TAKEN, REJECTED);
         assert_eq!(node.taken_in_order(), 1);
-        node.run(40, TAKEN, REFUSED);
+        node.run(40, TAKEN, REJECTED);
         assert_eq!(node.dropped, 100);
     }
 }
@@ -237,7 +237,7 @@ fn bad_events_do_not_hold_up_their_user_for_long_on_a_node_without_other_events(
         for mut node in Node::each() {
             (0..bad).for_each(|_| node.push("mallory", "bob", BAD));
             (0..3).for_each(|_| node.push("shop", "bob", GOOD));
-            node.run(seconds, TAKEN, REFUSED);
+            node.run(seconds, TAKEN, REJECTED);
             assert_eq!((node.taken_in_order(), node.dropped), (3, bad));
         }
     }
@@ -245,7 +245,7 @@ fn bad_events_do_not_hold_up_their_user_for_long_on_a_node_without_other_events(
 
 #[test]
 fn an_event_is_not_given_up_for_a_short_failure_or_for_a_busy_receiver() {
-    for (failure, seconds) in [(REFUSED, 5), (BUSY, 60)] {
+    for (failure, seconds) in [(REJECTED, 5), (BUSY, 60)] {
         for mut node in Node::each() {
             node.push("shop", "bob", BAD);
             for _ in 0..seconds {
@@ -267,7 +267,7 @@ fn good_events_between_bad_ones_do_not_buy_their_sender_more_strikes() {
         node.push("shop", "bob", GOOD);
         for _ in 0..90 {
             node.push("shop", "carol", GOOD);
-            node.run(1, TAKEN, REFUSED);
+            node.run(1, TAKEN, REJECTED);
         }
         assert_eq!((node.taken_in_order(), node.dropped), (121, 30));
     }

@@ -123,15 +123,15 @@ fn a_receiver_can_set_the_wait_within_bounds() {
     for status in [301, 307, 400, 401, 404, 410, 413] {
         assert_eq!(
             Response::of(status, Some("1")),
-            Response::Refused,
+            Response::Rejected,
             "{status}"
         );
     }
-    assert_eq!(Response::of(502, None), Response::Refused);
+    assert_eq!(Response::of(502, None), Response::Rejected);
     for status in [408, 429, 503] {
         assert_eq!(Response::of(status, None), AGAIN, "{status}");
     }
-    assert_eq!(Response::of(500, None), Response::Refused);
+    assert_eq!(Response::of(500, None), Response::Rejected);
     assert_eq!(Response::of(500, Some("0")), AGAIN);
     let seconds = |text| Response::of(503, Some(text));
     assert_eq!(seconds("7"), Response::Again(Duration::from_secs(7)));
@@ -309,7 +309,7 @@ proptest! {
                     prop_assert!(!overtakes || queue.in_flight.unwrap().is_probe);
                     waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
                 }
-                let verdicts = [Response::Taken, Response::Refused, AGAIN, Response::Unreachable];
+                let verdicts = [Response::Taken, Response::Rejected, AGAIN, Response::Unreachable];
                 let settled = queue.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
                 gone += settled.sent + settled.dropped;
             }

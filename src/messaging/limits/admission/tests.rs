@@ -54,7 +54,7 @@ fn a_full_node_answers_only_a_bounded_number_of_further_connections() {
 }
 
 #[test]
-fn a_connection_refused_by_a_full_node_does_not_count_for_its_address() {
+fn a_connection_rejected_by_a_full_node_does_not_count_for_its_address() {
     let mut node = node(1, 1);
     assert_eq!(
         node.open(number(1), false, SECOND),

@@ -21,7 +21,7 @@ struct Stage {
     typical: TypicalSender,
     senders: Vec<RecentWork>,
     /// The time until which each sender is refused, as a session is that does not repeat a refused message.
-    refused_until: Vec<Duration>,
+    rejected_until: Vec<Duration>,
     next_sender: usize,
     seen: Seen,
 }
@@ -29,8 +29,8 @@ struct Stage {
 #[derive(Debug, Default)]
 struct Seen {
     finished: usize,
-    refused: usize,
-    refused_of_quiet: usize,
+    rejected: usize,
+    rejected_of_quiet: usize,
     longest_wait: Duration,
 }
 
@@ -42,7 +42,7 @@ impl Stage {
             waiting: VecDeque::new(),
             typical: TypicalSender::default(),
             senders: vec![RecentWork::default(); QUIET + 1],
-            refused_until: vec![Duration::ZERO; QUIET + 1],
+            rejected_until: vec![Duration::ZERO; QUIET + 1],
             next_sender: 0,
             seen: Seen::default(),
         }
@@ -50,16 +50,16 @@ impl Stage {
 
     fn offer(&mut self, sender: usize) {
         let recent_work = self.senders[sender].add(work::MESSAGE_US, self.now);
-        if self.now < self.refused_until[sender] {
-            self.seen.refused += 1;
+        if self.now < self.rejected_until[sender] {
+            self.seen.rejected += 1;
         } else if self.backlog.has_room(self.typical.share_of(recent_work)) {
             let in_flight = Arc::clone(&self.backlog).enter(1, self.now);
             self.waiting.push_back((self.now, in_flight));
         } else {
-            let spread = u32::try_from(self.seen.refused * 37 % 100).unwrap();
-            self.refused_until[sender] = self.now + (100 + spread) * STEP;
-            self.seen.refused += 1;
-            self.seen.refused_of_quiet += usize::from(sender == QUIET);
+            let spread = u32::try_from(self.seen.rejected * 37 % 100).unwrap();
+            self.rejected_until[sender] = self.now + (100 + spread) * STEP;
+            self.seen.rejected += 1;
+            self.seen.rejected_of_quiet += usize::from(sender == QUIET);
         }
     }
 
@@ -99,12 +99,12 @@ fn three_times_the_capacity_leaves_the_place_busy_and_its_wait_short() {
 }
 
 #[test]
-fn a_quiet_sender_is_not_refused_while_greedy_ones_are() {
+fn a_quiet_sender_is_not_rejected_while_greedy_ones_are() {
     let mut stage = Stage::new();
     stage.run(200, 3 * CAPACITY, CAPACITY);
     let seen = stage.run(6000, 3 * CAPACITY, CAPACITY);
-    assert!(seen.refused > 6000 * CAPACITY, "{seen:?}");
-    assert_eq!(seen.refused_of_quiet, 0);
+    assert!(seen.rejected > 6000 * CAPACITY, "{seen:?}");
+    assert_eq!(seen.rejected_of_quiet, 0);
 }
 
 #[test]
@@ -117,9 +117,9 @@ fn the_limit_ends_within_four_seconds_of_the_overload() {
 }
 
 #[test]
-fn nothing_is_refused_after_a_standstill_or_a_burst_that_the_place_works_off() {
+fn nothing_is_rejected_after_a_pause_or_a_burst_that_the_place_works_off() {
     let mut stage = Stage::new();
-    let (offered, mut refused) = (CAPACITY / 2, 0);
+    let (offered, mut rejected) = (CAPACITY / 2, 0);
     for (steps, offered, capacity) in [
         (100, offered, CAPACITY),
         (300, offered, 0),
@@ -127,9 +127,9 @@ fn nothing_is_refused_after_a_standstill_or_a_burst_that_the_place_works_off() {
         (1, 200 * CAPACITY, CAPACITY),
         (600, offered, CAPACITY),
     ] {
-        refused += stage.run(steps, offered, capacity).refused;
+        rejected += stage.run(steps, offered, capacity).rejected;
     }
-    assert_eq!(refused, 0);
+    assert_eq!(rejected, 0);
 }
 
 #[test]

@@ -66,7 +66,7 @@ impl Predecessors<'_> {
     }
 
     /// Returns the outcome of the append if the owner lacks one of them.
-    pub fn refusal(self) -> Outcome {
+    pub fn rejection(self) -> Outcome {
         self.0[0].reason
     }
 }

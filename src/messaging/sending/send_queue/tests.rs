@@ -170,7 +170,7 @@ fn a_message_that_was_accepted_late_leaves_a_gap_between_two_attempts() {
 }
 
 #[test]
-fn a_message_behind_a_refused_one_is_sent_again_at_once() {
+fn a_message_behind_a_rejected_one_is_sent_again_at_once() {
     let mut send_queues = SendQueues::default();
     let send_queue = (inbox("b"), Source::Session(SessionId(1)));
     let messages = ["1", "2", "3", "4"].map(|id| ('s', message(id)));
@@ -244,7 +244,7 @@ fn every_message_of_a_send_queue_has_its_own_sender() {
 }
 
 #[test]
-fn after_a_refusal_the_first_message_is_retried_before_the_others() {
+fn after_a_rejection_the_first_message_is_retried_before_the_others() {
     let mut send_queues = SendQueues::default();
     let first = push(&mut send_queues, "1").unwrap();
     let second = push(&mut send_queues, "2").unwrap();
@@ -336,7 +336,7 @@ fn an_expired_message_does_not_block_the_next_one() {
 }
 
 #[test]
-fn a_refusal_is_not_final_while_another_attempt_is_in_flight() {
+fn a_rejection_is_not_final_while_another_attempt_is_in_flight() {
     let mut send_queues = SendQueues::default();
     push(&mut send_queues, "1").unwrap();
     let second = push(&mut send_queues, "2").unwrap();
@@ -347,7 +347,7 @@ fn a_refusal_is_not_final_while_another_attempt_is_in_flight() {
 }
 
 #[test]
-fn a_refusal_is_final_only_if_no_owner_can_have_the_message() {
+fn a_rejection_is_final_only_if_no_owner_can_have_the_message() {
     let mut send_queues = SendQueues::default();
     let first = push(&mut send_queues, "1").unwrap();
     assert!(ends(&mut send_queues, at(1), &first, Outcome::InboxFull).is_some());
@@ -385,7 +385,7 @@ fn a_send_queue_ends_with_its_session() {
 }
 
 #[test]
-fn a_message_waits_while_an_earlier_one_of_its_send_queue_is_refused() {
+fn a_message_waits_while_an_earlier_one_of_its_send_queue_is_rejected() {
     let mut send_queues = SendQueues::default();
     let attempts = ["1", "2", "3"].map(|id| push(&mut send_queues, id).unwrap());
     for attempt in &attempts {

@@ -1,9 +1,9 @@
 //! The JSON of conversations, which clients and backends share: the lists of members and of rooms, and changes of members.
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::json::AsText;
-use ringpost_chat::{Data, PrefsPatch, Rights};
+use ringpost_chat::{Data, Permissions, PrefsPatch};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
@@ -44,8 +44,9 @@ pub struct MemberList<'a> {
 #[derive(Serialize, ToSchema)]
 struct MemberObject<'a> {
     user: &'a str,
-    #[schema(value_type = schemas::Rights)]
-    rights: &'static str,
+    #[schema(value_type = schemas::Permissions)]
+    #[serde(rename = "rights")]
+    permissions: &'static str,
     read: PositionFields,
     #[schema(value_type = schemas::Data)]
     data: CheckedJson<'a>,
@@ -56,7 +57,7 @@ impl<'a> MemberList<'a> {
     pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
         let members = page.members.iter().map(|member| MemberObject {
             user: member.user.as_str(),
-            rights: name_of(member.rights),
+            permissions: name_of(member.permissions),
             read: member.read.into(),
             data: CheckedJson(member.data.as_str()),
         });
@@ -102,8 +103,9 @@ impl<'a> From<&'a Conversations> for RoomList<'a> {
 #[derive(Serialize, ToSchema)]
 struct UserRoom<'a> {
     room: &'a str,
-    #[schema(value_type = schemas::Rights)]
-    rights: &'static str,
+    #[schema(value_type = schemas::Permissions)]
+    #[serde(rename = "rights")]
+    permissions: &'static str,
     /// Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end.
     unread: u64,
     /// Number of those that mention the user.
@@ -134,7 +136,7 @@ impl Serialize for RoomObject<'_> {
         let stream = StreamKey::Room(conversation.room.clone());
         let room = UserRoom {
             room: conversation.room.as_str(),
-            rights: name_of(conversation.rights),
+            permissions: name_of(conversation.permissions),
             unread: conversation.unread,
             mentions: conversation.mentions,
             data: CheckedJson(conversation.data.as_str()),
@@ -153,7 +155,7 @@ impl Serialize for RoomObject<'_> {
 }
 
 /// Parses the body of a backend's call that adds one member. It may be empty. Unknown fields are refused.
-pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal> {
+pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Rejection> {
     if body.is_empty() {
         return Ok(MemberOptions::default());
     }
@@ -163,13 +165,13 @@ pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal> {
 }
 
 /// Parses the body of a backend's call that adds and removes members. Unknown fields are refused.
-pub fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
+pub fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Rejection> {
     let fields = object(body)?;
     fields.allow_only(&["add", "remove", "rights", "history", "data"])?;
     if fields.get("add")?.or(fields.get("remove")?).is_none() {
         return Err(bad("`add` or `remove` is needed"));
     }
-    let users = |name| -> Result<Vec<UserId>, Refusal> {
+    let users = |name| -> Result<Vec<UserId>, Rejection> {
         let names = serde_json::from_str::<Vec<Text<'_>>>(fields.get(name)?.unwrap_or("[]"));
         let names = names.map_err(|_| bad(format!("`{name}` must be a list of strings")))?;
         names.iter().map(|name| checked_user(&name.0)).collect()
@@ -178,20 +180,20 @@ pub fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
 }
 
 /// Parses the body of a backend's call that patches the data of a room.
-pub fn parse_data(body: &[u8]) -> Result<Data, Refusal> {
+pub fn parse_data(body: &[u8]) -> Result<Data, Rejection> {
     let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
     data(text, "the body")
 }
 
 /// Parses the body of a backend's call that patches the settings of a member. Unknown fields are refused.
-pub fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Refusal> {
+pub fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Rejection> {
     let fields = object(body)?;
     fields.allow_only(&["alerts", "data"])?;
     prefs_patch(&fields)
 }
 
 /// Reads the fields `alerts` and `data`.
-pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Refusal> {
+pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Rejection> {
     let wrong = |_| bad(r#"`alerts` must be "all", "mentions" or "none""#);
     let alerts = fields.get("alerts")?.map(|_| {
         let name = serde_json::Value::from(fields.string("alerts")?);
@@ -203,7 +205,7 @@ pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Refusal> {
     })
 }
 
-fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Refusal> {
+fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Rejection> {
     fields
         .get("data")?
         .map(|json| data(json, "`data`"))
@@ -211,31 +213,32 @@ fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Refusal> {
 }
 
 /// Reads data, or a patch of it. The owner parses a patch under a lock, so even one that only removes keys is bounded.
-fn data(json: &str, what: &str) -> Result<Data, Refusal> {
+fn data(json: &str, what: &str) -> Result<Data, Rejection> {
     const PATCH_BYTES_MAX: usize = 32 * 1024;
     let data = Data::parse(check_body(json)?);
     let data = data.ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
     if data.size() > PATCH_BYTES_MAX {
         let message =
             "the data of a room may have 8 KiB, and that of a member or of settings 1 KiB";
-        return Err(Refusal::new(ErrorCode::TooLarge, message));
+        return Err(Rejection::new(ErrorCode::TooLarge, message));
     }
     Ok(data)
 }
 
-fn object(body: &[u8]) -> Result<Fields<'_>, Refusal> {
+fn object(body: &[u8]) -> Result<Fields<'_>, Rejection> {
     let text = std::str::from_utf8(body).ok();
     let fields = text.and_then(|text| Fields::of(text).ok());
     fields.ok_or_else(|| bad("the body must be a JSON object"))
 }
 
-fn options(fields: &Fields<'_>) -> Result<MemberOptions, Refusal> {
+fn options(fields: &Fields<'_>) -> Result<MemberOptions, Rejection> {
     let mut options = MemberOptions::default();
     if fields.get("rights")?.is_some() {
         let name = fields.string("rights")?;
-        let mut all = [Rights::ReadWrite, Rights::Read].into_iter();
-        let rights = all.find(|rights| name_of(*rights) == name);
-        options.rights = Some(rights.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
+        let mut all = [Permissions::ReadWrite, Permissions::Read].into_iter();
+        let permissions = all.find(|permissions| name_of(*permissions) == name);
+        options.permissions =
+            Some(permissions.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
     }
     options.history = fields.flag("history")?;
     options.data = data_field(fields)?;
@@ -250,12 +253,12 @@ mod tests {
     fn options_have_defaults_and_nothing_in_them_is_ignored() {
         let parse = |text: &str| parse_member_options(text.as_bytes());
         assert_eq!(parse(""), Ok(MemberOptions::default()));
-        let (rights, history) = (Some(Rights::Read), Some(false));
+        let (permissions, history) = (Some(Permissions::Read), Some(false));
         let given = parse(r#"{"rights":"r","history":false}"#);
         assert_eq!(
             given,
             Ok(MemberOptions {
-                rights,
+                permissions,
                 history,
                 data: None
             })

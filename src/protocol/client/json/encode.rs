@@ -78,16 +78,16 @@ fn reply(reply: &Reply) -> Bytes {
             });
             frames(receipts, size)
         }
-        Reply::Failed { id, refusal }
-        | Reply::TokenExpired { id, refusal }
-        | Reply::TurnedOff { id, refusal }
-        | Reply::OverLimit { id, refusal } => {
-            let error = refusal.into();
+        Reply::Failed { id, rejection }
+        | Reply::TokenExpired { id, rejection }
+        | Reply::TurnedOff { id, rejection }
+        | Reply::OverLimit { id, rejection } => {
+            let error = rejection.into();
             receipt(id.as_str(), Status::Failed { error })
         }
-        Reply::CallFailed { id, refusal } => {
-            let mut error = ErrorFields::from(refusal);
-            error.retry &= refusal.code != ErrorCode::Unknown;
+        Reply::CallFailed { id, rejection } => {
+            let mut error = ErrorFields::from(rejection);
+            error.retry &= rejection.code != ErrorCode::Unknown;
             receipt(id, Status::Failed { error })
         }
         Reply::Joined { id, start } => receipt(id, Status::Joined((*start).into())),
@@ -215,13 +215,13 @@ fn event(event: &Event) -> Bytes {
             reason: *reason,
             after_ms: *after_ms,
         }),
-        Event::Error(refusal) => object(error(refusal.into(), None)),
-        Event::RoomError { room, refusal } => object(error(
-            refusal.into(),
+        Event::Error(rejection) => object(error(rejection.into(), None)),
+        Event::RoomError { room, rejection } => object(error(
+            rejection.into(),
             Some(ErrorSubject::Room(room.as_str())),
         )),
-        Event::PresenceError { key, refusal } => object(error(
-            refusal.into(),
+        Event::PresenceError { key, rejection } => object(error(
+            rejection.into(),
             Some(ErrorSubject::Presence(key.into())),
         )),
         // This protocol has no form for these.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::Quoted;
 use serde::Deserialize;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
@@ -44,7 +44,7 @@ impl<'a> Fields<'a> {
     /// Returns the JSON of a field, and fails if the field occurs twice. Inlined,
     /// because a comparison with a constant name is fast.
     #[inline]
-    pub fn get(&self, name: &str) -> Result<Option<&'a str>, Refusal> {
+    pub fn get(&self, name: &str) -> Result<Option<&'a str>, Rejection> {
         let mut found = None;
         for (other, value) in &self.0 {
             if other == name && found.replace(*value).is_some() {
@@ -60,7 +60,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Refuses the first field that is not one of `known`.
-    pub fn allow_only(&self, known: &[&str]) -> Result<(), Refusal> {
+    pub fn allow_only(&self, known: &[&str]) -> Result<(), Rejection> {
         let mut names = self.0.iter().map(|(name, _)| &**name);
         let Some(name) = names.find(|name| !known.contains(name)) else {
             return Ok(());
@@ -70,19 +70,19 @@ impl<'a> Fields<'a> {
     }
 
     /// The JSON of a field that must be there.
-    pub fn required(&self, name: &str) -> Result<&'a str, Refusal> {
+    pub fn required(&self, name: &str) -> Result<&'a str, Rejection> {
         let value = self.get(name)?;
         value.ok_or_else(|| bad(format!("`{name}` is missing")))
     }
 
     /// The text of a field that must be a string.
-    pub fn string(&self, name: &str) -> Result<Cow<'a, str>, Refusal> {
+    pub fn string(&self, name: &str) -> Result<Cow<'a, str>, Rejection> {
         let text = text_of(self.required(name)?);
         text.ok_or_else(|| bad(format!("`{name}` must be a string")))
     }
 
     /// The value of a field that must be `true` or `false`, or absent.
-    pub fn flag(&self, name: &str) -> Result<Option<bool>, Refusal> {
+    pub fn flag(&self, name: &str) -> Result<Option<bool>, Rejection> {
         match self.get(name)? {
             None => Ok(None),
             Some("true") => Ok(Some(true)),

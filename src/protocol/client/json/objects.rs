@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::json::AsText;
 use ringpost_chat::{
@@ -505,9 +505,9 @@ pub fn millis_rounded_up(wait: Duration) -> u64 {
     u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-impl<'a> From<&'a Refusal> for ErrorFields<'a> {
-    fn from(refusal: &'a Refusal) -> Self {
-        Self::new(refusal.code, &refusal.message).with_retry_after(refusal.retry_after)
+impl<'a> From<&'a Rejection> for ErrorFields<'a> {
+    fn from(rejection: &'a Rejection) -> Self {
+        Self::new(rejection.code, &rejection.message).with_retry_after(rejection.retry_after)
     }
 }
 

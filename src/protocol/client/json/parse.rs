@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{Addition, MessageName, Resume};
@@ -30,31 +30,31 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, I
     let fields = fields_of(text)?;
     let kind = fields
         .get("type")
-        .map_err(|refusal| refuse(&fields, refusal))?;
+        .map_err(|rejection| reject(&fields, rejection))?;
     let kind = kind.and_then(text_of);
     let kind = kind.ok_or_else(|| InvalidRequest::malformed("`type` is missing or no string"))?;
-    request(&kind, &fields, limits).map_err(|refusal| refuse(&fields, refusal))
+    request(&kind, &fields, limits).map_err(|rejection| reject(&fields, rejection))
 }
 
 /// Parses the fields of `rooms`, for another protocol that carries them and has an `id` of its own.
-pub fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
-    let selection = room_selection(&fields_of(text).map_err(|invalid| invalid.refusal)?)?;
+pub fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
+    let selection = room_selection(&fields_of(text).map_err(|invalid| invalid.rejection)?)?;
     Ok(Request::Rooms { id, selection })
 }
 
 /// Like [`parse_rooms`], for `read`.
-pub fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
-    read(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
+pub fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
+    read(id, &fields_of(text).map_err(|invalid| invalid.rejection)?)
 }
 
 /// Like [`parse_rooms`], for `prefs`.
-pub fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
-    prefs(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
+pub fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
+    prefs(id, &fields_of(text).map_err(|invalid| invalid.rejection)?)
 }
 
 /// Like [`parse_rooms`], for `react`. The room may be in `room`, as in the others.
-pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
-    let fields = fields_of(text).map_err(|invalid| invalid.refusal)?;
+pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
+    let fields = fields_of(text).map_err(|invalid| invalid.rejection)?;
     let to = match fields.get("to")? {
         Some(to) => recipient(to)?,
         None => Recipient::from(&checked_room(&fields.string("room")?)?),
@@ -78,7 +78,7 @@ pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refu
 
 /// Returns the fields that a backend's message with this `type` may have. `echo` is
 /// accepted but has no effect, because a backend has no session.
-pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
+pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> {
     Ok(match kind {
         "send" => &[
             "from",
@@ -147,7 +147,7 @@ pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
             };
             Ok((from, send))
         };
-        read().map_err(|refusal| refuse(&fields, refusal))
+        read().map_err(|rejection| reject(&fields, rejection))
     });
     BackendMessage { users, message }
 }
@@ -161,15 +161,15 @@ fn fields_of(text: &str) -> Result<Fields<'_>, InvalidRequest> {
     })
 }
 
-fn refuse(fields: &Fields<'_>, refusal: Refusal) -> InvalidRequest {
-    InvalidRequest::new(id(fields).ok().map(Cow::into_owned), refusal)
+fn reject(fields: &Fields<'_>, rejection: Rejection) -> InvalidRequest {
+    InvalidRequest::new(id(fields).ok().map(Cow::into_owned), rejection)
 }
 
 fn request<'a>(
     kind: &str,
     fields: &Fields<'a>,
     limits: &RequestLimits,
-) -> Result<Request<'a>, Refusal> {
+) -> Result<Request<'a>, Rejection> {
     Ok(match kind {
         "send" | "edit" | "delete" | "append" | "cancel" | "react" => {
             Request::Send(send(kind, fields)?)
@@ -206,18 +206,18 @@ fn request<'a>(
 }
 
 /// Returns the id of the request, if it is valid and so can be used in the answer.
-fn id<'a>(fields: &Fields<'a>) -> Result<Cow<'a, str>, Refusal> {
+fn id<'a>(fields: &Fields<'a>) -> Result<Cow<'a, str>, Rejection> {
     let rule = || format!("`id` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes");
     let id = fields.string("id").ok().filter(|id| is_request_id(id));
     id.ok_or_else(|| bad(rule()))
 }
 
-fn send<'a>(kind: &str, fields: &Fields<'a>) -> Result<SendRequest<'a>, Refusal> {
+fn send<'a>(kind: &str, fields: &Fields<'a>) -> Result<SendRequest<'a>, Rejection> {
     send_to(kind, fields, recipient(fields.required("to")?)?)
 }
 
 /// Reads the fields in which a `send` and the changes differ. Returns what the request is, and its body.
-fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str>), Refusal> {
+fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str>), Rejection> {
     let target = || checked_target(&fields.string("target")?);
     let (kind, body) = match kind {
         "edit" => (
@@ -250,7 +250,7 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
     Ok((kind, body.into()))
 }
 
-fn author(fields: &Fields<'_>) -> Result<Option<UserId>, Refusal> {
+fn author(fields: &Fields<'_>) -> Result<Option<UserId>, Rejection> {
     let author = fields.get("author")?;
     author
         .map(|_| checked_user(&fields.string("author")?))
@@ -258,7 +258,7 @@ fn author(fields: &Fields<'_>) -> Result<Option<UserId>, Refusal> {
 }
 
 /// Like [`content`], for a `react`.
-fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Refusal> {
+fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Rejection> {
     let kind = SendKind::React {
         target: checked_target(&fields.string("target")?)?,
         author: author(fields)?,
@@ -267,14 +267,14 @@ fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Refusal> {
     Ok((kind, checked_reaction(&fields.string("name")?)?))
 }
 
-fn mentions(list: &str) -> Result<MentionList, Refusal> {
+fn mentions(list: &str) -> Result<MentionList, Rejection> {
     let names = serde_json::from_str::<Vec<Text<'_>>>(list);
     let names = names.map_err(|_| bad("`mentions` must be a list of strings"))?;
     let users = names.iter().map(|name| checked_user(&name.0));
     MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)
 }
 
-fn prefs<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
+fn prefs<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Rejection> {
     let (room, patch) = (checked_room(&fields.string("room")?)?, prefs_patch(fields)?);
     Ok(Request::Send(SendRequest::patch(
         id,
@@ -285,7 +285,7 @@ fn prefs<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Refus
 }
 
 /// Reads whether a `send` makes a complete message or an open one.
-fn opening(fields: &Fields<'_>) -> Result<SendKind, Refusal> {
+fn opening(fields: &Fields<'_>) -> Result<SendKind, Rejection> {
     // A field of another type is refused like a wrong value.
     let timeout = fields
         .get("timeout_s")?
@@ -298,7 +298,11 @@ fn opening(fields: &Fields<'_>) -> Result<SendKind, Refusal> {
 }
 
 /// Reads all fields of a `send` or of a change except `to`.
-fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Refusal> {
+fn send_to<'a>(
+    kind: &str,
+    fields: &Fields<'a>,
+    to: Recipient,
+) -> Result<SendRequest<'a>, Rejection> {
     let (kind, body) = content(kind, fields)?;
     within_limits(&body)?;
     let qos = match fields.get("qos")? {
@@ -332,14 +336,14 @@ fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendReq
     Ok(send)
 }
 
-fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
     let method = checked_method(fields.string("method")?)?;
     let id = id(fields)?;
     let body = within_limits(fields.get("body")?.unwrap_or("null"))?.into();
     Ok(Request::Call(Call { id, method, body }))
 }
 
-fn recipient(raw: &str) -> Result<Recipient, Refusal> {
+fn recipient(raw: &str) -> Result<Recipient, Rejection> {
     let wrong = || bad("`to` must be {\"user\":…}, {\"room\":…} or \"everyone\"");
     if raw == "\"everyone\"" {
         return Ok(Recipient::Everyone);
@@ -353,7 +357,7 @@ fn recipient(raw: &str) -> Result<Recipient, Refusal> {
     .map(Recipient::Stream)
 }
 
-fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Refusal> {
+fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection> {
     let id = id(fields)?;
     let list = fields.get("rooms")?;
     let Some(list) = list else {
@@ -383,19 +387,19 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Refusal> 
     Ok(Join::list(id, rooms))
 }
 
-fn room_to_join(fields: &Fields<'_>) -> Result<JoinRoom, Refusal> {
+fn room_to_join(fields: &Fields<'_>) -> Result<JoinRoom, Rejection> {
     let wrong = |_| bad("`since` must be {\"epoch\":…,\"offset\":…}");
     let since = |raw| position(&Fields::of(raw).map_err(wrong)?);
     let since = fields.get("since")?.map(since).transpose()?;
     Ok(JoinRoom::new(checked_room(&fields.string("room")?)?, since))
 }
 
-fn too_many(what: &str, most: usize) -> Refusal {
+fn too_many(what: &str, most: usize) -> Rejection {
     let message = format!("at most {most} {what} in one request");
-    Refusal::new(ErrorCode::TooLarge, message)
+    Rejection::new(ErrorCode::TooLarge, message)
 }
 
-fn ack<'a>(fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
+fn ack<'a>(fields: &Fields<'_>) -> Result<Request<'a>, Rejection> {
     if fields.get("stream")?.and_then(text_of).as_deref() != Some("inbox") {
         let rule = "`stream` must be \"inbox\": messages of rooms need no ack";
         return Err(bad(rule));
@@ -404,7 +408,7 @@ fn ack<'a>(fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
     Ok(Request::Ack { position })
 }
 
-fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
     let stream = fields.string("stream")?;
     let room = match stream.strip_prefix("room:") {
         Some(name) => Some(checked_room(name)?),
@@ -440,12 +444,12 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
     Ok(Request::History { id, room, page })
 }
 
-fn around(json: &str) -> Result<MessageName, Refusal> {
+fn around(json: &str) -> Result<MessageName, Rejection> {
     let name = Fields::of(json).map_err(|_| bad("`around` must be {\"from\":…,\"id\":…}"))?;
     checked_around(&name.string("from")?, &name.string("id")?)
 }
 
-fn room_selection(fields: &Fields<'_>) -> Result<RoomSelection, Refusal> {
+fn room_selection(fields: &Fields<'_>) -> Result<RoomSelection, Rejection> {
     let Some(only) = fields.get("only")? else {
         return rooms_query(fields).map(RoomSelection::Page);
     };
@@ -466,7 +470,7 @@ fn room_selection(fields: &Fields<'_>) -> Result<RoomSelection, Refusal> {
     Ok(RoomSelection::Named(rooms))
 }
 
-fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Refusal> {
+fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Rejection> {
     let mut query = RoomsQuery::default();
     if fields.get("after")?.is_some() {
         let after = RoomCursor::parse(&fields.string("after")?);
@@ -476,7 +480,7 @@ fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Refusal> {
     Ok(query)
 }
 
-fn read<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
+fn read<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Rejection> {
     Ok(Request::Read {
         id,
         room: checked_room(&fields.string("room")?)?,
@@ -484,7 +488,7 @@ fn read<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Refusa
     })
 }
 
-fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
     let mut query = MembersQuery::default();
     if fields.get("after")?.is_some() {
         query.after = Some(checked_user(&fields.string("after")?)?);
@@ -495,7 +499,7 @@ fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
 }
 
 /// Reads the `limit` of a page of rooms or members.
-fn entries(fields: &Fields<'_>) -> Result<Option<u32>, Refusal> {
+fn entries(fields: &Fields<'_>) -> Result<Option<u32>, Rejection> {
     let check = |raw: &str| {
         let limit = raw
             .parse()
@@ -506,14 +510,14 @@ fn entries(fields: &Fields<'_>) -> Result<Option<u32>, Refusal> {
     fields.get("limit")?.map(check).transpose()
 }
 
-fn position(fields: &Fields<'_>) -> Result<Resume, Refusal> {
+fn position(fields: &Fields<'_>) -> Result<Resume, Rejection> {
     let epoch = fields.get("epoch")?.and_then(text_of);
     let offset = fields.get("offset")?.and_then(|raw| raw.parse().ok());
     // A field of another type is refused like a wrong value.
     checked_position(&epoch.unwrap_or_default(), offset.unwrap_or(u64::MAX))
 }
 
-fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Refusal> {
+fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Rejection> {
     let id = id(fields)?;
     let subscribe = fields.flag("subscribe")?;
     let is_of_members = fields.flag("members")? == Some(true);

@@ -30,7 +30,8 @@ impl ToSchema for Name {}
 /// A member with `r` may not send.
 #[derive(ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Rights {
+#[schema(as = Permissions)]
+pub enum Permissions {
     Rw,
     R,
 }

@@ -2,7 +2,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_chat::{EpochId, OFFSET_END, Position, Resume};
@@ -34,9 +34,9 @@ fn failed(text: &str) -> (String, ErrorCode) {
     match read(text) {
         Err(InvalidRequest {
             id: Some(id),
-            refusal,
+            rejection,
             ..
-        }) => (id, refusal.code),
+        }) => (id, rejection.code),
         other => panic!("{text}: {other:?}"),
     }
 }
@@ -45,9 +45,9 @@ fn nameless(text: &str) -> ErrorCode {
     match read(text) {
         Err(InvalidRequest {
             id: None,
-            refusal,
+            rejection,
             is_malformed: false,
-        }) => refusal.code,
+        }) => rejection.code,
         other => panic!("{text}: {other:?}"),
     }
 }
@@ -60,7 +60,7 @@ fn body(text: &str) -> Cow<'_, str> {
 }
 
 #[test]
-fn a_change_with_a_missing_or_wrong_field_is_refused() {
+fn a_change_with_a_missing_or_wrong_field_is_rejected() {
     let limits = RequestLimits {
         presence_users_max: 1,
         rooms_max: 1,
@@ -82,9 +82,9 @@ fn a_change_with_a_missing_or_wrong_field_is_refused() {
         (r#""type":"cancel","target":"m","author":7"#, "`author`"),
     ] {
         let text = format!(r#"{{"id":"1","to":{{"user":"b"}},{fields}}}"#);
-        let refusal = super::parse::parse(&text, &limits).unwrap_err().refusal;
-        assert_eq!(refusal.code, ErrorCode::BadRequest, "{text}");
-        assert!(refusal.message.contains(wrong), "{text}: {refusal:?}");
+        let rejection = super::parse::parse(&text, &limits).unwrap_err().rejection;
+        assert_eq!(rejection.code, ErrorCode::BadRequest, "{text}");
+        assert!(rejection.message.contains(wrong), "{text}: {rejection:?}");
     }
 }
 
@@ -112,7 +112,7 @@ fn a_sender_is_read_from_backends_and_ignored_from_clients() {
     let text = r#"{"from":"a","from":"b","to":{"user":"bob"},"id":"m1","body":1}"#;
     let twice = parse_of_backend(text).message.unwrap_err();
     assert_eq!(
-        (twice.id.as_deref(), twice.refusal.code),
+        (twice.id.as_deref(), twice.rejection.code),
         (Some("m1"), ErrorCode::BadRequest)
     );
 }
@@ -164,16 +164,16 @@ fn a_message_without_a_string_type_is_not_part_of_the_protocol() {
         r#"{"type":"send","id":"a","to":{"user":"b"},"body":nul}"#,
         r#"{"type":"send","id":"a","to":{"user":"b"},"body":01}"#,
     ] {
-        let refusal = read(text);
+        let rejection = read(text);
         assert!(
-            matches!(&refusal, Err(refusal) if refusal.is_malformed),
-            "{text}: {refusal:?}"
+            matches!(&rejection, Err(rejection) if rejection.is_malformed),
+            "{text}: {rejection:?}"
         );
     }
 }
 
 /// Expects that each of these requests is refused with its id.
-fn all_refused(kind: &str, code: ErrorCode, fields: &[&str]) {
+fn all_rejected(kind: &str, code: ErrorCode, fields: &[&str]) {
     for fields in fields {
         let text = format!(r#"{{"type":"{kind}","id":"a",{fields}}}"#);
         assert_eq!(failed(&text), ("a".to_owned(), code), "{text}");
@@ -181,7 +181,7 @@ fn all_refused(kind: &str, code: ErrorCode, fields: &[&str]) {
 }
 
 #[test]
-fn an_invalid_send_is_refused_with_its_id() {
+fn an_invalid_send_is_rejected_with_its_id() {
     let fields = [
         r#""to":{"user":"b"}"#,
         r#""body":1"#,
@@ -207,11 +207,11 @@ fn an_invalid_send_is_refused_with_its_id() {
         r#""to":{"user":"b"},"body":1,"notify":null"#,
         r#""to":{"user":"b"},"body":1,"notify":true,"qos":0"#,
     ];
-    all_refused("send", ErrorCode::BadRequest, &fields);
+    all_rejected("send", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
-fn an_invalid_presence_request_is_refused_with_its_id() {
+fn an_invalid_presence_request_is_rejected_with_its_id() {
     let fields = [
         r#""x":1"#,
         r#""users":"bob""#,
@@ -222,9 +222,9 @@ fn an_invalid_presence_request_is_refused_with_its_id() {
         r#""room":1"#,
         r#""users":[],"subscribe":"yes""#,
     ];
-    all_refused("presence", ErrorCode::BadRequest, &fields);
+    all_rejected("presence", ErrorCode::BadRequest, &fields);
     let too_many = [r#""users":["a","b","c","d"]"#];
-    all_refused("presence", ErrorCode::TooLarge, &too_many);
+    all_rejected("presence", ErrorCode::TooLarge, &too_many);
 }
 
 #[test]
@@ -236,13 +236,13 @@ fn a_new_token_is_passed_on_unchanged() {
         Ok(Request::Auth { id, token })
     );
     let fields = [r#""room":"x""#, r#""token":null"#, r#""token":["x"]"#];
-    all_refused("auth", ErrorCode::BadRequest, &fields);
+    all_rejected("auth", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
-fn an_unknown_type_is_refused_with_its_id() {
+fn an_unknown_type_is_rejected_with_its_id() {
     for kind in ["", "Send", "dance"] {
-        all_refused(kind, ErrorCode::BadRequest, &[r#""room":"x""#]);
+        all_rejected(kind, ErrorCode::BadRequest, &[r#""room":"x""#]);
     }
 }
 
@@ -313,10 +313,10 @@ fn qos_defaults_to_1_and_only_qos_1_allows_notify() {
         assert_eq!((send.qos, send.notify), (qos, notify), "{text}");
     }
     let text = r#"{"type":"send","id":"a","to":{"user":"b"},"body":1,"qos":0,"notify":true}"#;
-    let Err(InvalidRequest { refusal, .. }) = read(text) else {
+    let Err(InvalidRequest { rejection, .. }) = read(text) else {
         panic!("{:?}", read(text));
     };
-    assert_eq!(refusal.message, "`notify` needs qos 1");
+    assert_eq!(rejection.message, "`notify` needs qos 1");
 }
 
 fn ack(epoch: &str, offset: &str) -> String {
@@ -344,7 +344,7 @@ fn an_ack_has_a_position_unless_its_epoch_is_of_another_cluster() {
 }
 
 #[test]
-fn an_invalid_ack_is_refused() {
+fn an_invalid_ack_is_rejected() {
     let fields = [
         r#""room":"x""#,
         r#""epoch":"0","offset":1"#,
@@ -364,7 +364,7 @@ fn an_invalid_ack_is_refused() {
         r#""stream":"inbox","epoch":"0","offset":99999999999999999999999"#,
         r#""stream":"inbox","epoch":"0","offset":1,"offset":1"#,
     ];
-    all_refused("ack", ErrorCode::BadRequest, &fields);
+    all_rejected("ack", ErrorCode::BadRequest, &fields);
     let long = "e".repeat(65);
     assert_eq!(nameless(&ack(&long, "1")), ErrorCode::BadRequest);
     assert_eq!(nameless(&ack("0", "true")), ErrorCode::BadRequest);
@@ -467,7 +467,7 @@ proptest! {
                 prop_assert_eq!(id, "the id");
             }
             Ok(Request::Join(join)) => prop_assert_eq!(join.id, "the id"),
-            Err(refusal) => prop_assert_eq!(refusal.id.as_deref(), Some("the id")),
+            Err(rejection) => prop_assert_eq!(rejection.id.as_deref(), Some("the id")),
             other => prop_assert!(false, "{}: {:?}", text, other),
         }
     }
@@ -517,7 +517,7 @@ fn a_message_may_go_to_a_room_or_to_everyone() {
         r#""to":{"room":"b"},"body":1,"echo":0"#,
         r#""to":{"room":""},"body":1"#,
     ];
-    all_refused("send", ErrorCode::BadRequest, &fields);
+    all_rejected("send", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
@@ -561,11 +561,11 @@ fn a_client_joins_and_leaves_rooms() {
     let leave = r#"{"type":"leave","id":"l","room":"a"}"#;
     let (id, room) = ("l".into(), room("a"));
     assert_eq!(read(leave), Ok(Request::Leave { id, room }));
-    all_refused("leave", ErrorCode::BadRequest, &[r#""x":1"#]);
+    all_rejected("leave", ErrorCode::BadRequest, &[r#""x":1"#]);
 }
 
 #[test]
-fn an_invalid_join_is_refused_with_its_id() {
+fn an_invalid_join_is_rejected_with_its_id() {
     let fields = [
         r#""x":1"#,
         r#""room":7"#,
@@ -582,9 +582,9 @@ fn an_invalid_join_is_refused_with_its_id() {
         r#""rooms":[{"room":"a"},{"room":"a"}]"#,
         r#""rooms":[{"since":{"epoch":"0","offset":1}}]"#,
     ];
-    all_refused("join", ErrorCode::BadRequest, &fields);
+    all_rejected("join", ErrorCode::BadRequest, &fields);
     let too_many = [r#""rooms":[{"room":"a"},{"room":"b"},{"room":"c"},{"room":"d"}]"#];
-    all_refused("join", ErrorCode::TooLarge, &too_many);
+    all_rejected("join", ErrorCode::TooLarge, &too_many);
 }
 
 #[test]
@@ -598,7 +598,7 @@ fn the_users_of_a_room_are_requested_in_pages() {
     };
     assert_eq!(read(text), Ok(expected));
     let fields = [r#""room":"a","after":1"#, r#""room":"a","after":"""#];
-    all_refused("presence", ErrorCode::BadRequest, &fields);
+    all_rejected("presence", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
@@ -631,12 +631,12 @@ fn a_page_of_history_is_before_or_after_a_position() {
             "excludes",
         ),
     ] {
-        let refusal = read(&format!(r#"{{"type":"history","id":"h"{fields}}}"#)).unwrap_err();
+        let rejection = read(&format!(r#"{{"type":"history","id":"h"{fields}}}"#)).unwrap_err();
         assert!(
-            refusal.refusal.message.contains(reason),
-            "{fields}: {refusal:?}"
+            rejection.rejection.message.contains(reason),
+            "{fields}: {rejection:?}"
         );
-        assert_eq!(refusal.id.as_deref(), Some("h"));
+        assert_eq!(rejection.id.as_deref(), Some("h"));
     }
 }
 
@@ -723,7 +723,7 @@ fn messages_are_compact_and_have_their_fields_in_the_documented_order() {
 #[test]
 fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
     let id = || RequestId::new("m\n1");
-    let refusal = |code| Refusal::new(code, "no");
+    let rejection = |code| Rejection::new(code, "no");
     let rooms = vec![
         JoinedRoom {
             room: room("a"),
@@ -731,7 +731,7 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
         },
         JoinedRoom {
             room: room("b"),
-            outcome: Err(refusal(ErrorCode::NotAllowed)),
+            outcome: Err(rejection(ErrorCode::NotAllowed)),
         },
     ];
     assert_texts([
@@ -755,14 +755,14 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
         (
             Reply::Failed {
                 id: id(),
-                refusal: refusal(ErrorCode::Unknown),
+                rejection: rejection(ErrorCode::Unknown),
             },
             r#"{"type":"receipt","id":"m\n1","status":"failed","error":{"code":"unknown","message":"no","retry":true}}"#,
         ),
         (
             Reply::CallFailed {
                 id: id(),
-                refusal: refusal(ErrorCode::Unknown),
+                rejection: rejection(ErrorCode::Unknown),
             },
             r#"{"type":"receipt","id":"m\n1","status":"failed","error":{"code":"unknown","message":"no","retry":false}}"#,
         ),
@@ -896,7 +896,7 @@ fn the_position_in_a_welcome_follows_the_node() {
 #[test]
 fn events_have_the_documented_order() {
     let (bob, lobby) = (|| user("bob"), || room("a\"b"));
-    let refusal = |code| Refusal::new(code, "no");
+    let rejection = |code| Rejection::new(code, "no");
     assert_texts([
         (
             Event::Member {
@@ -957,20 +957,20 @@ fn events_have_the_documented_order() {
             r#"{"type":"redirect","url":"wss://h/ws","reason":"drain","after_ms":350}"#,
         ),
         (
-            Event::Error(refusal(ErrorCode::BadRequest)),
+            Event::Error(rejection(ErrorCode::BadRequest)),
             r#"{"type":"error","code":"bad_request","message":"no","retry":false}"#,
         ),
         (
             Event::RoomError {
                 room: lobby(),
-                refusal: refusal(ErrorCode::Unknown),
+                rejection: rejection(ErrorCode::Unknown),
             },
             r#"{"type":"error","code":"unknown","message":"no","retry":true,"room":"a\"b"}"#,
         ),
         (
             Event::PresenceError {
                 key: StreamKey::Inbox(bob()),
-                refusal: refusal(ErrorCode::NotAllowed),
+                rejection: rejection(ErrorCode::NotAllowed),
             },
             r#"{"type":"error","code":"not_allowed","message":"no","retry":false,"presence":{"user":"bob"}}"#,
         ),
@@ -978,26 +978,26 @@ fn events_have_the_documented_order() {
 }
 
 #[test]
-fn a_refusal_with_a_waiting_time_has_it_in_milliseconds_rounded_up() {
+fn a_rejection_with_a_waiting_time_has_it_in_milliseconds_rounded_up() {
     let wait = Duration::from_micros(249_001);
-    let refusal = Refusal::new(ErrorCode::RateLimited, "busy").with_retry_after(wait);
+    let rejection = Rejection::new(ErrorCode::RateLimited, "busy").with_retry_after(wait);
     let fields = r#""code":"rate_limited","message":"busy","retry":true,"retry_after_ms":250"#;
     let receipt =
         format!(r#"{{"type":"receipt","id":"m","status":"failed","error":{{{fields}}}}}"#);
     let of_request = Reply::Failed {
         id: "m".into(),
-        refusal: refusal.clone(),
+        rejection: rejection.clone(),
     };
     let of_message = Reply::Receipts {
         ids: ["m".into()].into(),
-        receipt: refusal.clone().into(),
+        receipt: rejection.clone().into(),
     };
     for reply in [of_request, of_message] {
         assert_eq!(encode(&reply.into()), frame::text(receipt.as_bytes()));
     }
     let error = format!(r#"{{"type":"error",{fields}}}"#);
     assert_eq!(
-        encode(&Event::Error(refusal).into()),
+        encode(&Event::Error(rejection).into()),
         frame::text(error.as_bytes())
     );
 }
@@ -1024,7 +1024,7 @@ fn an_invalid_request_has_its_id_if_there_is_one() {
     ] {
         let invalid = read(request).unwrap_err();
         assert_eq!(
-            (invalid.id.as_deref(), invalid.refusal.code),
+            (invalid.id.as_deref(), invalid.rejection.code),
             (id, ErrorCode::BadRequest)
         );
     }
@@ -1083,7 +1083,7 @@ proptest! {
     fn any_text_in_any_field_is_encoded_correctly(
         id in "\\PC{1,20}|.{1,20}", name in "\\PC{1,20}", message in any::<String>(),
     ) {
-        let reply = value(Reply::Failed { id: (&id).into(), refusal: Refusal::new(ErrorCode::Unknown, message.clone()) });
+        let reply = value(Reply::Failed { id: (&id).into(), rejection: Rejection::new(ErrorCode::Unknown, message.clone()) });
         prop_assert_eq!(reply["id"].as_str(), Some(&*id));
         prop_assert_eq!(reply["error"]["message"].as_str(), Some(&*message));
         if let Ok(user) = UserId::new(&name) {
@@ -1098,7 +1098,7 @@ proptest! {
 }
 
 #[test]
-fn a_number_of_more_than_1000_digits_is_refused_by_every_parser() {
+fn a_number_of_more_than_1000_digits_is_rejected_by_every_parser() {
     let send =
         |body: &str| format!(r#"{{"type":"send","id":"a","to":{{"user":"b"}},"body":{body}}}"#);
     for (digits, is_valid) in [(1000, true), (1001, false)] {
@@ -1115,9 +1115,9 @@ fn a_number_of_more_than_1000_digits_is_refused_by_every_parser() {
 #[test]
 fn the_method_of_a_call_is_checked_before_its_id() {
     let call = format!(r#"{{"type":"call","method":"{}"}}"#, "m".repeat(65));
-    let refused = read(&call).unwrap_err();
+    let rejected = read(&call).unwrap_err();
     assert!(
-        format!("{refused:?}").contains("`method` must have"),
-        "{refused:?}"
+        format!("{rejected:?}").contains("`method` must have"),
+        "{rejected:?}"
     );
 }

@@ -46,7 +46,7 @@ fn all_known_parameters_are_parsed() {
 }
 
 #[test]
-fn invalid_queries_are_refused() {
+fn invalid_queries_are_rejected() {
     let long = format!("user={}", "a".repeat(257));
     for raw in [
         "user=a&user=a",
@@ -198,7 +198,7 @@ proptest! {
     }
 
     #[test]
-    fn an_invalid_escape_is_always_refused(
+    fn an_invalid_escape_is_always_rejected(
         before in "[a-z=&+]{0,9}", broken in "%|%[0-9a-f]|%[g-z+&=].|%[0-9a-f][g-z&=+%]",
     ) {
         let raw = format!("{before}{broken}");

@@ -158,7 +158,7 @@ fn control_frames_may_come_between_fragments() {
 }
 
 #[test]
-fn any_reserved_bit_is_refused() {
+fn any_reserved_bit_is_rejected() {
     for rsv in [0x40, 0x20, 0x10, 0x70] {
         for opcode in [0x1, 0x2, 0x8, 0x9, 0xa] {
             assert_eq!(decode(&[frame(0x80 | rsv | opcode, b"")]), Err(Protocol));
@@ -167,7 +167,7 @@ fn any_reserved_bit_is_refused() {
 }
 
 #[test]
-fn reserved_opcodes_are_refused() {
+fn reserved_opcodes_are_rejected() {
     for opcode in (0x3..=0x7).chain(0xb..=0xf) {
         assert_eq!(decode(&[frame(0x80 | opcode, b"")]), Err(Protocol));
         assert_eq!(decode(&[frame(opcode, b"")]), Err(Protocol));
@@ -175,7 +175,7 @@ fn reserved_opcodes_are_refused() {
 }
 
 #[test]
-fn a_frame_without_a_mask_is_refused_by_its_header() {
+fn a_frame_without_a_mask_is_rejected_by_its_header() {
     for first in [0x81, 0x82, 0x88, 0x89, 0x8a, 0x01] {
         for head in [&[first, 0][..], &[first, 5], &[first, 126, 1, 0]] {
             assert_eq!(decode_with(&LIMITS, head), Err(Protocol));
@@ -184,7 +184,7 @@ fn a_frame_without_a_mask_is_refused_by_its_header() {
 }
 
 #[test]
-fn a_length_in_a_longer_form_than_needed_is_refused() {
+fn a_length_in_a_longer_form_than_needed_is_rejected() {
     for length in [0_u16, 1, 125] {
         let stream = [&[0x82, MASKED_16][..], &length.to_be_bytes(), &MASK].concat();
         assert_eq!(decode_with(&LIMITS, &stream), Err(Protocol));
@@ -212,7 +212,7 @@ fn a_length_with_the_top_bit_set_breaks_the_protocol() {
 }
 
 #[test]
-fn a_control_frame_over_125_bytes_is_refused() {
+fn a_control_frame_over_125_bytes_is_rejected() {
     for first in [0x88, 0x89, 0x8a] {
         assert_eq!(decode(&[frame(first, &[0; 126])]), Err(Protocol));
         assert_eq!(decode(&[frame(first, &vec![0; 65_536])]), Err(Protocol));
@@ -221,14 +221,14 @@ fn a_control_frame_over_125_bytes_is_refused() {
 }
 
 #[test]
-fn a_fragmented_control_frame_is_refused() {
+fn a_fragmented_control_frame_is_rejected() {
     for first in [0x08, 0x09, 0x0a] {
         assert_eq!(decode(&[frame(first, b"")]), Err(Protocol));
     }
 }
 
 #[test]
-fn a_new_message_inside_an_unfinished_one_is_refused() {
+fn a_new_message_inside_an_unfinished_one_is_rejected() {
     for first in [0x01, 0x02, 0x81, 0x82] {
         let new = frame(first, b"b");
         assert_eq!(decode(&[frame(0x01, b"a"), new.clone()]), Err(Protocol));
@@ -240,7 +240,7 @@ fn a_new_message_inside_an_unfinished_one_is_refused() {
 }
 
 #[test]
-fn a_continuation_without_a_message_is_refused() {
+fn a_continuation_without_a_message_is_rejected() {
     for first in [0x00, 0x80] {
         let nothing = frame(first, b"");
         assert_eq!(decode(std::slice::from_ref(&nothing)), Err(Protocol));
@@ -282,7 +282,7 @@ fn only_close_codes_that_may_be_sent_are_accepted() {
 }
 
 #[test]
-fn a_close_reason_that_is_not_utf8_is_refused_with_1007() {
+fn a_close_reason_that_is_not_utf8_is_rejected_with_1007() {
     assert_eq!(decode(&[frame(0x88, b"\x03\xe8\xff")]), Err(InvalidUtf8));
     assert_eq!(
         decode(&[frame(0x88, b"\x03\xe8ab\xe2\x82")]),
@@ -291,7 +291,7 @@ fn a_close_reason_that_is_not_utf8_is_refused_with_1007() {
 }
 
 #[test]
-fn invalid_utf8_is_refused_at_its_first_invalid_byte() {
+fn invalid_utf8_is_rejected_at_its_first_invalid_byte() {
     // After each of these prefixes, no continuation is valid. Without its last byte, a valid one exists.
     for prefix in [
         &b"\x80"[..],

@@ -18,7 +18,7 @@ use ringpost_base::util::hidden::Hidden;
 use super::frame::Deflate;
 
 pub use self::origin::AllowedOrigin;
-pub use self::request::Rejection;
+pub use self::request::HandshakeError;
 pub use self::request::single;
 pub use ringpost_base::upgrade::SUBPROTOCOL_JSON;
 
@@ -71,7 +71,7 @@ pub fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static str, &str
 }
 
 /// Checks a handshake (RFC 6455, 4.2.1), and picks the first offered subprotocol that is `supported`.
-pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade, Rejection> {
+pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade, HandshakeError> {
     let headers = &head.headers;
     let has =
         |field, token| tokens(headers, field).any(|element| element.eq_ignore_ascii_case(token));
@@ -110,7 +110,7 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
         let message = "the request needs one Sec-WebSocket-Key, 16 bytes in base64";
         (400, message)
     };
-    Err(Rejection::new(status, message))
+    Err(HandshakeError::new(status, message))
 }
 
 /// Returns the token in `Authorization`, else in a subprotocol, else `in_query`. Several in one place are an error.

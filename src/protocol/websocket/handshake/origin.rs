@@ -7,7 +7,7 @@ use std::str::FromStr;
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
 
-use super::request::{Rejection, single};
+use super::request::{HandshakeError, single};
 
 /// A text that is not an origin. The message explains the form of an entry of `--allowed-origins`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -100,14 +100,14 @@ pub fn allowed<'a>(
     host: Option<&str>,
     member_urls: impl IntoIterator<Item = &'a str>,
     headers: &HeaderMap,
-) -> Result<Option<String>, Rejection> {
+) -> Result<Option<String>, HandshakeError> {
     if !headers.contains_key(ORIGIN) {
         return Ok(None);
     }
-    let refuse = |message| Rejection::new(403, message);
-    let text = single(headers, ORIGIN).ok_or_else(|| refuse("there is more than one Origin"))?;
+    let reject = |message| HandshakeError::new(403, message);
+    let text = single(headers, ORIGIN).ok_or_else(|| reject("there is more than one Origin"))?;
     let wrong = "the Origin is null or malformed: open the page from a web server, not from a file";
-    let origin: Origin = text.parse().map_err(|_| refuse(wrong))?;
+    let origin: Origin = text.parse().map_err(|_| reject(wrong))?;
     let may = if origins.is_empty() {
         let urls = member_urls.into_iter();
         let of_members = urls.filter_map(|url| url.split('/').nth(2));
@@ -118,7 +118,7 @@ pub fn allowed<'a>(
     };
     if !may {
         let wrong = "pages of this Origin may not connect: add it to --allowed-origins";
-        return Err(refuse(wrong));
+        return Err(reject(wrong));
     }
     Ok(Some(text.to_owned()))
 }

@@ -7,12 +7,12 @@ use ringpost_base::error::CloseCode;
 /// An error response to a request on the client port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Rejection {
+pub struct HandshakeError {
     pub status: u16,
     pub message: String,
 }
 
-impl Rejection {
+impl HandshakeError {
     /// Creates a rejection with this HTTP status. The client sees the message.
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self {

@@ -31,7 +31,7 @@ fn head(method: Method, version: Version, headers: HeaderMap) -> Parts {
     head
 }
 
-fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, Rejection> {
+fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, HandshakeError> {
     let headers = fields(without, with);
     check_upgrade(
         &head(Method::GET, Version::HTTP_11, headers),
@@ -108,7 +108,7 @@ fn each_handshake_error_has_its_status() {
 }
 
 #[test]
-fn other_methods_and_http_1_0_are_refused() {
+fn other_methods_and_http_1_0_are_rejected() {
     for method in ["POST", "HEAD", "get", "OPTIONS"] {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let other = head(method, Version::HTTP_11, fields(&[], &[]));
@@ -200,7 +200,7 @@ fn the_authorization_header_comes_before_the_subprotocol_and_the_query() {
 }
 
 #[test]
-fn other_schemes_are_ignored_and_two_tokens_are_refused() {
+fn other_schemes_are_ignored_and_two_tokens_are_rejected() {
     let basic = ("authorization", "Basic abc");
     let found = headers_of(&[basic, ("authorization", "bEaReR x")]);
     assert_eq!(token(&found, None), Ok(Some("x")));

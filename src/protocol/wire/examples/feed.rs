@@ -51,9 +51,9 @@ fn operations() -> Vec<Operation> {
         has_other_streams: true,
         message: Some(MessageName::new("alice", "m1")),
     };
-    let member = |rights| EventKind::Member {
+    let member = |permissions| EventKind::Member {
         user: user("bob"),
-        rights,
+        permissions,
         version: VERSION,
     };
     let notified = Operation::Notified(inbox("bob"));
@@ -71,7 +71,7 @@ fn operations() -> Vec<Operation> {
         EventKind::Changed(record()),
         EventKind::Reacted(MessageRecord::new(super::reaction(), position(19), VERSION)),
         member(None),
-        member(Some(Rights::ReadWrite)),
+        member(Some(Permissions::ReadWrite)),
         EventKind::Read {
             user: user("bob"),
             position: position(18),

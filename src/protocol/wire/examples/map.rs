@@ -6,8 +6,8 @@ use ringpost_base::id::{Generation, NodeId};
 use ringpost_chat::{EpochId, Process};
 use ringpost_cluster::map::{
     Coverage, DirectoryId, DirectoryToken, Entry, EntryChange, EntryChangeKind, EntryChanges,
-    ExclusiveResources, FormerReplica, Holder, Join, NamedCopy, Owner, PartitionMap, ProposedCopy,
-    Record, Removal, Token,
+    ExclusiveResources, FormerReplica, Incarnation, Join, NamedCopy, Owner, PartitionMap,
+    ProposedCopy, Record, Removal, Token,
 };
 use ringpost_cluster::ring::PartitionId;
 
@@ -42,18 +42,18 @@ fn join() -> Record {
 }
 
 fn entry() -> Entry {
-    let holder = Holder(u64::MAX);
+    let incarnation = Incarnation(u64::MAX);
     Entry {
         version: 300,
         epoch: EpochId::numbered(4),
         elected: 200,
         owner: Some(Owner {
-            holder,
+            incarnation,
             process: Process::new(&node(), Generation(9)),
         }),
         named: vec![NamedCopy {
             node: node(),
-            holder,
+            incarnation,
             directory: DirectoryId(8),
             first: 513,
         }],
@@ -67,11 +67,14 @@ fn entry() -> Entry {
 }
 
 fn entry_changes() -> Vec<EntryChange> {
-    let holder = Holder(7);
+    let incarnation = Incarnation(7);
     let kinds = [
-        EntryChangeKind::Elect(holder),
-        EntryChangeKind::HandOver(holder),
-        EntryChangeKind::Name(vec![ProposedCopy { holder, first: 513 }]),
+        EntryChangeKind::Elect(incarnation),
+        EntryChangeKind::HandOver(incarnation),
+        EntryChangeKind::Name(vec![ProposedCopy {
+            incarnation,
+            first: 513,
+        }]),
         EntryChangeKind::Rebuilt { is_loss: true },
     ];
     kinds

@@ -97,7 +97,7 @@ impl Node {
 }
 
 #[test]
-fn a_refused_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
+fn a_rejected_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
     use Outcome::{Closed, Done, NotFound, OutOfOrder, Repeated, TooLarge, WrongForm};
     let mut node = Node::new();
     (

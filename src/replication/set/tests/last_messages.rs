@@ -210,14 +210,14 @@ fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() 
             assert_eq!(node.deliver(number, message), Outcome::Done);
         }
         let before = node.world.budget.usage().promised;
-        let refusal = (0..20).find_map(|number| {
+        let rejection = (0..20).find_map(|number| {
             let change = node.change(kind, "m", 8000);
             let outcome = node.deliver(number, change);
             node.fold();
             Some(outcome).filter(|outcome| *outcome != Outcome::Done)
         });
         let (case, budget) = ((kind, is_of_backend), &node.world.budget);
-        assert_eq!(refusal, Some(Outcome::OverNodeShare), "{case:?}");
+        assert_eq!(rejection, Some(Outcome::OverNodeShare), "{case:?}");
         assert!(budget.usage().promised - before <= BUDGET / 10, "{case:?}");
         drop(node.set);
         assert_eq!(promised(budget, "ann"), 0, "{case:?}");

@@ -200,8 +200,8 @@ fn changes_of_archived_messages_stay_near_their_users_share_and_go_with_its_mess
         let lobby = room("lobby");
         let changes = (0..2000).map(|id| change(kind, &id.to_string(), &body));
         let mut outcomes = changes.map(|change| node.amend(&lobby, change));
-        let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
-        assert_eq!(refusal, Some(Outcome::OverNodeShare), "{kind:?}");
+        let rejection = outcomes.find(|outcome| *outcome != Outcome::Done);
+        assert_eq!(rejection, Some(Outcome::OverNodeShare), "{kind:?}");
         let promised = node.world.budget.usage().promised;
         assert!((90_000..130_000).contains(&promised), "{promised}");
 
@@ -235,8 +235,8 @@ fn a_user_deletes_the_messages_of_a_backend_only_within_its_share() {
         node.accept(&lobby, message);
         node.send(&lobby, change(Delete, &id, "null"))
     });
-    let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
-    assert_eq!(refusal, Some(Outcome::OverNodeShare));
+    let rejection = outcomes.find(|outcome| *outcome != Outcome::Done);
+    assert_eq!(rejection, Some(Outcome::OverNodeShare));
 }
 
 #[test]

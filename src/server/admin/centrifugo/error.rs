@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, number_of};
 use serde::Serialize;
 
@@ -57,9 +57,9 @@ impl ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        let code = number_of(refusal.code);
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        let code = number_of(rejection.code);
         let known = [
             Self::LIMIT_EXCEEDED,
             Self::BAD_REQUEST,
@@ -67,13 +67,13 @@ impl From<Refusal> for ApiError {
             Self::TOO_MANY_REQUESTS,
         ];
         let error = known.into_iter().find(|error| error.code == code);
-        error.unwrap_or(Self::INTERNAL).because(refusal.message)
+        error.unwrap_or(Self::INTERNAL).because(rejection.message)
     }
 }
 
 impl From<ErrorCode> for ApiError {
     fn from(code: ErrorCode) -> Self {
-        Refusal::from(code).into()
+        Rejection::from(code).into()
     }
 }
 

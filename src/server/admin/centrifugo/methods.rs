@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{BACKEND_USER, StreamKey, UserId};
 use ringpost_base::util::trace::TraceContext;
 use ringpost_protocol::api::sessions::{NamePattern, Selection, SessionAction, SessionOrder};
@@ -68,7 +68,7 @@ impl<'a> Call<'a> {
             self.count_result(0)?;
         }
         let is_change = !command.is_query()
-            && !matches!(command, Command::PresenceStats(_) | Command::Refused(_));
+            && !matches!(command, Command::PresenceStats(_) | Command::Rejected(_));
         let result = self.result_of(command);
         if is_change {
             self.service.unless_stale(self.read_at, result).await?
@@ -118,14 +118,14 @@ impl<'a> Call<'a> {
                         .collect();
                     self.counted(&results::Info { nodes })
                 }
-                Command::Refused(error) => Err(error),
+                Command::Rejected(error) => Err(error),
             }
         }
         .boxed()
     }
 
     /// Refuses a message if there is overload, and then all later ones of the batch, which would overtake its repeat.
-    fn admit(&self, message: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Refusal> {
+    fn admit(&self, message: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Rejection> {
         if self.is_shed.load(Ordering::Relaxed) {
             return Err(self.service.shed(to.len()));
         }
@@ -182,7 +182,7 @@ impl<'a> Call<'a> {
             .await;
         match sent.receipt {
             Receipt::Failed { code, message, .. } if code != ErrorCode::Offline => {
-                Err(Refusal::new(code, message).into())
+                Err(Rejection::new(code, message).into())
             }
             _ => Ok(sent.position.map(Published::from).unwrap_or_default()),
         }
@@ -355,7 +355,7 @@ impl<'a> Call<'a> {
 /// Returns the error of a command that a node has not answered.
 fn unanswered(code: ErrorCode) -> ApiError {
     let cause = "a node has not answered in time; repeat the command";
-    Refusal::new(code, cause).into()
+    Rejection::new(code, cause).into()
 }
 
 fn fixed_inbox() -> ApiError {

@@ -33,7 +33,7 @@ use self::methods::Call;
 use self::requests::{Batch, Command, Form, NotJson, OldCommand};
 use self::results::{BatchReplies, BatchReply, Response};
 use super::Admin;
-use super::browsers::refuse_browsers;
+use super::browsers::reject_browsers;
 use super::request::{check_content_type, trace_of};
 use super::response::{Answer, encoded_json, wrong_method};
 #[cfg(doc)]
@@ -99,7 +99,7 @@ impl Admin {
         if request.method() != Method::POST {
             return Ok(wrong_method("this path", "POST"));
         }
-        refuse_browsers(&request)?;
+        reject_browsers(&request)?;
         if self.api_keys.is_none() {
             // Centrifugo takes any type. That is safe only with keys, which no form of another site has.
             check_content_type(request.headers())?;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
-use ringpost_base::error::{CloseCode, Refusal};
+use ringpost_base::error::{CloseCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId};
 use ringpost_chat::{OFFSET_END, Position, Resume};
 use ringpost_messaging::auth::login::INFO_BYTES_MAX;
@@ -109,7 +109,7 @@ pub(super) enum Command<'a> {
     Channels(Channels),
     Info,
     /// A method that Ringpost does not have.
-    Refused(ApiError),
+    Rejected(ApiError),
 }
 
 impl<'a> Command<'a> {
@@ -130,9 +130,9 @@ impl<'a> Command<'a> {
             "info" => object::<IgnoredAny>(json).map(|_| Self::Info)?,
             // `rpc` calls extensions of the server, and there are none.
             name if name == "rpc" || known_method(name).is_none() => {
-                Self::Refused(ApiError::NOT_FOUND)
+                Self::Rejected(ApiError::NOT_FOUND)
             }
-            _ => Self::Refused(
+            _ => Self::Rejected(
                 ApiError::NOT_AVAILABLE.because("there are no maps and no shared polls"),
             ),
         })
@@ -183,13 +183,13 @@ impl<'a> Batch<'a> {
     fn command(json: &'a RawValue) -> Result<(&'static str, Command<'a>), NotJson> {
         let fields: Option<BTreeMap<String, Option<&RawValue>>> = serde_json::from_str(json.get())?;
         let Some(fields) = fields else {
-            return Ok(("", Command::Refused(ApiError::BAD_REQUEST)));
+            return Ok(("", Command::Rejected(ApiError::BAD_REQUEST)));
         };
         let mut named = fields
             .iter()
             .filter_map(|(name, params)| known_method(name).zip(*params));
         match (named.next(), named.next()) {
-            (None, _) => Ok(("", Command::Refused(ApiError::NOT_FOUND))),
+            (None, _) => Ok(("", Command::Rejected(ApiError::NOT_FOUND))),
             (Some((method, params)), None) => {
                 Ok((method, Command::parse(method, params.get().as_bytes())?))
             }
@@ -245,7 +245,7 @@ impl<'a> OldCommand<'a> {
         );
         Ok(Self {
             id: fields.id.unwrap_or_default(),
-            command: command.unwrap_or(Command::Refused(ApiError::BAD_REQUEST)),
+            command: command.unwrap_or(Command::Rejected(ApiError::BAD_REQUEST)),
         })
     }
 }
@@ -584,10 +584,10 @@ fn payload<'a>(
             match check_body(std::str::from_utf8(&bytes).map_err(|_| binary())?) {
                 Ok(json) => Cow::Owned(json.to_owned()),
                 Err(BodyError::NotJson) => return Err(binary()),
-                Err(error) => return Err(Refusal::from(error).into()),
+                Err(error) => return Err(Rejection::from(error).into()),
             }
         }
-        (None, Some(json)) => Cow::Borrowed(check_body(json.get()).map_err(Refusal::from)?),
+        (None, Some(json)) => Cow::Borrowed(check_body(json.get()).map_err(Rejection::from)?),
         (None, None) => return Ok(None),
     };
     if json.len() > bytes_max {

@@ -54,7 +54,7 @@ fn data_is_passed_on_as_it_was_written_and_base64_wins() {
 }
 
 #[test]
-fn what_a_publication_cannot_have_is_refused() {
+fn what_a_publication_cannot_have_is_rejected() {
     for (json, expected) in [
         ("{}", 107),
         (r#"{"b64data":"!"}"#, 107),
@@ -155,7 +155,7 @@ fn an_expiry_is_in_seconds_and_one_in_the_past_ends_a_connection() {
 }
 
 #[test]
-fn a_body_with_a_wrong_type_is_refused_as_a_whole() {
+fn a_body_with_a_wrong_type_is_rejected_as_a_whole() {
     for json in [
         "",
         "7",
@@ -184,7 +184,7 @@ fn a_method_that_ringpost_does_not_have_fails_alone() {
     let json = br#"{"commands":[null,{},{"block_user":{}},{"rpc":{}},{"map_publish":{}},{"info":{},"publish":null}]}"#;
     let commands = Batch::parse(json).unwrap().commands.into_iter();
     let codes = commands.map(|(_, command)| match command {
-        Command::Refused(error) => error.code,
+        Command::Rejected(error) => error.code,
         _ => 0,
     });
     assert_eq!(codes.collect::<Vec<_>>(), [107, 104, 104, 104, 108, 0]);
@@ -203,7 +203,7 @@ fn the_old_form_names_methods_in_any_case_or_by_number() {
                 Command::Info,
                 Command::Subscribe(..),
                 Command::Publish(_),
-                Command::Refused(_)
+                Command::Rejected(_)
             ]
         ),
         "{all:?}"

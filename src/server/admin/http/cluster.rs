@@ -221,7 +221,7 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         under_replicated: router.under_replicated_at(&member.id),
         disk: member.disk.map(|disk| match disk.state {
             DiskState::Working => Disk::Ok,
-            DiskState::Failed | DiskState::Refusing => Disk::Failed,
+            DiskState::Failed | DiskState::Rejecting => Disk::Failed,
         }),
     });
     let failed_seeds = admin
@@ -235,8 +235,8 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         .collect();
     let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
     let uneven_zones = topology.view.uneven_zones();
-    let unsteady = topology.view.members.iter().filter_map(|member| {
-        let reason = member.unsteady.filter(|_| member.takes_copies())?.name();
+    let unstable = topology.view.members.iter().filter_map(|member| {
+        let reason = member.unstable.filter(|_| member.takes_copies())?.name();
         let effect = if topology.view.stands_aside(member) {
             "gets its partitions back when it has been steady"
         } else {
@@ -244,7 +244,7 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         };
         Some(format!("{} is {reason}, and {effect}", member.id))
     });
-    let warnings = uneven_zones.iter().map(ToString::to_string).chain(unsteady);
+    let warnings = uneven_zones.iter().map(ToString::to_string).chain(unstable);
     let standing = &topology.standing;
     let expected: BTreeSet<_> = standing
         .map

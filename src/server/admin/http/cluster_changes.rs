@@ -132,14 +132,14 @@ impl<'a> NodeRemoval<'a> {
             };
             let others = entry.in_sync().filter(|copy| {
                 let other = map.members.get(&copy.node);
-                copy.holder != member.holder
-                    && other.is_some_and(|other| other.holder == copy.holder)
+                copy.incarnation != member.incarnation
+                    && other.is_some_and(|other| other.incarnation == copy.incarnation)
             });
             let are_live: Vec<bool> = others.map(|copy| topology.is_present(&copy.node)).collect();
-            report.copies += usize::from(entry.names(member.holder) || are_live.is_empty());
+            report.copies += usize::from(entry.names(member.incarnation) || are_live.is_empty());
             if are_live.is_empty() {
                 report.only_copies += 1;
-            } else if entry.is_in_sync(member.holder) && !are_live.contains(&true) {
+            } else if entry.is_in_sync(member.incarnation) && !are_live.contains(&true) {
                 report.shared_with_absent += 1;
             }
         }

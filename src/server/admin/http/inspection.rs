@@ -25,7 +25,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{AdminState, Query};
 use crate::admin::request::{check_content_type, read_body_up_to};
 use crate::admin::response::{Answer, json, respond};
-use crate::credentials::KeyRights;
+use crate::credentials::KeyPermissions;
 use crate::service::Survey;
 
 /// Number of empty polls after which a tail writes a comment: about every two seconds. So both ends notice a dead connection.
@@ -250,7 +250,7 @@ pub(super) async fn tail(
                 break;
             }
         }
-        let may_read = admin.rights_of(&request) >= Some(KeyRights::ReadOnly);
+        let may_read = admin.permissions_of(&request) >= Some(KeyPermissions::ReadOnly);
         may_read.then_some((activity, (admin, tail, request)))
     });
     let batches = stream::iter([first]).chain(rest);

@@ -40,7 +40,7 @@ use ringpost_protocol::api::query::check_query;
 use ringpost_protocol::api::{Fault, bad};
 
 use super::Admin;
-use super::browsers::refuse_browsers;
+use super::browsers::reject_browsers;
 use super::response::{Answer, wrong_method};
 
 /// The beginning of the paths of the API. The others, which are the probes and the metrics, ignore a query and a body.
@@ -206,7 +206,7 @@ async fn check(
         && checks.trusts_dashboard
         && request.headers().contains_key("x-ringpost-dashboard");
     if path != FOR_ANY_PAGE && !is_of_dashboard {
-        refuse_browsers(&request)?;
+        reject_browsers(&request)?;
     }
     if !WITHOUT_CLUSTER.contains(&path) {
         checks.admin.check_has_cluster()?;

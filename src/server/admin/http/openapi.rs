@@ -13,7 +13,7 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Content, OpenApi, Ref, RefOr, Response, Schema};
 
 use super::{API_PREFIX, FOR_ANY_PAGE, WITHOUT_CLUSTER, constraints};
-use crate::admin::rights::OPEN_PATHS;
+use crate::admin::permissions::OPEN_PATHS;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(
@@ -42,7 +42,7 @@ pub(super) fn complete(calls: OpenApi) -> OpenApi {
         ];
         let changes = changes.into_iter().flatten().map(|call| (call, true));
         for (operation, is_change) in item.get.iter_mut().map(|call| (call, false)).chain(changes) {
-            add_shared_refusals(path, operation, is_change);
+            add_shared_rejections(path, operation, is_change);
             simplify_operation(operation);
         }
     }
@@ -71,7 +71,7 @@ pub(super) fn parameters(operation: &Operation) -> impl Iterator<Item = &Paramet
 }
 
 /// Adds the statuses that any such call may have. `is_change`: the call is not a GET.
-fn add_shared_refusals(path: &str, operation: &mut Operation, is_change: bool) {
+fn add_shared_rejections(path: &str, operation: &mut Operation, is_change: bool) {
     if OPEN_PATHS.contains(&path) {
         operation.security = Some(Vec::new());
         return;

@@ -7,7 +7,7 @@
 
 use ringpost_protocol::api::reply::ErrorBody;
 use ringpost_protocol::client::json::objects::ErrorFields;
-use ringpost_protocol::client::json::schemas::{Alerts, Data, Name, Rights};
+use ringpost_protocol::client::json::schemas::{Alerts, Data, Name, Permissions};
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
@@ -210,7 +210,8 @@ enum Failure {
 #[serde(deny_unknown_fields)]
 pub(super) struct MemberOptions {
     /// Without it a member keeps its rights, and a new one gets rw.
-    rights: Option<Rights>,
+    #[serde(rename = "rights")]
+    permissions: Option<Permissions>,
     /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.
     history: Option<bool>,
     /// For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has.
@@ -227,7 +228,8 @@ pub(super) struct MemberUpdate {
     #[schema(max_items = 1000)]
     remove: Option<Vec<Name>>,
     /// Without it a member keeps its rights, and a new one gets rw.
-    rights: Option<Rights>,
+    #[serde(rename = "rights")]
+    permissions: Option<Permissions>,
     /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.
     history: Option<bool>,
     /// For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has.

@@ -41,7 +41,7 @@ impl FailureReporter {
     }
 
     fn count_and_log(&self, kind: String, what: &str, reason: &dyn Display) {
-        self.router.counters().postgres_errors.add();
+        self.router.counters().postgres_errors.inc();
         if let Some(times) = locked(&self.throttles).entry(kind).or_default().allow() {
             tracing::warn!(node = %self.router.me(), %reason, times, "{what}");
         }

@@ -100,7 +100,7 @@ fn nodes_with_the_same_secret_see_each_others_names() {
 }
 
 #[test]
-fn another_secret_or_another_cluster_is_refused_on_both_sides() {
+fn another_secret_or_another_cluster_is_rejected_on_both_sides() {
     let one = with_secrets("n1", &[OLD]);
     let elsewhere = Credentials::of_secret(OLD.as_bytes(), "other", &node("n2")).unwrap();
     for other in [with_secrets("n2", &[NEW]), elsewhere] {
@@ -145,7 +145,7 @@ fn both_cas_in_one_file_are_accepted() {
 }
 
 #[test]
-fn an_expired_certificate_is_refused() {
+fn an_expired_certificate_is_rejected() {
     let ca = Ca::new("ours");
     let n1 = ca.credentials("n1");
     let over = Credentials::of_files(&ca.files("n2", 2001), &node("n2")).unwrap();
@@ -154,7 +154,7 @@ fn an_expired_certificate_is_refused() {
 }
 
 #[test]
-fn a_client_without_a_certificate_is_refused() {
+fn a_client_without_a_certificate_is_rejected() {
     let mut nameless = with_secrets("n2", &[OLD]);
     let verifier = NodeVerifier {
         roots: Arc::clone(&nameless.roots),
@@ -167,10 +167,10 @@ fn a_client_without_a_certificate_is_refused() {
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     nameless.client = Arc::new(client);
-    let refused = shake(&nameless, &with_secrets("n1", &[OLD])).unwrap_err();
+    let rejected = shake(&nameless, &with_secrets("n1", &[OLD])).unwrap_err();
     assert!(
-        matches!(refused, rustls::Error::NoCertificatesPresented),
-        "{refused}"
+        matches!(rejected, rustls::Error::NoCertificatesPresented),
+        "{rejected}"
     );
 }
 
@@ -179,29 +179,29 @@ fn an_error_names_the_file_that_does_not_match() {
     let ca = Ca::new("ours");
     let good = ca.files("n1", 4000);
     let other = ca.files("n2", 4000);
-    let refused = |files: [&LoadedFile; 3]| {
+    let rejected = |files: [&LoadedFile; 3]| {
         let keys = ["peer-ca", "peer-cert", "peer-key"];
         let files = std::array::from_fn::<_, 3, _>(|at| LoadedFile {
             key: keys[at],
             ..files[at].clone()
         });
-        let refused = Credentials::of_files(&files, &node("n1")).err();
-        refused.expect("the files are refused")
+        let rejected = Credentials::of_files(&files, &node("n1")).err();
+        rejected.expect("the files are refused")
     };
     let [ca, certificate, key] = &good;
     let empty = file("peer-ca", "");
-    assert_eq!(refused([&empty, certificate, key]).key, "peer-ca");
-    assert_eq!(refused([key, certificate, key]).key, "peer-ca");
-    let error = refused([ca, &other[1], &other[2]]);
+    assert_eq!(rejected([&empty, certificate, key]).key, "peer-ca");
+    assert_eq!(rejected([key, certificate, key]).key, "peer-ca");
+    let error = rejected([ca, &other[1], &other[2]]);
     assert_eq!(error.key, "peer-cert");
     let reason = error.reason;
     assert!(
         reason.contains("n2") && reason.contains("this node, n1"),
         "{reason}"
     );
-    assert_eq!(refused([ca, key, key]).key, "peer-cert");
-    assert_eq!(refused([ca, certificate, &other[2]]).key, "peer-key");
-    assert_eq!(refused([ca, certificate, certificate]).key, "peer-key");
+    assert_eq!(rejected([ca, key, key]).key, "peer-cert");
+    assert_eq!(rejected([ca, certificate, &other[2]]).key, "peer-key");
+    assert_eq!(rejected([ca, certificate, certificate]).key, "peer-key");
 }
 
 #[test]
@@ -277,6 +277,6 @@ fn a_common_name_of_another_string_type_names_no_node() {
 }
 
 #[test]
-fn an_invalid_certificate_is_refused() {
+fn an_invalid_certificate_is_rejected() {
     assert!(Names::of(&CertificateDer::from(vec![1, 2, 3])).is_err());
 }

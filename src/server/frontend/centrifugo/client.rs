@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::hidden::Hidden;
 use ringpost_messaging::auth::access::Access;
@@ -28,7 +28,7 @@ use super::history::HistoryRead;
 use super::inbox::Inbox;
 use super::library::Library;
 use super::messages::{
-    NOT_AVAILABLE, conversation_event, expiry_changed, refreshed, refused, sub_refreshed,
+    NOT_AVAILABLE, conversation_event, expiry_changed, refreshed, rejected, sub_refreshed,
     time_to_live,
 };
 use super::output::{Output, Phase};
@@ -241,7 +241,7 @@ impl Client {
             let ack = self.inbox.on_pong();
             return Input::Alive { ack };
         } else {
-            Err(Refusal::from(ErrorCode::Unsupported).into())
+            Err(Rejection::from(ErrorCode::Unsupported).into())
         };
         self.submit(token, translated)
     }
@@ -249,20 +249,20 @@ impl Client {
     /// Remembers a command until its reply, and returns the input for the session. An invalid command goes to the session,
     /// too, which counts it against the client's limits and answers it in its turn.
     fn submit(&mut self, token: Token, translated: Translated) -> Input<'static> {
-        let (refusal, method) = match translated {
+        let (rejection, method) = match translated {
             Ok((request, method)) => {
                 let id = request.id().expect("the request for a command has an id");
                 self.pending.insert(id, token, method);
                 return Input::Request(request);
             }
-            Err(CommandError::Common(refusal)) => (refusal, Method::Other),
+            Err(CommandError::Common(rejection)) => (rejection, Method::Other),
             Err(CommandError::Protocol(error)) => {
                 (ErrorCode::BadRequest.into(), Method::Invalid(error))
             }
         };
         let id = token.request_id().into_owned();
         self.pending.insert(&id, token, method);
-        Input::Invalid(InvalidRequest::new(Some(id), refusal))
+        Input::Invalid(InvalidRequest::new(Some(id), rejection))
     }
 
     fn subscribe(&mut self, token: Token, command: SubscribeRequest) -> Translated {
@@ -494,21 +494,25 @@ impl Client {
             // The client has been told to connect again.
             return Ok(());
         };
-        let (rooms, missed, refusal_of_all) = match reply {
+        let (rooms, missed, rejection_of_all) = match reply {
             Reply::JoinedAll { rooms, missed, .. } => (&rooms[..], &missed[..], None),
-            Reply::Failed { refusal, .. } | Reply::OverLimit { refusal, .. } => {
-                (&[][..], &[][..], Some(refusal))
+            Reply::Failed { rejection, .. } | Reply::OverLimit { rejection, .. } => {
+                (&[][..], &[][..], Some(rejection))
             }
             _ => unreachable!("a join of a list has no other reply"),
         };
-        let refusals = rooms
+        let rejections = rooms
             .iter()
             .filter_map(|joined| joined.outcome.as_ref().err());
-        if let Some(refusal) = refusals
-            .chain(refusal_of_all)
-            .find(|refusal| refusal.code.retry())
+        if let Some(rejection) = rejections
+            .chain(rejection_of_all)
+            .find(|rejection| rejection.code.retry())
         {
-            out.refuse_connect(refused(self.connect_id, refusal.code, &refusal.message));
+            out.reject_connect(rejected(
+                self.connect_id,
+                rejection.code,
+                &rejection.message,
+            ));
             return Err(Abort {
                 code: CloseCode::TryLater,
                 reason: "a channel of the connection cannot be joined now",
@@ -589,8 +593,8 @@ impl Client {
                 subscriptions.on_subscribed(subscribed, event, self.clock.unix_ms(), out);
             }
             Event::Unsubscribed { room, .. } => subscriptions.on_unsubscribed(room, event, out),
-            Event::RoomError { room, refusal } => {
-                subscriptions.on_room_error(room, refusal, event, out);
+            Event::RoomError { room, rejection } => {
+                subscriptions.on_room_error(room, rejection, event, out);
             }
             Event::KeptAsMember(room) => subscriptions.set_expires(room, false),
             Event::Clients(changes) => match &changes.stream {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::centrifugo::stream_of;
 use ringpost_protocol::client::json::{parse_prefs, parse_react, parse_read, parse_rooms};
@@ -109,7 +109,7 @@ pub(super) fn check_subscribe_options(command: &SubscribeRequest) -> Result<(), 
 pub(super) fn subscribe_data(data: &[u8]) -> Result<Option<Arc<str>>, CommandError> {
     if data.len() > JOIN_DATA_BYTES_MAX {
         let message = format!("`data` must have at most {JOIN_DATA_BYTES_MAX} bytes");
-        return Err(Refusal::new(ErrorCode::TooLarge, message).into());
+        return Err(Rejection::new(ErrorCode::TooLarge, message).into());
     }
     (!data.is_empty())
         .then(|| json_body(data).map(Arc::from))
@@ -188,7 +188,7 @@ pub(super) fn presence_stats(token: Token, channel: &str) -> Translated {
 
 /// Refuses the fields of Centrifugo's other kinds of channels: maps and shared polls.
 pub(super) fn only_streams() -> CommandError {
-    Refusal::new(ErrorCode::Unsupported, "there are only streams of messages").into()
+    Rejection::new(ErrorCode::Unsupported, "there are only streams of messages").into()
 }
 
 /// Checks that the data of a command is one JSON value within the limits of a body.
@@ -197,7 +197,7 @@ fn json_body(data: &[u8]) -> Result<Cow<'static, str>, CommandError> {
     match text.and_then(check_body) {
         Ok(body) => Ok(body.to_owned().into()),
         Err(BodyError::NotJson) => Err(bad_request("the data must be JSON")),
-        Err(error) => Err(Refusal::from(error).into()),
+        Err(error) => Err(Rejection::from(error).into()),
     }
 }
 
@@ -207,7 +207,7 @@ fn published_body(data: Bytes, format: Format) -> Result<Cow<'static, str>, Comm
     if !format.is_json() || data.is_empty() {
         return json_body(&data);
     }
-    let text = String::from_utf8(data.into()).map_err(|_| Refusal::from(BodyError::NotJson))?;
-    within_limits(&text).map_err(Refusal::from)?;
+    let text = String::from_utf8(data.into()).map_err(|_| Rejection::from(BodyError::NotJson))?;
+    within_limits(&text).map_err(Rejection::from)?;
     Ok(text.into())
 }

@@ -21,7 +21,7 @@ use super::greeting::Greeting;
 use super::inbox::Inbox;
 use super::library::Library;
 use super::messages::{
-    BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, refused, token_expired,
+    BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, rejected, token_expired,
 };
 use super::positions::{POSITIONS_BYTES_MAX, PositionBudget, StaleRooms, recovers_from};
 use super::proto::{Command, ConnectRequest, SubscribeRequest};
@@ -106,7 +106,7 @@ impl Login for Handshake {
         let authenticated = UnfinishedRequest::new(admitted).wait(held, login).await;
         let authenticated = authenticated.unwrap_or(Err(AuthError::Unavailable(EVICTED)));
         let (Authenticated { principal, data }, slot) =
-            authenticated.map_err(|error| self.refusal(id, &error))?;
+            authenticated.map_err(|error| self.rejection(id, &error))?;
         let resume = match inbox_position(&connect, &principal.user) {
             None => Resume::Unread,
             // The position is not one of ours, so the client comes from Centrifugo. During a migration the backends send to
@@ -144,7 +144,7 @@ impl Login for Handshake {
         connect_limits(others)
     }
 
-    fn refuse(&self, failure: NoFirstMessage) -> Bytes {
+    fn reject(&self, failure: NoFirstMessage) -> Bytes {
         match failure {
             NoFirstMessage::TimedOut => self.close(STALE, "no connect command in time"),
             NoFirstMessage::Flooded => self.close(BAD_REQUEST, "no connect command"),
@@ -170,7 +170,7 @@ impl Handshake {
     }
 
     /// Returns the last bytes for a client whose `connect` command `id` has not authenticated it.
-    fn refusal(&self, id: u32, error: &AuthError) -> Bytes {
+    fn rejection(&self, id: u32, error: &AuthError) -> Bytes {
         let reason = error.to_string();
         let (reply, code) = match error {
             AuthError::Token(TokenError::Expired) => {
@@ -181,7 +181,7 @@ impl Handshake {
                 (token_expired(id, &reason), CONNECTION_EXPIRED)
             }
             _ if error.is_temporary() => (
-                refused(id, ErrorCode::Unreachable, &reason),
+                rejected(id, ErrorCode::Unreachable, &reason),
                 CloseCode::TryLater.number(),
             ),
             AuthError::Data => return self.close(BAD_REQUEST, &reason),

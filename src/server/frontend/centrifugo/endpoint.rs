@@ -10,7 +10,7 @@ use prost::Message as _;
 use ringpost_base::id::NodeId;
 use ringpost_protocol::client::query::Query;
 use ringpost_protocol::websocket::frame::Event;
-use ringpost_protocol::websocket::handshake::{self, Rejection};
+use ringpost_protocol::websocket::handshake::{self, HandshakeError};
 
 use super::connect::{Handshake, connect_limits};
 use super::format::Format;
@@ -55,18 +55,18 @@ impl Endpoint for Centrifugo {
     ) -> Answer {
         if path == WEBSOCKET {
             return websocket(client, head)
-                .unwrap_or_else(|refused| client.refuse_handshake(refused).into());
+                .unwrap_or_else(|rejected| client.reject_handshake(rejected).into());
         }
         let answer = async {
             let answered = plain_http(client, path, head, body).await;
-            answered.unwrap_or_else(|refused| client.refuse_handshake(refused))
+            answered.unwrap_or_else(|rejected| client.reject_handshake(rejected))
         };
         client.with_cors(head, answer).await.into()
     }
 }
 
 /// Accepts a WebSocket. Its client is authenticated afterwards.
-fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection> {
+fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeError> {
     let upgrade = handshake::check_upgrade(head, &SUBPROTOCOLS)?;
     let raw_query = head.uri.query().unwrap_or_default();
     let query = Query::parse(raw_query)?;
@@ -102,12 +102,12 @@ async fn plain_http(
 ) -> HttpResult {
     match head.method.as_str() {
         "OPTIONS" => Ok(client.preflight("GET, POST", "Content-Type")),
-        "GET" if path != SSE => Err(Rejection::new(405, "only POST is allowed here")),
+        "GET" if path != SSE => Err(HandshakeError::new(405, "only POST is allowed here")),
         "POST" if path == EMULATION => {
             // A request counts as a handshake of its address only if it turns out to name no session, so the commands of a
             // session have no limit but the session's.
             let passed = pass_command(client, head, body).await;
-            if passed.as_ref().is_err_and(|refused| refused.status < 500) {
+            if passed.as_ref().is_err_and(|rejected| rejected.status < 500) {
                 client.count_handshake()?;
             }
             passed.map(|()| response(204, &[], ""))
@@ -117,7 +117,10 @@ async fn plain_http(
             client.check_serving()?;
             open_stream(client, path, head, body).await
         }
-        _ => Err(Rejection::new(405, "only GET and POST are allowed here")),
+        _ => Err(HandshakeError::new(
+            405,
+            "only GET and POST are allowed here",
+        )),
     }
 }
 
@@ -149,7 +152,7 @@ async fn open_stream(
             .await
             .map(|session| (session, message)),
         Err(violation) => {
-            Err(handshake.refuse(NoFirstMessage::Closed(violation.code, violation.reason)))
+            Err(handshake.reject(NoFirstMessage::Closed(violation.code, violation.reason)))
         }
     };
     match accepted {
@@ -159,7 +162,7 @@ async fn open_stream(
             Ok(response)
         }
         Err(last) => {
-            server.router.counters().handshakes_refused.add();
+            server.router.counters().handshakes_refused.inc();
             Ok(response(
                 200,
                 &[("content-type", media_type), ("connection", "close")],
@@ -170,12 +173,12 @@ async fn open_stream(
 }
 
 /// Returns the command in the URL. Any page can make a browser send this request, so it may open a session and nothing else.
-fn connect_in_url(raw_query: &str) -> Result<Bytes, Rejection> {
+fn connect_in_url(raw_query: &str) -> Result<Bytes, HandshakeError> {
     let first = Query::parameter(raw_query, FIRST_COMMAND)?.unwrap_or_default();
     let mut rest = first.clone();
     match Format::EventStream.next_command(&mut rest) {
         Some(Ok(command)) if command.connect.is_some() && rest.is_empty() => Ok(first),
-        _ => Err(Rejection::new(
+        _ => Err(HandshakeError::new(
             400,
             "`cf_connect` must be one connect command",
         )),
@@ -183,11 +186,15 @@ fn connect_in_url(raw_query: &str) -> Result<Bytes, Rejection> {
 }
 
 /// Passes a client's command on to its session.
-async fn pass_command(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
+async fn pass_command(
+    client: &Admitted,
+    head: &Parts,
+    body: Incoming,
+) -> Result<(), HandshakeError> {
     // JSON text in JSON text takes up to twice the space.
     let posted = read_body(client, body, 2 * client.server.frames.message_bytes_max).await?;
     let request = parse_emulation(is_protobuf(head), &posted);
-    let bad = || Rejection::new(400, "this is no request with session, node and data");
+    let bad = || HandshakeError::new(400, "this is no request with session, node and data");
     let EmulationRequest {
         node,
         session,
@@ -206,7 +213,7 @@ async fn pass_command(client: &Admitted, head: &Parts, body: Incoming) -> Result
         } else {
             503
         };
-        Rejection::new(status, error.to_string())
+        HandshakeError::new(status, error.to_string())
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::centrifugo::{UNKNOWN_CHANNEL, UNRECOVERABLE_POSITION};
 
 use super::messages::{ALREADY_SUBSCRIBED, failed};
@@ -35,13 +35,13 @@ impl ProtocolError {
 #[derive(Debug)]
 pub(super) enum CommandError {
     /// An error that all of the node's protocols have.
-    Common(Refusal),
+    Common(Rejection),
     Protocol(ProtocolError),
 }
 
-impl From<Refusal> for CommandError {
-    fn from(refusal: Refusal) -> Self {
-        Self::Common(refusal)
+impl From<Rejection> for CommandError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Common(rejection)
     }
 }
 
@@ -53,10 +53,10 @@ impl From<ProtocolError> for CommandError {
 
 /// Refuses a command that is not well formed.
 pub(super) fn bad_request(message: impl Into<Cow<'static, str>>) -> CommandError {
-    Refusal::new(ErrorCode::BadRequest, message).into()
+    Rejection::new(ErrorCode::BadRequest, message).into()
 }
 
 /// Refuses a command that no right could allow.
 pub(super) fn not_allowed(message: &'static str) -> CommandError {
-    Refusal::new(ErrorCode::NotAllowed, message).into()
+    Rejection::new(ErrorCode::NotAllowed, message).into()
 }

@@ -9,7 +9,7 @@ use ringpost_protocol::client::centrifugo::{HistoryError, HistoryReader};
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};
 
 use super::errors::{CommandError, ProtocolError, bad_request};
-use super::messages::{answer, publication, refused};
+use super::messages::{answer, publication, rejected};
 use super::proto::{self, HistoryRequest};
 
 /// No further page is read for a reply that has this many bytes of messages. Common WebSocket libraries take no message
@@ -71,7 +71,7 @@ impl HistoryRead {
         if wants_more && self.bytes() < REPLY_BYTES_MAX {
             let message = "too much history is read at a time";
             return (bytes_of_others >= CLIENT_BYTES_MAX)
-                .then(|| refused(id, ErrorCode::RateLimited, message));
+                .then(|| rejected(id, ErrorCode::RateLimited, message));
         }
         let (messages, top) = (self.reader.messages().iter(), self.reader.top());
         let publications = messages.map(|message| publication(message.view(stream)));

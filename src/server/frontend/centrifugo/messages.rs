@@ -83,7 +83,7 @@ pub(super) fn failed(id: u32, code: u32, message: &str, temporary: bool) -> Repl
 }
 
 /// Answers a command with an error of the node.
-pub(super) fn refused(id: u32, code: ErrorCode, message: &str) -> Reply {
+pub(super) fn rejected(id: u32, code: ErrorCode, message: &str) -> Reply {
     failed(id, number_of(code), message, code.retry())
 }
 

@@ -15,7 +15,7 @@ use super::format::Format;
 use super::library::Library;
 use super::messages::{
     CONNECTION_EXPIRED, NEW_POSITION, RECONNECT, delivered, disconnected, joins_or_leaves, moved,
-    refused, token_expired,
+    rejected, token_expired,
 };
 use super::proto;
 
@@ -164,7 +164,7 @@ impl<'a> Output<'a> {
     }
 
     /// Sends an error as the reply to `connect`, and drops all that was held for it.
-    pub fn refuse_connect(&mut self, reply: proto::Reply) {
+    pub fn reject_connect(&mut self, reply: proto::Reply) {
         self.buffers.push_back(self.format.encode([reply]));
         self.phase = Phase::Failed;
     }
@@ -206,7 +206,7 @@ impl<'a> Output<'a> {
                 expired
             }
             (Phase::Connecting, Some(error)) => {
-                self.send(refused(connect_id, error, &close.reason));
+                self.send(rejected(connect_id, error, &close.reason));
                 (close.code, &*close.reason)
             }
             _ => (close.code, &*close.reason),

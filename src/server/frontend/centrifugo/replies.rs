@@ -7,7 +7,7 @@ use ringpost_protocol::client::json::objects::Status;
 use ringpost_protocol::client::{Receipt, Reply};
 
 use super::messages::{
-    TOKEN_EXPIRED, answer, data, failed, presence, presence_stats, refused, rpc_result, subscribed,
+    TOKEN_EXPIRED, answer, data, failed, presence, presence_stats, rejected, rpc_result, subscribed,
 };
 use super::pending::Method;
 use super::proto;
@@ -17,32 +17,39 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
     let empty = Some(proto::Empty {});
     match reply {
         Reply::Receipts { receipt, .. } => match (method, receipt) {
-            (_, Receipt::Failed { code, message, .. }) => refused(id, *code, message),
+            (_, Receipt::Failed { code, message, .. }) => rejected(id, *code, message),
             (Method::Change, _) => rpc_result(id, &Status::from(receipt)),
             _ => answer(id, |reply| reply.publish = empty),
         },
-        Reply::Failed { refusal, .. } => match (method, refusal.code) {
+        Reply::Failed { rejection, .. } => match (method, rejection.code) {
             // With another code, the session has refused the command for exceeding the message rate.
             (Method::Invalid(error), ErrorCode::BadRequest) => error.reply(id),
-            (_, code) => refused(id, code, &refusal.message),
+            (_, code) => rejected(id, code, &rejection.message),
         },
-        Reply::OverLimit { refusal, .. } => refused(id, ErrorCode::TooLarge, &refusal.message),
-        Reply::TurnedOff { refusal, .. } => refused(id, ErrorCode::Unsupported, &refusal.message),
-        Reply::CallFailed { refusal, .. } => {
-            // A call with an unknown outcome may have had its effect, so the client should not simply repeat it.
-            let is_temporary = refusal.code.retry() && refusal.code != ErrorCode::Unknown;
-            failed(id, number_of(refusal.code), &refusal.message, is_temporary)
+        Reply::OverLimit { rejection, .. } => rejected(id, ErrorCode::TooLarge, &rejection.message),
+        Reply::TurnedOff { rejection, .. } => {
+            rejected(id, ErrorCode::Unsupported, &rejection.message)
         }
-        Reply::TokenExpired { refusal, .. } => {
+        Reply::CallFailed { rejection, .. } => {
+            // A call with an unknown outcome may have had its effect, so the client should not simply repeat it.
+            let is_temporary = rejection.code.retry() && rejection.code != ErrorCode::Unknown;
+            failed(
+                id,
+                number_of(rejection.code),
+                &rejection.message,
+                is_temporary,
+            )
+        }
+        Reply::TokenExpired { rejection, .. } => {
             // After `sub_refresh`, the libraries get another token only if the error is temporary.
             let is_temporary = matches!(method, Method::SubRefresh);
-            failed(id, TOKEN_EXPIRED, &refusal.message, is_temporary)
+            failed(id, TOKEN_EXPIRED, &rejection.message, is_temporary)
         }
         // The join was refused, or the client has unsubscribed while it waited.
         Reply::JoinedAll {
             rooms, token_data, ..
         } => match &rooms[0].outcome {
-            Err(refusal) => refused(id, refusal.code, &refusal.message),
+            Err(rejection) => rejected(id, rejection.code, &rejection.message),
             Ok(start) => {
                 let result = proto::SubscribeResult {
                     data: token_data.as_deref().map(data).unwrap_or_default(),

@@ -19,7 +19,7 @@
 
 use std::collections::HashMap;
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Position, Resume};
 use ringpost_protocol::client::presence::ClientChanges;
@@ -255,7 +255,7 @@ impl Deferred {
                 // The end of the server-side subscription does not end the client's own. But a loss of messages concerns both.
                 self.held.retain(|outgoing| match outgoing {
                     Outgoing::Event(event) => {
-                        matches!(&**event, Event::RoomError { refusal, .. } if refusal.code.retry())
+                        matches!(&**event, Event::RoomError { rejection, .. } if rejection.code.retry())
                     }
                     _ => true,
                 });
@@ -495,10 +495,10 @@ impl Subscriptions {
             first.results.push((room.clone(), result));
             first.deferred.extend(deferred.map(|deferred| *deferred));
         }
-        let refused = self.rooms_where(|state| {
+        let rejected = self.rooms_where(|state| {
             matches!(state, State::Joining { cause, .. } if matches!(cause, JoinCause::Connect { .. }))
         });
-        for room in refused {
+        for room in rejected {
             if let Some(State::Joining { deferred, .. }) = self.take(&room) {
                 first.deferred.extend(deferred.map(|deferred| *deferred));
             }
@@ -757,7 +757,7 @@ impl Subscriptions {
     pub fn on_room_error(
         &mut self,
         room: &RoomName,
-        refusal: &Refusal,
+        rejection: &Rejection,
         event: &Shared<Event>,
         out: &mut Output<'_>,
     ) {
@@ -765,8 +765,8 @@ impl Subscriptions {
             return self.hold(room, Outgoing::Event(event.clone()), out);
         };
         // Only a new connection renews a server-side subscription.
-        let (is_server_side, reason) = (subscription.is_server_side(), &*refusal.message);
-        if refusal.code.retry() {
+        let (is_server_side, reason) = (subscription.is_server_side(), &*rejection.message);
+        if rejection.code.retry() {
             // Messages are missing, or the backend has not confirmed the right in time.
             if is_server_side {
                 out.send(disconnected(RECONNECT.into(), reason));
@@ -958,5 +958,5 @@ fn has_temporary_error(reply: &Reply, room: &RoomName) -> bool {
         return false;
     };
     let mut joins = rooms.iter().filter(|joined| joined.room == *room);
-    joins.any(|joined| matches!(&joined.outcome, Err(refusal) if refusal.code.retry()))
+    joins.any(|joined| matches!(&joined.outcome, Err(rejection) if rejection.code.retry()))
 }

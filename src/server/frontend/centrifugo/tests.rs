@@ -4,7 +4,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use ringpost_base::config::Config;
-use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::error::{CloseCode, ErrorCode, Rejection};
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use ringpost_chat::{EpochId, Position, Resume};
 use ringpost_messaging::auth::login::{LoginHeaders, OptionError, Principal, SessionClaims};
@@ -262,9 +262,9 @@ fn request(client: &mut TestClient, command: impl AsRef<[u8]>) -> Request<'stati
 }
 
 /// Returns the code with which the session answers an invalid command.
-fn refusal(input: &Input<'_>) -> ErrorCode {
+fn rejection(input: &Input<'_>) -> ErrorCode {
     match input {
-        Input::Invalid(invalid) if invalid.id.is_some() => invalid.refusal.code,
+        Input::Invalid(invalid) if invalid.id.is_some() => invalid.rejection.code,
         other => panic!("{other:?}"),
     }
 }
@@ -275,8 +275,8 @@ fn error_of(client: &mut TestClient, command: &str) -> Value {
         panic!("{command} is accepted");
     };
     let command_id = serde_json::from_str::<Value>(command).unwrap()["id"].take();
-    let (id, refusal) = (command_id.to_string().into(), invalid.refusal);
-    let mut reply = heard(client, Reply::Failed { id, refusal }).remove(0);
+    let (id, rejection) = (command_id.to_string().into(), invalid.rejection);
+    let mut reply = heard(client, Reply::Failed { id, rejection }).remove(0);
     assert_eq!(reply["id"], command_id);
     reply["error"]["code"].take()
 }
@@ -292,7 +292,7 @@ fn pong(client: &mut TestClient) -> Option<u64> {
 fn joined(id: u32, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
     let rooms = rooms.iter().map(|(name, error)| JoinedRoom {
         room: room(name),
-        outcome: error.map_or(Ok((at(1, 7), None)), |code| Err(Refusal::new(code, "x"))),
+        outcome: error.map_or(Ok((at(1, 7), None)), |code| Err(Rejection::new(code, "x"))),
     });
     Reply::JoinedAll {
         id: id.to_string().into(),
@@ -318,14 +318,14 @@ fn joined_with_token(id: u32, name: &str) -> Reply {
 fn failed(id: u32, code: ErrorCode, message: &'static str) -> Reply {
     Reply::Failed {
         id: id.to_string().into(),
-        refusal: Refusal::new(code, message),
+        rejection: Rejection::new(code, message),
     }
 }
 
 fn room_error(name: &str, code: ErrorCode) -> Event {
     Event::RoomError {
         room: room(name),
-        refusal: code.into(),
+        rejection: code.into(),
     }
 }
 
@@ -618,7 +618,7 @@ fn the_only_channel_of_a_token_has_its_missed_messages_in_the_answer_to_connect(
     let mut client = client(&json!({"channels": ["news"]}));
     heard(&mut client, welcome());
     let again = inputs(&mut client, r#"{"id":2,"subscribe":{"channel":"news"}}"#);
-    assert_eq!(refusal(&again[0]), ErrorCode::BadRequest);
+    assert_eq!(rejection(&again[0]), ErrorCode::BadRequest);
     let (mut reply, Outgoing::Stored(stored)) =
         (joined(CONNECT, &[("news", None)]), message("news", 1, 8))
     else {
@@ -640,8 +640,8 @@ fn the_only_channel_of_a_token_has_its_missed_messages_in_the_answer_to_connect(
 fn connect_is_answered_if_the_user_is_in_too_many_rooms_for_those_of_the_token() {
     let mut client = client(&json!({"channels": ["news"]}));
     heard(&mut client, welcome());
-    let (id, refusal) = (CONNECT.to_string().into(), ErrorCode::NotAllowed.into());
-    let replies = heard(&mut client, Reply::OverLimit { id, refusal });
+    let (id, rejection) = (CONNECT.to_string().into(), ErrorCode::NotAllowed.into());
+    let replies = heard(&mut client, Reply::OverLimit { id, rejection });
     assert!(replies[0]["connect"]["subs"]["news"].is_null() && !client.protocol.holds_back());
 }
 
@@ -676,7 +676,7 @@ fn the_session_leaves_a_room_if_the_client_may_not_subscribe_to_it_again() {
 }
 
 #[test]
-fn what_is_not_supported_is_refused_with_its_code() {
+fn what_is_not_supported_is_rejected_with_its_code() {
     let mut client = welcomed();
     let large = "x".repeat(3000);
     for (name, fields, code) in [
@@ -751,7 +751,7 @@ fn published_data_must_be_one_json_value_within_the_limits() {
     let deep = "[".repeat(127) + &"]".repeat(127);
     for bad in ["", "hello", "1,\"to\":\"everyone\"", "1}", "\u{1}", &deep] {
         let inputs = inputs(&mut client, publish(bad));
-        assert_eq!(refusal(&inputs[0]), ErrorCode::BadRequest, "{bad}");
+        assert_eq!(rejection(&inputs[0]), ErrorCode::BadRequest, "{bad}");
     }
     let Request::Send(send) = request(&mut client, publish(" {\"a\": 1.0} ")) else {
         panic!("a valid publication is refused");
@@ -776,16 +776,16 @@ fn a_message_may_have_many_commands_until_an_invalid_one() {
             Input::Alive { ack: None }
         ]
     ));
-    assert_eq!(refusal(&inputs[3]), ErrorCode::BadRequest);
-    assert_eq!(refusal(&inputs[4]), ErrorCode::Unsupported);
-    assert_eq!(refusal(&inputs[5]), ErrorCode::BadRequest);
+    assert_eq!(rejection(&inputs[3]), ErrorCode::BadRequest);
+    assert_eq!(rejection(&inputs[4]), ErrorCode::Unsupported);
+    assert_eq!(rejection(&inputs[5]), ErrorCode::BadRequest);
     assert!(
         matches!(&inputs[6..], [Input::Invalid(a), Input::Invalid(b)] if a.is_malformed && b.is_malformed)
     );
 }
 
 #[test]
-fn a_refused_subscription_leaves_no_state_and_a_second_one_is_refused() {
+fn a_rejected_subscription_leaves_no_state_and_a_second_one_is_rejected() {
     let mut client = welcomed();
     let first = request(
         &mut client,
@@ -830,7 +830,7 @@ fn a_reply_is_one_line_even_if_the_message_has_line_breaks() {
 fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
     let mut client = welcomed();
     let expired = "the token has expired";
-    let refusal = Refusal::new(ErrorCode::NotAllowed, expired);
+    let rejection = Rejection::new(ErrorCode::NotAllowed, expired);
     let receipt = |code: ErrorCode| Reply::Receipts {
         ids: smallvec::smallvec!["6".into()],
         receipt: Receipt::from(code),
@@ -840,7 +840,7 @@ fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
         (
             Reply::TokenExpired {
                 id: "6".into(),
-                refusal,
+                rejection,
             },
             109,
             false,
@@ -867,9 +867,9 @@ fn a_client_with_an_expired_token_is_told_to_reconnect() {
     let expected = [frame::close(Some(3005), "connection expired")];
     assert_eq!(buffers(&mut welcomed(), close.clone()), expected);
     let error = Some(ErrorCode::NotAllowed);
-    let refused = buffers(&mut client(&json!({})), Close { error, ..close });
-    assert_eq!(replies(&refused[..1])[0]["error"]["code"], 109);
-    assert_eq!(refused[1..], expected);
+    let rejected = buffers(&mut client(&json!({})), Close { error, ..close });
+    assert_eq!(replies(&rejected[..1])[0]["error"]["code"], 109);
+    assert_eq!(rejected[1..], expected);
 }
 
 #[test]
@@ -881,7 +881,7 @@ fn two_pending_subscriptions_need_different_ids() {
         inputs[0],
         Input::Request(Request::JoinWithToken { .. })
     ));
-    assert_eq!(refusal(&inputs[1]), ErrorCode::BadRequest);
+    assert_eq!(rejection(&inputs[1]), ErrorCode::BadRequest);
 }
 
 #[test]
@@ -1103,10 +1103,10 @@ fn subscribed_twice_with(fields: &Value) -> TestClient {
 }
 
 #[test]
-fn a_subscription_by_a_backend_begins_when_that_of_the_client_is_refused() {
-    let refusal = || joined(2, &[("a", Some(ErrorCode::NotAllowed))]);
+fn a_subscription_by_a_backend_begins_when_that_of_the_client_is_rejected() {
+    let rejection = || joined(2, &[("a", Some(ErrorCode::NotAllowed))]);
     let mut client = subscribed_twice();
-    let replies = heard(&mut client, refusal());
+    let replies = heard(&mut client, rejection());
     assert_eq!(replies[0]["error"]["code"], 103);
     assert_eq!(replies[1]["push"]["subscribe"]["offset"], 7);
     assert_eq!(replies[2]["push"]["pub"]["offset"], 8);
@@ -1115,7 +1115,7 @@ fn a_subscription_by_a_backend_begins_when_that_of_the_client_is_refused() {
     let mut client = subscribed_twice();
     let (room, user) = (room("a"), user("alice"));
     heard(&mut client, Event::Unsubscribed { room, user });
-    assert_eq!(heard(&mut client, refusal()).len(), 1);
+    assert_eq!(heard(&mut client, rejection()).len(), 1);
 }
 
 #[test]
@@ -1247,7 +1247,7 @@ fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
     let read = request(&mut client, rpc("ringpost.read", read));
     assert!(matches!(read, Request::Read { position, .. } if position == Some(at(1, 8))));
     let wrong = inputs(&mut client, rpc("ringpost.read", json!(1)));
-    assert_eq!(refusal(&wrong[0]), ErrorCode::BadRequest);
+    assert_eq!(rejection(&wrong[0]), ErrorCode::BadRequest);
     assert!(matches!(
         request(&mut client, rpc("rooms", json!(1))),
         Request::Call(_)
@@ -1350,10 +1350,10 @@ fn a_subscription_takes_over_a_conversation_from_its_own_position_or_else_from_t
 }
 
 #[test]
-fn a_conversation_goes_on_if_its_takeover_is_refused() {
-    let refused = || failed(2, ErrorCode::NotAllowed, "x");
+fn a_conversation_goes_on_if_its_takeover_is_rejected() {
+    let rejected = || failed(2, ErrorCode::NotAllowed, "x");
     let (mut client, _) = taking_over(&from_offset(7));
-    let replies = heard(&mut client, refused());
+    let replies = heard(&mut client, rejected());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
     assert!(client.take_own_request().is_none(), "it stays in the room");
 
@@ -1361,15 +1361,15 @@ fn a_conversation_goes_on_if_its_takeover_is_refused() {
     let (room, user) = (room("a"), user("alice"));
     assert!(heard(&mut client, Event::Unsubscribed { room, user }).is_empty());
     assert_eq!(
-        heard(&mut client, refused())[2]["push"]["unsubscribe"]["code"],
+        heard(&mut client, rejected())[2]["push"]["unsubscribe"]["code"],
         2000
     );
 }
 
 #[test]
-fn a_takeover_needs_a_new_connection_only_if_it_is_refused_after_too_many_messages() {
-    let refused = failed(2, ErrorCode::NotAllowed, "x");
-    for (reply, goes_on) in [(recovered(2, 7), true), (refused, false)] {
+fn a_takeover_needs_a_new_connection_only_if_it_is_rejected_after_too_many_messages() {
+    let rejected = failed(2, ErrorCode::NotAllowed, "x");
+    for (reply, goes_on) in [(recovered(2, 7), true), (rejected, false)] {
         let (mut client, _) = taking_over(&from_offset(7));
         for offset in 10..10_000 {
             assert!(heard(&mut client, message("a", 1, offset)).is_empty());
@@ -1444,8 +1444,8 @@ fn the_removal_of_a_member_whose_subscription_has_outlasted_its_expiry_ends_no_c
     );
     heard(&mut client, renewed());
     assert!(heard(&mut client, Event::KeptAsMember(room.clone())).is_empty());
-    let refusal = ErrorCode::NotAllowed.into();
-    let replies = heard(&mut client, Event::RoomError { room, refusal });
+    let rejection = ErrorCode::NotAllowed.into();
+    let replies = heard(&mut client, Event::RoomError { room, rejection });
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2000);
 }
 

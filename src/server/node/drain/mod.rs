@@ -150,7 +150,7 @@ impl Drain {
             is_live: member.state != MemberState::Down,
             was_live: self.live_at_start.contains(&member.id),
             // A member whose disk has failed cannot take over, just like one that drains.
-            is_draining: member.draining || member.refuses_copies(),
+            is_draining: member.draining || member.rejects_copies(),
         };
         let peers: Vec<Peer> = others.map(peer).collect();
         let mut had_successor = locked(&self.had_successor);
@@ -207,7 +207,7 @@ impl Drain {
         let left = self.router.stats().count_streams_with_data();
         // With a data directory nothing is lost: the next process of this node reads them from the disk.
         if left > 0 && !has_disk {
-            self.router.counters().left_behind.add_many(left as u64);
+            self.router.counters().left_behind.inc_by(left as u64);
             tracing::warn!(node = %self.router.me(),
                 "stopped before {left} inboxes and rooms were handed over; messages and members that only this node had are lost");
         }

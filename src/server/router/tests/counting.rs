@@ -66,7 +66,7 @@ fn sent_on(router: &Router) -> (u64, u64, u64) {
 }
 
 #[test]
-fn a_stored_message_is_forwarded_once_but_each_refusal_is_counted() {
+fn a_stored_message_is_forwarded_once_but_each_rejection_is_counted() {
     let (router, clock, _link) = narrow();
     let sender = session(&router, &user_of(&router));
     let to = StreamKey::from(&user_elsewhere(&router));
@@ -84,7 +84,7 @@ fn a_stored_message_is_forwarded_once_but_each_refusal_is_counted() {
 }
 
 #[test]
-fn a_qos_0_message_refused_by_a_full_queue_does_not_count_as_forwarded() {
+fn a_qos_0_message_rejected_by_a_full_queue_does_not_count_as_forwarded() {
     let (router, _, _link) = narrow();
     let sender = session(&router, &user_of(&router));
     let to = StreamKey::from(&user_elsewhere(&router));
@@ -280,12 +280,12 @@ fn every_counter_is_used() {
     sources(&File::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut all);
     // A counter is used directly, or by code that selects one of several.
     let is_counted = |name: &str| {
-        let ways = [".add(", ".add_many(", ")", ",", ";"];
+        let ways = [".inc(", ".inc_by(", ")", ",", ";"];
         ways.iter()
             .any(|way| all.contains(&format!("counters.{name}{way}")))
             || all.contains(&format!("counters().{name};"))
-            || all.contains(&format!("counters().{name}.add"))
-            || all.contains(&format!("self.{name}.add"))
+            || all.contains(&format!("counters().{name}.inc"))
+            || all.contains(&format!("self.{name}.inc"))
     };
     let counters = Counters::default();
     let names = counters.all().map(|(name, _, _)| name);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use ringpost_base::config::Config;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_chat::{Grant, IndexChange, Position, Resume, Rights, Version};
+use ringpost_chat::{Grant, IndexChange, Permissions, Position, Resume, Version};
 use ringpost_cluster::ring::view::MemberState;
 use ringpost_messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
 use ringpost_messaging::auth::login::Principal;
@@ -102,7 +102,7 @@ impl Chat {
             add: vec![self.user.clone()],
             grant: Grant {
                 data: None,
-                rights: None,
+                permissions: None,
                 hides_history: Some(hides_history),
             },
             ..MemberUpdate::default()
@@ -129,7 +129,7 @@ impl Chat {
         let announcement = Announcement {
             user: self.user.clone(),
             room: self.room.clone(),
-            rights: Some(Rights::ReadWrite),
+            permissions: Some(Permissions::ReadWrite),
             version: change.version,
         };
         owner.with_shard(&inbox, |shard, ctx| {
@@ -172,9 +172,9 @@ impl Chat {
     /// Lets a client make a request, with the checks of its rights.
     fn request(&mut self, session: &Arc<Session>, mut request: Value) {
         let node = Arc::clone(&self.pair.nodes[1]);
-        let rights = Arc::new(session::Rights::new(Arc::clone(&node)));
+        let permissions = Arc::new(session::Permissions::new(Arc::clone(&node)));
         let config = Arc::new(node.config.node.clone());
-        let context = SessionContext::new(node, rights, config, None, None);
+        let context = SessionContext::new(node, permissions, config, None, None);
         request["id"] = rand::random::<u64>().to_string().into();
         let text = request.to_string();
         let request = json::parse(&text, &context.request_limits()).unwrap();
@@ -475,31 +475,31 @@ fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
 }
 
 #[test]
-fn only_a_real_change_of_rights_is_an_event_and_only_for_that_user() {
+fn only_a_real_change_of_permissions_is_an_event_and_only_for_that_user() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
     let other = chat.pair.users[1].clone();
-    for (user, rights, hides_history, events) in [
-        (None, Rights::ReadWrite, false, 0),
-        (None, Rights::Read, false, 1),
-        (None, Rights::Read, false, 0),
-        (None, Rights::Read, true, 0),
-        (None, Rights::ReadWrite, true, 1),
+    for (user, permissions, hides_history, events) in [
+        (None, Permissions::ReadWrite, false, 0),
+        (None, Permissions::Read, false, 1),
+        (None, Permissions::Read, false, 0),
+        (None, Permissions::Read, true, 0),
+        (None, Permissions::ReadWrite, true, 1),
         // The addition of another user, and then a change of its rights.
-        (Some(&other), Rights::Read, false, 1),
-        (Some(&other), Rights::ReadWrite, false, 0),
+        (Some(&other), Permissions::Read, false, 1),
+        (Some(&other), Permissions::ReadWrite, false, 0),
     ] {
         chat.write(&MemberUpdate {
             add: vec![user.unwrap_or(&chat.user).clone()],
             grant: Grant {
                 data: None,
-                rights: Some(rights),
+                permissions: Some(permissions),
                 hides_history: Some(hides_history),
             },
             ..MemberUpdate::default()
         });
         chat.talk(1);
         let expected = (vec![chat.sent], vec![true; events]);
-        assert_eq!(chat.heard(&session), expected, "{user:?} {rights:?}");
+        assert_eq!(chat.heard(&session), expected, "{user:?} {permissions:?}");
     }
 }
 
@@ -621,10 +621,10 @@ impl Chat {
     /// Gives a session a lease for the room, which ends at once if `is_over`.
     fn lease(&self, session: &Arc<Session>, basis: Basis, is_over: bool) {
         let node = &self.pair.nodes[1];
-        let rights = session::Rights::new(Arc::clone(node));
+        let permissions = session::Permissions::new(Arc::clone(node));
         let lease = Lease::new(basis, is_over.then(|| node.now()));
-        rights.set_lease(session, &Leased::Room(self.room.clone()), lease);
-        rights.check_rights(session);
+        permissions.set_lease(session, &Leased::Room(self.room.clone()), lease);
+        permissions.check_permissions(session);
     }
 
     /// Lets a second pass, and returns what such a session has got, and its last position.
@@ -744,7 +744,7 @@ fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
     let announcement = Announcement {
         user: chat.user.clone(),
         room: chat.room.clone(),
-        rights: Some(Rights::Read),
+        permissions: Some(Permissions::Read),
         version: ringpost_chat::Version::default(),
     };
     ask_self(&node, Request::Announce(Box::new(announcement)));
@@ -836,7 +836,7 @@ fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
     })));
     let hint = Hint {
         not_before: Version::default(),
-        source: HintSource::Change(Some(Rights::ReadWrite), change.version),
+        source: HintSource::Change(Some(Permissions::ReadWrite), change.version),
     };
     chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
         shard
@@ -848,7 +848,7 @@ fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
 }
 
 #[test]
-fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session_knows() {
+fn the_owner_rejects_a_send_whose_right_has_ended_before_the_node_of_the_session_knows() {
     let open = Arc::new(Access {
         is_open: true,
         ..Access::default()
@@ -874,7 +874,7 @@ fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session
                         add: vec![chat.user.clone()],
                         grant: Grant {
                             data: None,
-                            rights: Some(Rights::Read),
+                            permissions: Some(Permissions::Read),
                             hides_history: None,
                         },
                         ..MemberUpdate::default()
@@ -928,7 +928,7 @@ fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
     chat.add(false);
     let session = chat.connect();
     // The owner repeats a refused delivery, with its messages as they are by then.
-    chat.pair.refuses = |request| matches!(request, Request::Deliver(_));
+    chat.pair.rejects = |request| matches!(request, Request::Deliver(_));
     chat.talk(2);
     chat.remove();
     let mut edit = message("edit", Recipient::Stream(chat.key()), Qos::AtLeastOnce);
@@ -936,12 +936,12 @@ fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
     edit.meta.kind = SendKind::Edit { target };
     chat.pair.nodes[0].send(&chat.pair.sender, &edit);
     chat.pair.run(20 * MOMENT);
-    chat.pair.refuses = |_| false;
+    chat.pair.rejects = |_| false;
     assert_eq!(chat.heard(&session), (vec![chat.sent - 1], vec![false]));
 }
 
 #[test]
-fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
+fn a_node_rejects_sessions_of_members_while_it_has_too_many_listeners() {
     let mut chat = Chat::with(|config| {
         config.room.member_listeners_max = 2;
         config.limits.sessions_per_user_max = 10;
@@ -1106,10 +1106,10 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
     // The long index has three pages.
     chat.pair.run(CONFIRMED / 2);
 
-    let is_refused = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
-    let refused = sessions.iter().filter(is_refused).count();
-    assert!((5..12).contains(&refused), "{refused}");
-    assert_eq!(node.counters().sessions_over_limit.get(), refused as u64);
+    let is_rejected = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
+    let rejected = sessions.iter().filter(is_rejected).count();
+    assert!((5..12).contains(&rejected), "{rejected}");
+    assert_eq!(node.counters().sessions_over_limit.get(), rejected as u64);
 
     for seconds in 1..=2 {
         chat.pair.run(SECOND);
@@ -1123,7 +1123,7 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
             "{}",
             node.stats().member_listener_count()
         );
-        for session in sessions.iter().filter(|session| !is_refused(session)) {
+        for session in sessions.iter().filter(|session| !is_rejected(session)) {
             let attached = session.subscriptions(Subscriptions::member_room_count);
             assert!(attached == ROOMS || (attached == 0 && session.outbox().is_held()));
         }

@@ -12,13 +12,13 @@ mod members;
 mod moves;
 mod new_owner;
 mod orders;
+mod pause;
 mod recovery;
 mod removal;
 mod rooms;
 mod slow_readers;
 mod stale_map;
 mod stale_owner;
-mod standstill;
 mod two_nodes;
 mod waiting;
 

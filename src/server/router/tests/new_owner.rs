@@ -124,8 +124,8 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
     // The other node does not answer, so this node stops waiting for it.
     later(&router, &clock, Duration::from_secs(10));
     for session in &sessions {
-        let refused = written(session);
-        assert!(refused.contains("as many sessions"), "{refused}");
+        let rejected = written(session);
+        assert!(rejected.contains("as many sessions"), "{rejected}");
     }
     assert_eq!(router.stats().guest_count(), 1);
 }
@@ -287,8 +287,8 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::Done, Answer::Online(vec![true])));
     let one_more = session(&router, &user);
-    let refused = written(&one_more);
-    assert!(refused.contains("as many sessions"), "{refused}");
+    let rejected = written(&one_more);
+    assert!(rejected.contains("as many sessions"), "{rejected}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use ringpost_protocol::link::{Answer, Request};
 
 use super::{ask_self, doubtful, session};
 use crate::service::BackendService;
-use crate::session::{Orders, Rights};
+use crate::session::{Orders, Permissions};
 
 fn bob() -> UserId {
     UserId::new("bob").unwrap()
@@ -32,7 +32,11 @@ fn close(code: u16) -> SessionOrder {
 #[test]
 fn orders_for_anonymous_clients_wait_in_a_bounded_queue_and_hold_up_no_others() {
     let router = Arc::new(doubtful().0);
-    let _orders = Orders::start(&router, Arc::new(Rights::new(Arc::clone(&router))), None);
+    let _orders = Orders::start(
+        &router,
+        Arc::new(Permissions::new(Arc::clone(&router))),
+        None,
+    );
     let give = |order| ask_self(&router, Request::Order(Box::new(order)));
     let for_anonymous = SessionOrder {
         sessions: Selection::of(None),

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey};
 use ringpost_base::util::lock::locked;
 use ringpost_chat::Position;
@@ -20,7 +20,7 @@ use super::{doubtful, session, starting_with, user_of, view};
 use crate::router::JoinAnswer;
 use crate::router::sessions::ROOM_BYTES;
 use crate::router::{Router, Session};
-use crate::session::Rights;
+use crate::session::Permissions;
 
 /// More time than another thread needs to wait for the lock of a shard.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -30,11 +30,11 @@ fn join_for_handler(
     session: &Arc<Session>,
     room: &RoomName,
 ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
-    Rights::new(Arc::clone(router)).join_for_handler(session, room)
+    Permissions::new(Arc::clone(router)).join_for_handler(session, room)
 }
 
 /// Adds rooms to the subscriptions of a session, without joining them.
-fn enter(router: &Router, session: &Arc<Session>, rooms: &[RoomName]) -> Result<(), Refusal> {
+fn enter(router: &Router, session: &Arc<Session>, rooms: &[RoomName]) -> Result<(), Rejection> {
     let joins = rooms.iter().map(|room| JoinRoom::new(room.clone(), None));
     let answer = JoinAnswer::Program(oneshot::channel().0);
     router.enter(session, joins.collect(), answer).map(drop)
@@ -131,8 +131,8 @@ fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
     let all = view(&["n1", "n2", "n3", "n4", "n5"]);
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
     let is_theirs = |room: &RoomName| {
-        let mut holders = all.preference(room.as_str()).take(2);
-        holders.all(|member| member.id != *router.me())
+        let mut incarnations = all.preference(room.as_str()).take(2);
+        incarnations.all(|member| member.id != *router.me())
     };
     let room = rooms.find(is_theirs).unwrap();
     let alice = session(&router, &user_of(&router));
@@ -159,11 +159,11 @@ fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
     let room = |number: usize| RoomName::new(&format!("r{number}")).unwrap();
     let enter = |session: &Arc<Session>, number| enter(&router, session, &[room(number)]);
     assert_eq!((enter(&first, 1), enter(&first, 2)), (Ok(()), Ok(())));
-    let refused = |message| Err(Refusal::new(ErrorCode::NotAllowed, message));
-    assert_eq!(enter(&first, 3), refused("at most 2 rooms in one session"));
+    let rejected = |message| Err(Rejection::new(ErrorCode::NotAllowed, message));
+    assert_eq!(enter(&first, 3), rejected("at most 2 rooms in one session"));
     assert_eq!(enter(&second, 1), Ok(()));
     let of_user = "at most 3 rooms in all sessions of one user at a node";
-    assert_eq!(enter(&second, 2), refused(of_user));
+    assert_eq!(enter(&second, 2), rejected(of_user));
     assert_eq!(
         enter(&second, 1),
         Ok(()),
@@ -190,8 +190,8 @@ fn presence_subscriptions_and_rooms_count_in_one_share_of_the_user() {
     assert_eq!(enter(&router, &first, &rooms[..2]), Ok(()));
     assert_eq!(router.watch(&first, &keys, true), Ok(()));
     let message = "at most 1500 presence subscriptions in all sessions of one user at a node";
-    let refused = Err(Refusal::new(ErrorCode::NotAllowed, message));
-    assert_eq!(router.watch(&second, &keys[..501], true), refused);
+    let rejected = Err(Rejection::new(ErrorCode::NotAllowed, message));
+    assert_eq!(router.watch(&second, &keys[..501], true), rejected);
     assert_eq!(router.watch(&second, &keys[..500], true), Ok(()));
     assert!(enter(&router, &second, &rooms[..1]).is_err());
     router.close(&first);

@@ -59,11 +59,11 @@ impl Asked {
         let frames = read(&self.session);
         let mut answered = Vec::new();
         let has_page = frames.iter().any(|frame| frame["type"] == "history");
-        let is_refused = frames
+        let is_rejected = frames
             .iter()
             .any(|frame| frame["error"]["code"] == "not_found");
         answered.extend(has_page.then_some("page"));
-        answered.extend(is_refused.then_some("not_found"));
+        answered.extend(is_rejected.then_some("not_found"));
         for (name, list) in &mut self.lists {
             answered.extend((list.try_recv() == Ok(true)).then_some(*name));
         }
@@ -81,7 +81,7 @@ fn settled() -> (Pair, Arc<Session>) {
 }
 
 #[test]
-fn an_owner_gives_no_page_list_or_final_refusal_before_its_replica_has_confirmed_it() {
+fn an_owner_gives_no_page_list_or_final_rejection_before_its_replica_has_confirmed_it() {
     let (mut pair, session) = settled();
     let mut asked = Asked::new(&pair, session);
     // A round trip takes 300 ms.
@@ -92,7 +92,7 @@ fn an_owner_gives_no_page_list_or_final_refusal_before_its_replica_has_confirmed
 }
 
 #[test]
-fn an_owner_that_was_replaced_unnoticed_gives_no_page_list_or_final_refusal() {
+fn an_owner_that_was_replaced_unnoticed_gives_no_page_list_or_final_rejection() {
     let (mut pair, session) = settled();
     (pair.is_silent, pair.is_first_stale) = (true, true);
     let second = Arc::clone(&pair.nodes[1]);

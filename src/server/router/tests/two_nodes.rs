@@ -43,7 +43,7 @@ pub(super) struct Pair {
     /// The requests that the network drops in any case.
     pub drops: fn(&Request) -> bool,
     /// The requests that their receiver answers with `Busy`.
-    pub refuses: fn(&Request) -> bool,
+    pub rejects: fn(&Request) -> bool,
     /// True if the first node neither reaches the map nor hears of its changes.
     pub is_first_stale: bool,
     /// Latency in each direction, in steps.
@@ -96,7 +96,7 @@ impl Pair {
             under_way: VecDeque::new(),
             is_silent: false,
             drops: |_| false,
-            refuses: |_| false,
+            rejects: |_| false,
             is_first_stale: false,
             latency: 15,
             cpu_of_second: Duration::ZERO,
@@ -138,7 +138,7 @@ impl Pair {
                 super::CPU_PER_READING.set([Duration::ZERO, self.cpu_of_second][place]);
                 match parcel {
                     Parcel::Request(_, request) if (self.drops)(&request) => {}
-                    Parcel::Request(seq, request) if (self.refuses)(&request) => {
+                    Parcel::Request(seq, request) if (self.rejects)(&request) => {
                         self.replies[place]
                             .push(Reply::new(seq, Outcome::Busy, Answer::None), None);
                     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost_base::error::Refusal;
+use ringpost_base::error::Rejection;
 use ringpost_base::error::{CloseCode, ErrorCode};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
@@ -162,8 +162,8 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
     send.meta.condition = SendCondition::Writer;
     node.router.send(&bob, &send);
     let (done, mut listed) = oneshot::channel();
-    let caller = Caller::new(|page: Result<_, Refusal>| {
-        _ = done.send(page.err().map(|refusal| refusal.code));
+    let caller = Caller::new(|page: Result<_, Rejection>| {
+        _ = done.send(page.err().map(|rejection| rejection.code));
     });
     node.router.call_conversations(
         Call::ListRooms(user("bob"), RoomsQuery::default().into(), None, caller),

@@ -73,7 +73,7 @@ fn operations() -> Vec<Operation> {
             offsets: vec![2],
         },
         Operation::ForgetIds(1),
-        Operation::ForgetFloors(2),
+        Operation::ForgetLowWatermarks(2),
         Operation::ForgetMarks(6),
         Operation::ForgetEpochs(1),
         Operation::Age {

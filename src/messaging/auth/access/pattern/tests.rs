@@ -61,7 +61,7 @@ fn without_a_session_placeholders_match_any_characters() {
 }
 
 #[test]
-fn misspelt_placeholders_are_refused() {
+fn misspelt_placeholders_are_rejected() {
     for good in ["", "*", "a{user}b", "{claim:team}-*", "a}b"] {
         assert_eq!(check(good), Ok(()), "{good}");
     }

@@ -108,7 +108,7 @@ fn debug_output_does_not_contain_the_key() {
 
 proptest! {
     #[test]
-    fn a_changed_ticket_is_refused(at in 0_usize..500, by in 1_u8..10, user in "[a-z]{1,40}") {
+    fn a_changed_ticket_is_rejected(at in 0_usize..500, by in 1_u8..10, user in "[a-z]{1,40}") {
         let principal = Principal { user: UserId::new(&user).unwrap(), ..alice() };
         let ticket = issue(&principal, &owner("n2"), NOW + 1, 1);
         let mut changed = ticket.clone().into_bytes();
@@ -121,7 +121,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_refused(text in any::<String>()) {
+    fn any_text_is_rejected(text in any::<String>()) {
         prop_assert!(redeemed(&text, &mut SpentTickets::default()).is_err());
     }
 }

@@ -133,13 +133,13 @@ fn a_token_is_valid_only_for_its_own_key() {
         assert_eq!(principal.expires_at, Some(NOW + 60_000));
         assert_eq!(principal.claims.unwrap().get("role"), Some("admin".into()));
         for other in issuers.iter().filter(|o| o.algorithm != issuer.algorithm) {
-            let refused = verify(&other.keyring(), &token);
-            assert_eq!(refused, Err(TokenError::NoKeyFor(issuer.algorithm)));
+            let rejected = verify(&other.keyring(), &token);
+            assert_eq!(rejected, Err(TokenError::NoKeyFor(issuer.algorithm)));
         }
         if issuer.algorithm != Algorithm::HS256 {
             let stranger = Issuer::new(issuer.algorithm);
-            let refused = verify(&stranger.keyring(), &token);
-            assert_eq!(refused, Err(TokenError::Signature));
+            let rejected = verify(&stranger.keyring(), &token);
+            assert_eq!(rejected, Err(TokenError::Signature));
         }
     }
 }
@@ -206,31 +206,31 @@ fn a_public_key_is_never_used_as_a_secret() {
 }
 
 #[test]
-fn an_unsupported_algorithm_is_refused_with_the_supported_ones() {
+fn an_unsupported_algorithm_is_rejected_with_the_supported_ones() {
     let keyring = Issuer::with_secret().keyring();
-    let refused = |header: &str| {
+    let rejected = |header: &str| {
         let token = format!("{}.e30.c2ln", URL_SAFE_NO_PAD.encode(header));
         verify(&keyring, &token).unwrap_err().to_string()
     };
     for alg in ["HS1", "hs256", "RSA-OAEP", "ES256K", "none"] {
-        let said = refused(&json!({"alg": alg}).to_string());
+        let said = rejected(&json!({"alg": alg}).to_string());
         assert!(
             said.contains("HS256/384/512, RS256/384/512, PS256/384/512, ES256/384/512 or EdDSA"),
             "{alg}: {said}"
         );
     }
-    let said = refused(r#"{"alg":"ES256"}"#);
+    let said = rejected(r#"{"alg":"ES256"}"#);
     assert!(
         said.contains("ES256") && said.contains("--jwt-keys"),
         "{said}"
     );
     for header in ["not JSON", "{}", "[]"] {
-        assert_eq!(refused(header), TokenError::Malformed.to_string());
+        assert_eq!(rejected(header), TokenError::Malformed.to_string());
     }
 }
 
 #[test]
-fn a_token_without_a_signature_is_refused() {
+fn a_token_without_a_signature_is_rejected() {
     let keyring = Issuer::with_secret().keyring();
     let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let claims = part(&json!({"sub": "alice"}));
@@ -246,7 +246,7 @@ fn a_token_without_a_signature_is_refused() {
 }
 
 #[test]
-fn an_unknown_critical_extension_is_refused() {
+fn an_unknown_critical_extension_is_rejected() {
     let issuer = Issuer::with_secret();
     let header = r#"{"alg":"HS256","crit":["b64"],"b64":false}"#;
     let token = issuer.sign_text(header, r#"{"sub":"alice"}"#);
@@ -336,8 +336,8 @@ fn the_subject_must_be_a_valid_user_id() {
         json!("x".repeat(257)),
     ] {
         let token = issuer.sign(None, &json!({"sub": sub}));
-        let refused = verify(&issuer.keyring(), &token);
-        assert!(matches!(refused, Err(TokenError::User(_))), "{sub}");
+        let rejected = verify(&issuer.keyring(), &token);
+        assert!(matches!(rejected, Err(TokenError::User(_))), "{sub}");
     }
 }
 
@@ -445,8 +445,8 @@ fn an_option_that_cannot_be_honoured_is_noted_and_counts_as_absent() {
 fn no_token_can_claim_a_reserved_id() {
     let issuer = Issuer::with_secret();
     for user in ["$backend", "~anon-1"] {
-        let refused = verify(&issuer.keyring(), &issuer.sign(None, &json!({"sub": user})));
-        assert!(matches!(refused, Err(TokenError::Reserved)), "{user}");
+        let rejected = verify(&issuer.keyring(), &issuer.sign(None, &json!({"sub": user})));
+        assert!(matches!(rejected, Err(TokenError::Reserved)), "{user}");
     }
 }
 
@@ -458,13 +458,13 @@ fn a_token_may_use_the_claim_channels_for_something_else() {
 }
 
 #[test]
-fn a_duplicate_claim_is_refused() {
+fn a_duplicate_claim_is_rejected() {
     let issuer = Issuer::with_secret();
     for claim in ["sub", "exp", "nbf", "aud", "iss", "expire_at", "channel"] {
         let claims = format!(r#"{{"{claim}":"a","{claim}":"b"}}"#);
         let token = issuer.sign_text(r#"{"alg":"HS256"}"#, &claims);
-        let refused = verify(&issuer.keyring(), &token);
-        assert_eq!(refused, Err(TokenError::Repeated));
+        let rejected = verify(&issuer.keyring(), &token);
+        assert_eq!(rejected, Err(TokenError::Repeated));
     }
 }
 
@@ -630,17 +630,17 @@ fn each_pem_block_is_a_separate_key() {
 }
 
 #[test]
-fn files_without_a_usable_key_are_refused() {
-    let refused = |file: &[u8]| Keyring::default().add_file(file).unwrap_err();
+fn files_without_a_usable_key_are_rejected() {
+    let rejected = |file: &[u8]| Keyring::default().add_file(file).unwrap_err();
     for file in [&b""[..], b"\xff", b"{"] {
-        assert_eq!(refused(file), KeyError::Format);
+        assert_eq!(rejected(file), KeyError::Format);
     }
-    assert_eq!(refused(b"{\"keys\":[]}"), KeyError::NoUsableKey);
+    assert_eq!(rejected(b"{\"keys\":[]}"), KeyError::NoUsableKey);
     // The curve of ES256K, whose points are as long as those of P-256.
-    assert_eq!(refused(SECP256K1_PEM.as_bytes()), KeyError::NoPublicKey);
+    assert_eq!(rejected(SECP256K1_PEM.as_bytes()), KeyError::NoPublicKey);
     let private = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     assert_eq!(
-        refused(private.serialize_pem().as_bytes()),
+        rejected(private.serialize_pem().as_bytes()),
         KeyError::PrivateKey
     );
     let short = Keyring::default().add_secret(&SECRET[1..]);
@@ -700,7 +700,7 @@ fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
 }
 
 #[test]
-fn an_rsa_key_that_could_verify_no_token_is_refused() {
+fn an_rsa_key_that_could_verify_no_token_is_rejected() {
     for (bits, exponent, is_usable) in [
         (1024, 65_537_u64, false),
         (2048, 65_537, true),

@@ -196,7 +196,7 @@ impl Side {
             usize::MAX,
             usize::MAX,
         );
-        let refusal = match kind {
+        let rejection = match kind {
             Edit | Delete => {
                 (before.state == Some(MessageState::Deleted)).then_some(Outcome::NotFound)
             }
@@ -204,7 +204,7 @@ impl Side {
                 (before.state != Some(MessageState::Open)).then_some(Outcome::Closed(before.state))
             }
         };
-        assert_eq!(found.err(), refusal);
+        assert_eq!(found.err(), rejection);
         let Ok(entry) = found else { return };
         let mut shown = before.clone();
         match kind {

@@ -66,7 +66,7 @@ impl Owner {
     fn answer(
         &mut self,
         append: &Append,
-        mut refusal: impl FnMut(&str) -> Option<Outcome>,
+        mut rejection: impl FnMut(&str) -> Option<Outcome>,
     ) -> Answer {
         let mut before = append.failed.iter().chain(&append.previous);
         let mut is_next = before.all(|id| self.accepted.contains(id));
@@ -80,9 +80,9 @@ impl Owner {
                 .is_some_and(|change| !self.has(change.target))
             {
                 NotFound
-            } else if let Some(refusal) = refusal(message.id()) {
+            } else if let Some(rejection) = rejection(message.id()) {
                 is_next = false;
-                refusal
+                rejection
             } else {
                 self.accept(message.id());
                 Done
@@ -129,9 +129,9 @@ impl Writing {
             .push(queue, parts, SendCondition::Always, None, deadline);
     }
 
-    fn refuse_part(&mut self, part: &Message) {
+    fn reject_part(&mut self, part: &Message) {
         self.send_queues
-            .refused(self.now, &self.queue, Some(&self.sender), part, RateLimited);
+            .rejected(self.now, &self.queue, Some(&self.sender), part, RateLimited);
     }
 
     fn push(&mut self, ids: &str) {
@@ -139,9 +139,9 @@ impl Writing {
             .for_each(|id| self.push_part(part("m", &id.to_string())));
     }
 
-    fn refuse(&mut self, ids: &str) {
+    fn reject(&mut self, ids: &str) {
         ids.chars()
-            .for_each(|id| self.refuse_part(&part("m", &id.to_string())));
+            .for_each(|id| self.reject_part(&part("m", &id.to_string())));
     }
 
     /// Sends parts without waiting for outcomes, and returns these. The owner refuses an id in capitals as too large.
@@ -149,8 +149,8 @@ impl Writing {
         self.push(ids);
         let mut all = Vec::new();
         while let Some((append, ticket)) = self.send_queues.next_attempt() {
-            let refusal = |id: &str| id.starts_with(char::is_uppercase).then_some(TooLarge);
-            let answer = self.owner.answer(&append, refusal);
+            let rejection = |id: &str| id.starts_with(char::is_uppercase).then_some(TooLarge);
+            let answer = self.owner.answer(&append, rejection);
             let settle = |_, outcome| all.push(outcome);
             self.send_queues
                 .outcome(self.now, &ticket, (Done, &answer), settle);
@@ -203,7 +203,7 @@ fn after_an_append_that_is_too_large_its_sender_can_only_finish_the_message() {
 fn appends_behind_one_over_the_rate_fail_until_they_are_repeated_in_their_order() {
     let mut writing = Writing::opened();
     writing.push("a");
-    writing.refuse("b");
+    writing.reject("b");
     assert_eq!(writing.send("c."), [Done, RateLimited, RateLimited]);
     assert_eq!(writing.send("cb"), [RateLimited, Done]);
     assert_eq!(writing.send("c."), [Done, Done]);
@@ -236,10 +236,10 @@ fn a_failed_append_is_forgotten_when_its_message_must_be_closed() {
 }
 
 #[test]
-fn a_refused_repeat_of_a_stored_append_hides_no_failed_one() {
+fn a_rejected_repeat_of_a_stored_append_hides_no_failed_one() {
     let mut writing = Writing::opened();
     assert_eq!(writing.send("a"), [Done]);
-    writing.refuse("bab");
+    writing.reject("bab");
     assert_eq!(writing.send("c"), [RateLimited]);
     assert_eq!(writing.send("bc"), [Done; 2]);
 }
@@ -247,7 +247,7 @@ fn a_refused_repeat_of_a_stored_append_hides_no_failed_one() {
 #[test]
 fn appends_behind_a_failed_opening_send_get_its_error_and_have_to_be_repeated() {
     let mut writing = Writing::new();
-    writing.refuse("m");
+    writing.reject("m");
     assert_eq!(writing.send("a"), [RateLimited]);
     assert_eq!(writing.send("mb"), [Done, RateLimited]);
     assert_eq!(writing.send("ab"), [Done; 2]);
@@ -271,7 +271,7 @@ fn an_append_that_finds_no_target_holds_back_others_unless_its_sender_opens_a_ne
 fn a_text_ends_before_the_failed_appends_for_which_its_gap_has_no_space() {
     let mut writing = Writing::opened();
     let parts = (0..GAP_PARTS_MAX + 9).map(|id| part("m", &id.to_string()));
-    parts.clone().for_each(|part| writing.refuse_part(&part));
+    parts.clone().for_each(|part| writing.reject_part(&part));
     assert_eq!(writing.failed_parts(), GAP_PARTS_MAX + 1);
     parts
         .take(GAP_PARTS_MAX)
@@ -284,7 +284,7 @@ fn a_text_ends_before_the_failed_appends_for_which_its_gap_has_no_space() {
 fn the_gaps_of_a_session_count_only_in_its_own_limit_and_end_with_it() {
     let mut writing = Writing::opened();
     for text in 0..=BACKEND_GAPS_MAX {
-        writing.refuse_part(&part(&text.to_string(), "a"));
+        writing.reject_part(&part(&text.to_string(), "a"));
     }
     assert_eq!(writing.failed_parts(), BACKEND_GAPS_MAX + 1);
     let first = writing.sender.clone();
@@ -293,7 +293,7 @@ fn the_gaps_of_a_session_count_only_in_its_own_limit_and_end_with_it() {
         (Source::Backends(user("a")), None),
     ] {
         (writing.queue.1, writing.sender) = (source, Handle(count));
-        writing.refuse("a");
+        writing.reject("a");
         assert_eq!(writing.send("b"), [RateLimited]);
     }
     writing.send_queues.tick(at(0), false, |_| true);
@@ -304,7 +304,7 @@ fn the_gaps_of_a_session_count_only_in_its_own_limit_and_end_with_it() {
 /// The sender writes two texts and repeats any part at any time, also at another node. Its node and the owner refuse at
 /// random, and attempts and answers are late, out of order or lost.
 #[test]
-fn no_refusals_repeats_and_losses_leave_a_hole() {
+fn no_rejections_repeats_and_losses_leave_a_hole() {
     const TEXTS: [&str; 2] = ["mabcdefghijk", "0123456789"];
     for seed in 0..400 {
         let (mut random, mut writing) = (StdRng::seed_from_u64(seed), Writing::new());
@@ -323,16 +323,16 @@ fn no_refusals_repeats_and_losses_leave_a_hole() {
                     begun[which] = begun[which].max(place + 1);
                     let part = part(&text[..1], &text[place..=place]);
                     if step < 2 {
-                        writing.refuse_part(&part);
+                        writing.reject_part(&part);
                     } else {
                         writing.push_part(part);
                     }
                 }
                 8..13 if !attempts.is_empty() => {
                     let (append, ticket) = attempts.remove(random.random_range(0..attempts.len()));
-                    let refusals = [RateLimited, Outcome::Busy, Outcome::NodeFull];
-                    let refusal = |_: &str| refusals.get(random.random_range(0..10)).copied();
-                    answers.push((ticket, writing.owner.answer(&append, refusal)));
+                    let rejections = [RateLimited, Outcome::Busy, Outcome::NodeFull];
+                    let rejection = |_: &str| rejections.get(random.random_range(0..10)).copied();
+                    answers.push((ticket, writing.owner.answer(&append, rejection)));
                 }
                 13..18 if !answers.is_empty() => {
                     let (ticket, answer) = answers.remove(random.random_range(0..answers.len()));

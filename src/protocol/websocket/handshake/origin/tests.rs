@@ -120,7 +120,7 @@ fn without_a_list_the_host_must_be_that_of_the_request_or_of_a_member() {
 }
 
 #[test]
-fn invalid_origins_are_refused_with_and_without_a_list() {
+fn invalid_origins_are_rejected_with_and_without_a_list() {
     for origin in [
         "null",
         "",
@@ -149,9 +149,9 @@ fn invalid_origins_are_refused_with_and_without_a_list() {
         assert!(!by_list(&["http://n1"], origin), "{origin}");
     }
     let twice = headers(&["http://n1", "http://n1"]);
-    let refused = allowed(&[], Some("n1"), [], &twice).unwrap_err();
-    assert_eq!(refused.status, 403);
-    assert!(refused.message.contains("more than one"), "{refused}");
+    let rejected = allowed(&[], Some("n1"), [], &twice).unwrap_err();
+    assert_eq!(rejected.status, 403);
+    assert!(rejected.message.contains("more than one"), "{rejected}");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn requests_without_an_origin_are_accepted() {
 }
 
 #[test]
-fn invalid_entries_are_refused() {
+fn invalid_entries_are_rejected() {
     for text in [
         "example.com",
         "https://example.com/",

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use ringpost_chat::{NoticeContext, Overdue, Payer};
+use ringpost_chat::{FeedAccount, NoticeContext, Overdue};
 
 use super::*;
 
@@ -164,7 +164,7 @@ fn the_events_of_deletes_stay_and_count_in_the_share_of_their_sender() {
         node.change(Delete, &id, "null");
     }
     node.trim();
-    let is_delete = |event: &&FeedEvent| event.payer() == Payer::Client(ann);
+    let is_delete = |event: &&FeedEvent| event.account() == FeedAccount::Client(ann);
     let deletes: Vec<_> = waiting(&node).into_iter().filter(is_delete).collect();
     assert_eq!(deletes.len(), 2 * 100);
     let bytes: usize = deletes.iter().map(|event| event.size()).sum();
@@ -229,7 +229,7 @@ fn recipients_whose_unread_is_given_up_are_notified_of_another_sender_once() {
 }
 
 #[test]
-fn an_unread_that_the_receiver_refuses_has_no_substitute() {
+fn an_unread_that_the_receiver_rejects_has_no_substitute() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1);
     node.send(&room(), "a");

@@ -178,12 +178,12 @@ impl Archive {
                 reply_to,
             } => {
                 let without_archive = archive_answer(&page, coverage);
-                let payer = reply_to.payer().cloned().unwrap_or_default();
-                payer.add(Duration::from_micros(work::ARCHIVE_US.into()));
+                let account = reply_to.account().cloned().unwrap_or_default();
+                account.add(Duration::from_micros(work::ARCHIVE_US.into()));
                 let read = {
                     let read =
                         std::pin::pin!(self.in_time(user.as_ref(), self.complete(&mut page)));
-                    self.router.clock().charge_polls(&payer, read).await
+                    self.router.clock().charge_polls(&account, read).await
                 };
                 let answer = match read {
                     Ok(()) => archive_answer(&page, Coverage::Whole),
@@ -222,10 +222,10 @@ impl Archive {
         };
         // A user who sends too many requests must not be able to raise the alert about the database.
         if let Err(ReadError::TooMany | ReadError::BehindOwn) = &result {
-            self.router.counters().archive_over_share.add();
+            self.router.counters().archive_over_share.inc();
         }
         if let Err(ReadError::Database(error)) = &result {
-            self.router.counters().archive_unanswered.add();
+            self.router.counters().archive_unanswered.inc();
             self.report(error);
         }
         result

@@ -32,7 +32,7 @@ const QUEUE: QueueConfig = QueueConfig {
     ..QueueConfig::DEFAULT
 };
 /// Time that an event which must not be given up waits after the database has refused it.
-const REFUSED_PAUSE: Duration = Duration::from_millis(100);
+const REJECTED_PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which a node compares the counts of the writers with those that it has seen.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -118,7 +118,7 @@ impl Writer<'_> {
                 next_survey = Instant::now();
             }
             let sent = reader.settle(response, &mut health, rand::random()).sent;
-            router.counters().archive_written.add_many(sent as u64);
+            router.counters().archive_written.inc_by(sent as u64);
             // A transaction costs as much as dozens of rows, so a writer that has caught up lets some events gather.
             if reader.is_idle() && sent < QUEUE.batch_events_max {
                 sleep_until(next).await;
@@ -179,7 +179,7 @@ impl Writer<'_> {
         }
         let count = written?;
         database.release();
-        router.counters().feed_dropped.add_many(batch.too_old);
+        router.counters().feed_dropped.inc_by(batch.too_old);
         if events
             .iter()
             .any(|event| matches!(event.kind, EventKind::Removed { .. }))
@@ -209,8 +209,8 @@ impl Writer<'_> {
             .observe(now, &survey.writers, &archive.name, is_live);
         if own.is_some() || observed.has_gone_back {
             let events = own.map_or(0, |missing| missing.recorded);
-            router.counters().archive_setbacks.add();
-            router.counters().postgres_errors.add();
+            router.counters().archive_setbacks.inc();
+            router.counters().postgres_errors.inc();
             tracing::warn!(node = %router.me(), events,
                 "PostgreSQL has gone back, or the archive's table was replaced; this node writes again what it has archived lately");
             self.log.write_again(self.erasures());
@@ -281,7 +281,7 @@ impl Writer<'_> {
 
     fn note_gap(&mut self, gap: GapRow) {
         let router = &self.archive.router;
-        router.counters().feed_dropped.add_many(gap.count);
+        router.counters().feed_dropped.inc_by(gap.count);
         tracing::error!(node = %router.me(), id = %gap.id, events = gap.count,
             "the archive has lost events that no node can write again; ringpost_gaps has their times");
         self.log.add_gap(gap);
@@ -302,7 +302,7 @@ impl Writer<'_> {
                 // wait, or the messages behind it would bring back the text.
                 (Err(error), [event]) if error.is_about_data() && event.is_expendable() => {
                     self.archive.report(&error);
-                    router.counters().feed_dropped.add();
+                    router.counters().feed_dropped.inc();
                     let gap = GapRow::in_place_of(event, router.config.streams.ids_ms);
                     self.log.give_up_first(gap);
                 }
@@ -324,12 +324,12 @@ impl Writer<'_> {
 fn response_to(error: &DatabaseError, events: &[Arc<FeedEvent>]) -> Response {
     if error.is_missing_partition() {
         // Only the streams with such rows wait, so removals go on.
-        Response::Again(REFUSED_PAUSE)
+        Response::Again(REJECTED_PAUSE)
     } else if !error.is_about_data() {
         Response::Unreachable
     } else if events.iter().all(|event| event.is_expendable()) {
-        Response::Refused
+        Response::Rejected
     } else {
-        Response::Again(REFUSED_PAUSE)
+        Response::Again(REJECTED_PAUSE)
     }
 }

@@ -161,7 +161,7 @@ impl OutboxRelay {
 
     /// A node that has just woken would refuse each message, so it leaves the outbox to another.
     fn is_ready(&self) -> bool {
-        self.readiness.why_not_ready().is_none() && !self.router.standstills.has_just_woken()
+        self.readiness.why_not_ready().is_none() && !self.router.pause_detector.has_just_woken()
     }
 
     fn message_bytes_max(&self) -> usize {
@@ -274,7 +274,7 @@ impl OutboxRelay {
         for messages in streams {
             sending.push(async move {
                 for message in messages {
-                    if Instant::now() >= end || self.router.standstills.is_stale(read_at) {
+                    if Instant::now() >= end || self.router.pause_detector.is_stale(read_at) {
                         break;
                     }
                     message.status = self.send(message, deadline).await;
@@ -307,10 +307,10 @@ impl OutboxRelay {
         for message in &round.messages {
             match &message.status {
                 Status::Untried => {}
-                Status::Sent => counters.postgres_outbox_sent.add(),
-                Status::Retry(_) => counters.postgres_outbox_retries.add(),
+                Status::Sent => counters.postgres_outbox_sent.inc(),
+                Status::Retry(_) => counters.postgres_outbox_retries.inc(),
                 Status::Failed(fault) => {
-                    counters.postgres_outbox_failed.add();
+                    counters.postgres_outbox_failed.inc();
                     if let Some(times) = locked(&self.failure_warnings).allow() {
                         tracing::warn!(node = %self.router.me(), code = %fault.code, times,
                             "a message of the outbox can never be sent; the table ringpost_outbox_failed has the reason");

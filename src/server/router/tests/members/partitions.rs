@@ -27,12 +27,12 @@ fn replace_owner(pair: &mut Pair) {
     pair.run(3 * SECOND);
 }
 
-fn adding(user: &UserId, rights: Rights) -> MemberUpdate {
+fn adding(user: &UserId, permissions: Permissions) -> MemberUpdate {
     MemberUpdate {
         add: vec![user.clone()],
         grant: Grant {
             data: None,
-            rights: Some(rights),
+            permissions: Some(permissions),
             hides_history: None,
         },
         ..MemberUpdate::default()
@@ -121,7 +121,7 @@ fn a_session_that_has_missed_its_addition_can_retry() {
     let session = chat.connect();
     assert_eq!(chat.say(&session, 1), "not_allowed");
     chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
-    let change = chat.write(&adding(&chat.user, Rights::ReadWrite));
+    let change = chat.write(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(SECOND);
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
     assert_eq!(chat.say(&session, 1), "unreachable");
@@ -149,11 +149,11 @@ fn a_session_that_has_missed_its_addition_can_retry() {
 #[test]
 fn a_reader_that_has_missed_its_promotion_can_retry() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
-    chat.write(&adding(&chat.user, Rights::Read));
+    chat.write(&adding(&chat.user, Permissions::Read));
     chat.pair.run(SECOND);
     assert_eq!(chat.say(&session, 1), "not_allowed");
     chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
-    chat.write(&adding(&chat.user, Rights::ReadWrite));
+    chat.write(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(SECOND);
     assert_eq!(chat.say(&session, 1), "unreachable");
 }
@@ -177,7 +177,7 @@ fn a_member_is_told_when_its_node_has_missed_member_events() {
     for recover in [reconnect, replace_owner] {
         let (mut chat, session) = Chat::with_member(Arc::default(), false);
         chat.pair.drops = |request| matches!(request, Request::Deliver(_));
-        chat.write(&adding(&chat.pair.users[2], Rights::ReadWrite));
+        chat.write(&adding(&chat.pair.users[2], Permissions::ReadWrite));
         chat.pair.run(8 * SECOND);
         recover(&mut chat.pair);
         chat.pair.run(3 * SECOND);
@@ -195,7 +195,7 @@ fn a_member_is_told_when_its_node_has_missed_member_events() {
 fn a_failover_reports_no_missed_events_if_there_were_none() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
     // This write changes nothing, so it has no event.
-    chat.write(&adding(&chat.user, Rights::ReadWrite));
+    chat.write(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(8 * SECOND);
     replace_owner(&mut chat.pair);
     chat.pair.run(3 * SECOND);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::auth::access::{
@@ -31,7 +31,7 @@ pub(crate) struct Renewal {
 
 /// Ends the rights of this node's sessions on time. A task calls [`Self::next_due`] for that.
 #[derive(Debug)]
-pub(crate) struct Rights {
+pub(crate) struct Permissions {
     router: Arc<Router>,
     /// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
     timers: Mutex<BTreeMap<(Instant, SessionId), Weak<Session>>>,
@@ -39,7 +39,7 @@ pub(crate) struct Rights {
     has_new_first: Notify,
 }
 
-impl Rights {
+impl Permissions {
     /// Creates the timers for the sessions of this router.
     pub fn new(router: Arc<Router>) -> Self {
         let timers = Mutex::default();
@@ -75,7 +75,7 @@ impl Rights {
         let entered = self
             .router
             .enter(session, rooms, JoinAnswer::Program(answer));
-        let mut joining = entered.map_err(|refusal| refusal.code)?;
+        let mut joining = entered.map_err(|rejection| rejection.code)?;
         let lease = Lease::new(Basis::Program, None);
         self.set_lease(session, &Leased::Room(room.clone()), lease);
         self.router.join_next(&mut joining);
@@ -97,13 +97,13 @@ impl Rights {
         if !left.is_zero() {
             self.plan_check(session, self.router.now() + left.min(TOKEN_CHECK_MAX));
         } else if session.expire() {
-            self.router.counters().tokens_expired.add();
+            self.router.counters().tokens_expired.inc();
         }
     }
 
     /// Plans a check of the session's rights, unless an earlier one is planned.
     fn plan_check(&self, session: &Arc<Session>, at: Instant) {
-        let mut planned = locked(&session.rights_due_at);
+        let mut planned = locked(&session.permissions_due_at);
         if session.is_gone() || planned.is_some_and(|planned| planned <= at) {
             return;
         }
@@ -134,13 +134,13 @@ impl Rights {
 
     /// Removes the planned check of a session.
     fn cancel_check(&self, session: &Session) {
-        let mut planned = locked(&session.rights_due_at);
+        let mut planned = locked(&session.permissions_due_at);
         if let Some(at) = planned.take() {
             locked(&self.timers).remove(&(at, session.id()));
         }
     }
 
-    /// Takes a session whose check was planned for `now` or earlier. The caller passes it to [`Self::check_rights`].
+    /// Takes a session whose check was planned for `now` or earlier. The caller passes it to [`Self::check_permissions`].
     pub fn next_due(&self, now: Instant) -> Option<Arc<Session>> {
         loop {
             let mut timers = locked(&self.timers);
@@ -158,7 +158,7 @@ impl Rights {
 
     /// Ends the rights of a session whose time is over, and plans its next check. Returns the leases to ask the backend
     /// about, the most urgent first. The caller passes each to [`Self::begin_renewal`].
-    pub fn check_rights(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
+    pub fn check_permissions(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
         self.check_token(session);
         let now = self.router.now();
         let (due, next) = session.leases_due(now);
@@ -183,15 +183,15 @@ impl Rights {
     }
 
     /// Returns what the client is told when the time of a lease is over.
-    fn expiry(&self, leased: &Leased, lease: &Lease) -> Refusal {
+    fn expiry(&self, leased: &Leased, lease: &Lease) -> Rejection {
         if lease.basis == Basis::SubscriptionToken {
             let message = "the token of the subscription has expired";
-            return Refusal::new(ErrorCode::NotAllowed, message);
+            return Rejection::new(ErrorCode::NotAllowed, message);
         }
         if lease.basis == Basis::Backend {
-            return Refusal::new(ErrorCode::NotAllowed, "the subscription has expired");
+            return Rejection::new(ErrorCode::NotAllowed, "the subscription has expired");
         }
-        self.router.counters().access_expired.add();
+        self.router.counters().access_expired.inc();
         leased.action(false).unanswered()
     }
 
@@ -219,7 +219,7 @@ impl Rights {
         session: &Arc<Session>,
         leased: &Leased,
         renewal: &Renewal,
-        answer: Result<Lease, Refusal>,
+        answer: Result<Lease, Rejection>,
     ) {
         let now = self.router.now();
         self.update_lease(session, leased, |mut lease| match answer {
@@ -227,7 +227,7 @@ impl Rights {
                 lease.is_asking = false;
                 Ok(lease)
             }
-            Err(refusal) if refusal.code == ErrorCode::Unreachable => Ok(lease.unanswered(now)),
+            Err(rejection) if rejection.code == ErrorCode::Unreachable => Ok(lease.unanswered(now)),
             answer => answer.map(|new| new.on(lease.basis)),
         });
     }
@@ -263,9 +263,9 @@ impl Rights {
                 MemberStatus::Unknown | MemberStatus::Changing
                     if lease.basis == Basis::Membership =>
                 {
-                    Some(ringpost_chat::Rights::Read)
+                    Some(ringpost_chat::Permissions::Read)
                 }
-                status => status.grant().map(|grant| grant.rights),
+                status => status.grant().map(|grant| grant.permissions),
             };
             let lease = lease.without_membership();
             let (access, claims) = (self.router.config.access.load(), session.claims());
@@ -278,8 +278,8 @@ impl Rights {
                 }
                 AccessVerdict::Allowed => Ok(lease.allowed()),
                 AccessVerdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
-                AccessVerdict::Refused => {
-                    Err(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
+                AccessVerdict::Rejected => {
+                    Err(Rejection::new(ErrorCode::NotAllowed, decision.to_string()))
                 }
             }
         });
@@ -344,7 +344,7 @@ impl Rights {
         &self,
         session: &Arc<Session>,
         leased: &Leased,
-        change: impl FnOnce(Lease) -> Result<Lease, Refusal>,
+        change: impl FnOnce(Lease) -> Result<Lease, Rejection>,
     ) {
         let mut kept = None;
         let change = |lease, status| match (change(lease), leased) {
@@ -366,13 +366,13 @@ impl Rights {
                     self.plan_check(session, at);
                 }
             }
-            Some(Err(refusal)) => self.withdraw(session, leased, refusal),
+            Some(Err(rejection)) => self.withdraw(session, leased, rejection),
             None => {}
         }
     }
 
     /// Stops delivering what a session has lost, and tells the client why.
-    fn withdraw(&self, session: &Arc<Session>, leased: &Leased, refusal: Refusal) {
+    fn withdraw(&self, session: &Arc<Session>, leased: &Leased, rejection: Rejection) {
         match leased {
             Leased::Room(room) => {
                 self.router.remove_listener(session, room);
@@ -384,23 +384,23 @@ impl Rights {
                 });
                 session.push(Event::RoomError {
                     room: room.clone(),
-                    refusal,
+                    rejection,
                 });
                 self.after_leaving(session, &room);
             }
             Leased::Presence(key) => {
                 self.router.unwatch(session, key);
                 let key = key.clone();
-                session.push(Event::PresenceError { key, refusal });
+                session.push(Event::PresenceError { key, rejection });
             }
         }
     }
 }
 
 /// Returns what a client is told when it may no longer watch a user as a member of a room.
-fn no_shared_room(user: &UserId) -> Refusal {
+fn no_shared_room(user: &UserId) -> Rejection {
     let message = format!("no membership allows you to see whether {user:?} is online any more");
-    Refusal::new(ErrorCode::NotAllowed, message)
+    Rejection::new(ErrorCode::NotAllowed, message)
 }
 
 #[cfg(test)]
@@ -416,21 +416,21 @@ mod tests {
     #[tokio::test]
     async fn only_an_earlier_check_ends_the_wait_for_the_first_one() {
         let router = Arc::new(doubtful().0);
-        let rights = Rights::new(Arc::clone(&router));
+        let permissions = Permissions::new(Arc::clone(&router));
         let plan = |user, hours| {
             let session = session(&router, &UserId::new(user).unwrap());
-            rights.plan_check(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
+            permissions.plan_check(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
         };
-        assert!(rights.wait_until_due().now_or_never().is_none());
+        assert!(permissions.wait_until_due().now_or_never().is_none());
         plan("alice", 2);
-        assert!(rights.wait_until_due().now_or_never().is_some());
-        let mut waiting = pin!(rights.wait_until_due());
+        assert!(permissions.wait_until_due().now_or_never().is_some());
+        let mut waiting = pin!(permissions.wait_until_due());
         plan("bob", 3);
         assert!(waiting.as_mut().now_or_never().is_none());
         plan("carol", 0);
         assert!(waiting.now_or_never().is_some());
         // That check is due, so the next wait ends by itself.
-        let due = tokio::time::timeout(Duration::from_secs(60), rights.wait_until_due());
+        let due = tokio::time::timeout(Duration::from_secs(60), permissions.wait_until_due());
         due.await.unwrap();
     }
 }

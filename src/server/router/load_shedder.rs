@@ -32,7 +32,7 @@ const WAITING_FOR_OWNER_MIN: usize = 16;
 
 /// The backlogs of a node, other than those of its links, and what it knows about its senders.
 #[derive(Debug)]
-pub struct Door {
+pub struct LoadShedder {
     clock: NodeClock,
     counters: Arc<Counters>,
     /// `--overload-delay`; zero if nothing is refused.
@@ -50,7 +50,7 @@ pub struct Door {
     warnings: Mutex<LogThrottle>,
 }
 
-impl Door {
+impl LoadShedder {
     pub(super) fn new(target: Duration, clock: NodeClock, counters: Arc<Counters>) -> Self {
         Self {
             clock,
@@ -67,7 +67,7 @@ impl Door {
     }
 
     /// Returns whether a session's message has to be refused. The caller asks before it does any work for the message.
-    pub fn refuses(&self, topology: &Topology, session: &Session, send: &SendRequest<'_>) -> bool {
+    pub fn rejects(&self, topology: &Topology, session: &Session, send: &SendRequest<'_>) -> bool {
         self.is_limited() && {
             let recent_work = session.budget().recent_work(self.clock.since_start());
             !self.admits(topology, recent_work, [(send.to.key(), send.qos)])
@@ -76,8 +76,8 @@ impl Door {
 
     /// Counts and refuses a session's message.
     pub fn shed(&self, session: &Session, send: &SendRequest<'_>) {
-        self.counters.requests_shed.add();
-        session.fail_send(send, overload::refusal());
+        self.counters.requests_shed.inc();
+        session.fail_send(send, overload::rejection());
     }
 
     /// Returns whether there is room for the messages of a backend's call, each with its stream. A call is refused as a whole, so

@@ -36,7 +36,7 @@ impl Log for TestLog {
 struct TestNode {
     id: NodeId,
     seeds: Vec<Option<NodeId>>,
-    founding: Founding,
+    bootstrap: Bootstrap,
     log: TestLog,
     process: Generation,
     /// Empty unless the node has a data directory.
@@ -88,7 +88,7 @@ impl World {
         let new = |number| TestNode {
             id: id(number),
             seeds: seeds(number).map(|seed| Some(id(seed))).collect(),
-            founding: Founding::new(Duration::ZERO, blank(id(number), 1, 0), 1, 0),
+            bootstrap: Bootstrap::new(Duration::ZERO, blank(id(number), 1, 0), 1, 0),
             log: TestLog::default(),
             process: Generation(1),
             tokens: Vec::new(),
@@ -136,7 +136,7 @@ impl World {
     fn start_on_copy(&mut self, number: usize, coverage: Coverage) {
         self.start(number, true);
         let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
-        node.founding.become_new_voter(unix_ms);
+        node.bootstrap.become_new_voter(unix_ms);
         node.tokens[0].coverage = coverage;
     }
 
@@ -147,12 +147,12 @@ impl World {
     fn start(&mut self, number: usize, has_disk: bool) {
         self.now += Duration::from_millis(1);
         let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
-        let mut pledge = node.founding.pledge().clone();
+        let mut pledge = node.bootstrap.pledge().clone();
         if !has_disk {
             pledge = blank(node.id.clone(), unix_ms, self.rng.random());
             (node.log, self.has_forgotten) = (TestLog::default(), true);
         }
-        node.founding = Founding::new(self.now, pledge, 1, self.rng.random());
+        node.bootstrap = Bootstrap::new(self.now, pledge, 1, self.rng.random());
         (node.process, node.runs) = (Generation(unix_ms), true);
         (node.leads, node.has_coordinator) = (false, false);
         // An answer belongs to a connection of the old process.
@@ -182,7 +182,7 @@ impl World {
     }
 
     /// Calls a node, and carries out its outputs.
-    fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Founding, &Environment) -> T) -> T {
+    fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
         let others = (0..self.nodes.len()).filter(|to| *to != number && self.reaches(number, *to));
         let live: Vec<NodeId> = others.map(|other| self.nodes[other].id.clone()).collect();
         let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
@@ -199,8 +199,8 @@ impl World {
             has_coordinator: node.has_coordinator,
             strangers: if node.leads { &live } else { &[] },
         };
-        let result = act(&mut node.founding, &env);
-        for output in node.founding.take_outputs() {
+        let result = act(&mut node.bootstrap, &env);
+        for output in node.bootstrap.take_outputs() {
             match output {
                 Output::Ask { node, question } => {
                     let to = self.nodes.iter().position(|other| other.id == node);
@@ -219,7 +219,7 @@ impl World {
 
     fn adopt(&mut self, number: usize, snapshot: MapSnapshot, succession: Succession) {
         let node = &mut self.nodes[number];
-        let lineage = node.founding.pledge().lineage.clone().unwrap();
+        let lineage = node.bootstrap.pledge().lineage.clone().unwrap();
         assert_eq!(lineage.id, snapshot.map.stamp.map);
         let index = snapshot.map.stamp.index;
         let history = self.generations.entry(lineage.id).or_insert(History {
@@ -242,14 +242,14 @@ impl World {
         for (id, history) in &mut self.generations {
             for side in 0..2 {
                 let takes_part = |node: &&mut TestNode| {
-                    let votes = node.founding.votes() && node.founding.map_id() == Some(*id);
+                    let votes = node.bootstrap.votes() && node.bootstrap.map_id() == Some(*id);
                     node.runs && node.side == side && votes
                 };
                 let mut nodes: Vec<_> = self.nodes.iter_mut().filter(takes_part).collect();
                 let electorate = Arc::clone(&history.log.head.electorate);
                 let is_majority = |nodes: &[&mut TestNode]| {
                     let mut voters = Vec::new();
-                    voters.extend(nodes.iter().map(|node| &node.founding.pledge().voter));
+                    voters.extend(nodes.iter().map(|node| &node.bootstrap.pledge().voter));
                     electorate.has_majority(|voter| voters.contains(&voter))
                 };
                 if !is_majority(&nodes) {
@@ -295,7 +295,7 @@ impl World {
         self.run_raft();
         for number in 0..self.nodes.len() {
             if self.nodes[number].runs {
-                self.call(number, Founding::poll);
+                self.call(number, Bootstrap::poll);
             }
         }
         for _ in 0..2 {
@@ -338,7 +338,7 @@ impl World {
         while self.now < end {
             self.step();
             let running = || self.nodes.iter().filter(|node| node.runs);
-            let maps: BTreeSet<_> = running().map(|node| node.founding.map_id()).collect();
+            let maps: BTreeSet<_> = running().map(|node| node.bootstrap.map_id()).collect();
             if maps.len() == 1 && running().all(|node| node.has_coordinator) {
                 return true;
             }
@@ -348,7 +348,7 @@ impl World {
 
     fn lineage(&self, number: usize) -> Lineage {
         self.nodes[number]
-            .founding
+            .bootstrap
             .pledge()
             .lineage
             .clone()
@@ -441,7 +441,7 @@ fn nodes_with_disks_wait_for_every_seed_of_any_of_them_or_for_an_operator() {
     let mut world = World::new(1, 3, |number| number.saturating_sub(1)..3);
     (1..3).for_each(|number| world.start_on_empty(number));
     assert!(!world.settles_within(60 * SECOND));
-    world.nodes[1].founding.bootstrap(world.now);
+    world.nodes[1].bootstrap.bootstrap(world.now);
     assert!(world.settles_within(SECOND));
 }
 
@@ -450,11 +450,11 @@ fn empty_directories_restore_a_quorum_only_by_force() {
     let mut world = World::durable();
     (1..3).for_each(|number| world.start_on_empty(number));
     assert!(!world.settles_within(60 * SECOND));
-    assert!(world.nodes[0].founding.votes());
-    let lacking = world.call(0, |founding, env| founding.without_directory(env));
+    assert!(world.nodes[0].bootstrap.votes());
+    let lacking = world.call(0, |bootstrap, env| bootstrap.without_directory(env));
     assert_eq!(lacking, [node("n1"), node("n2")]);
     world.nodes[0]
-        .founding
+        .bootstrap
         .force(world.now, lacking.into_iter().collect());
     assert!(world.settles_within(SECOND));
     assert_eq!(world.nodes[0].log.whole().unwrap().map.losses.len(), 2);
@@ -476,7 +476,7 @@ fn directories_that_an_outdated_map_does_not_know_do_not_follow_it() {
     let mut world = World::durable();
     // n0 is restored to a time when it was the only node, and starts out of reach.
     let mut old = world.nodes[0].log.whole().unwrap();
-    let voter = world.nodes[0].founding.pledge().voter.clone();
+    let voter = world.nodes[0].bootstrap.pledge().voter.clone();
     Arc::make_mut(&mut old.map)
         .members
         .retain(|id, _| *id == voter.node);
@@ -523,7 +523,7 @@ fn an_operators_word_stands_for_the_nodes_that_are_gone() {
     (world.nodes[0].runs, world.nodes[1].runs) = (false, false);
     assert!(!world.settles_within(60 * SECOND));
     let gone = [node("n0"), node("n1")].into();
-    world.nodes[2].founding.force(world.now, gone);
+    world.nodes[2].bootstrap.force(world.now, gone);
     assert!(world.settles_within(SECOND));
     let map = world.nodes[2].log.whole().unwrap().map;
     assert_eq!(map.members.keys().collect::<Vec<_>>(), [&node("n2")]);

@@ -41,7 +41,7 @@ fn to_lobby(id: &str) -> Value {
 }
 
 #[test]
-fn changes_that_reach_a_paused_node_are_refused_and_later_ones_are_not() {
+fn changes_that_reach_a_paused_node_are_rejected_and_later_ones_are_not() {
     let mut cluster = Cluster::of(1, &[]);
     let node = &mut cluster.nodes[0];
     assert_eq!(send(node, &to_lobby("before")).0, 200);
@@ -75,13 +75,13 @@ fn changes_that_reach_a_paused_node_are_refused_and_later_ones_are_not() {
     node.signal(Signal::Continue);
 
     for connection in &mut changes {
-        let refusal = answer(connection);
-        assert_eq!(refusal.status, 503, "{refusal:?}");
-        assert_eq!(refusal.json()["error"]["retry"], true);
+        let rejection = answer(connection);
+        assert_eq!(rejection.status, 503, "{rejection:?}");
+        assert_eq!(rejection.json()["error"]["retry"], true);
     }
     assert_eq!(answer(&mut centrifugo).json()["error"]["code"], 100);
-    let refusal = runtime.block_on(by_grpc).unwrap().expect_err("a refusal");
-    assert_eq!(refusal.code(), tonic::Code::Unavailable);
+    let rejection = runtime.block_on(by_grpc).unwrap().expect_err("a refusal");
+    assert_eq!(rejection.code(), tonic::Code::Unavailable);
     assert_eq!(answer(&mut read).status, 200);
     assert_eq!(node.metric("ringpost_api_stale_calls_total"), 7);
     assert_eq!(node.metric("ringpost_standstills_total"), 1);

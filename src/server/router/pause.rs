@@ -14,7 +14,7 @@ use ringpost_protocol::link::DELAY_MAX;
 
 use crate::runtime::clock::NodeClock;
 
-/// Time between two calls of [`Standstills::beat`] in the backlog of a standstill.
+/// Time between two calls of [`PauseDetector::beat`] in the backlog of a standstill.
 pub const BEAT: Duration = Duration::from_millis(50);
 /// The same at other times. It is part of the gap between two beats, so a pause may count that is this much shorter than [`DELAY_MAX`].
 const CALM_BEAT: Duration = Duration::from_millis(250);
@@ -57,14 +57,14 @@ struct State {
 
 /// The standstills of a node. No other lock is taken under its own.
 #[derive(Debug)]
-pub(crate) struct Standstills {
+pub(crate) struct PauseDetector {
     me: NodeId,
     clock: NodeClock,
     counters: Arc<Counters>,
     state: Mutex<State>,
 }
 
-impl Standstills {
+impl PauseDetector {
     pub(super) fn new(me: NodeId, clock: NodeClock, counters: Arc<Counters>) -> Self {
         Self {
             me,
@@ -77,7 +77,7 @@ impl Standstills {
     /// Records that the threads which serve backends run. Returns the time after which they must call this again.
     pub fn beat(&self) -> Duration {
         if let Some(time) = self.record_beat() {
-            self.counters.standstills.add();
+            self.counters.standstills.inc();
             tracing::warn!(node = %self.me, ?time,
                 "this node has stood still: it refuses the changes that backends have asked for meanwhile");
         }

@@ -11,7 +11,7 @@ use crate::support::{Client, Cluster, Handshake, Response};
 
 /// Sends a request. Asserts that the response has one of these statuses.
 #[track_caller]
-fn refused(cluster: &Cluster, name: &str, request: &str, statuses: &[u16]) -> Response {
+fn rejected(cluster: &Cluster, name: &str, request: &str, statuses: &[u16]) -> Response {
     let response = exchange(cluster.nodes[0].listen, request.as_bytes())
         .unwrap_or_else(|e| panic!("{name}: disconnected without a response ({e})"));
     assert!(statuses.contains(&response.status), "{name}: {response:?}");
@@ -116,11 +116,11 @@ fn bad_requests(good: &str) -> Vec<BadCase> {
 fn an_invalid_handshake_gets_a_status() {
     let cluster = Cluster::of(1, &[]);
     let good = upgrade(&cluster, 0);
-    refused(&cluster, "a valid one", &good, &[101]);
+    rejected(&cluster, "a valid one", &good, &[101]);
     let host = format!("Host: {}\r\n", cluster.nodes[0].listen);
     let cases = [bad_heads(&good, &host), bad_requests(&good)].concat();
     for (name, request, statuses) in cases {
-        let response = refused(&cluster, name, &request, statuses);
+        let response = rejected(&cluster, name, &request, statuses);
         if response.status == 426 {
             assert_eq!(
                 response.header("sec-websocket-version"),
@@ -135,7 +135,7 @@ fn an_invalid_handshake_gets_a_status() {
             );
         }
     }
-    refused(&cluster, "a valid one at the end", &good, &[101]);
+    rejected(&cluster, "a valid one at the end", &good, &[101]);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn an_invalid_query_gets_400() {
     let cluster = Cluster::of(1, &[]);
     let long = format!("user={}", "a".repeat(257));
     let nobody = upgrade(&cluster, 0).replace("user=alice&hop=1", "");
-    refused(&cluster, "no user", &nobody, &[401]);
+    rejected(&cluster, "no user", &nobody, &[401]);
     for query in [
         "user=",
         "user=a&user=b",
@@ -160,7 +160,7 @@ fn an_invalid_query_gets_400() {
         "user=a&hop=1&hop=1",
     ] {
         let request = upgrade(&cluster, 0).replace("user=alice&hop=1", query);
-        refused(&cluster, query, &request, &[400]);
+        rejected(&cluster, query, &request, &[400]);
         if !query.contains("redirect") && !query.contains("hop") {
             let response = cluster.nodes[0].get(&format!("/locate?{query}"));
             assert_eq!(response.status, 400, "/locate?{query}");

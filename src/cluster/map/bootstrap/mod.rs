@@ -1,13 +1,13 @@
 //! How a node gets a map: it takes that of another node, or founds one by a single decision of
 //! Paxos.
 //!
-//! `docs/concepts/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's
+//! `docs/concepts/replication.md` has the rules, and `tests/models` checks them. [`Bootstrap`] is one node's
 //! part in them. After each call of it, its driver does this, in this order:
 //!
 //! 1. It stops Raft if the [`Pledge`] has changed. Before a question that
-//!    [`Founding::will_promise`], it has done so already.
+//!    [`Bootstrap::will_promise`], it has done so already.
 //! 2. It takes the [`Output`]s, and writes the pledge and an adopted map to disk, in one step.
-//! 3. It starts Raft if the node [`votes`](Founding::votes).
+//! 3. It starts Raft if the node [`votes`](Bootstrap::votes).
 //! 4. It sends the answer and the questions. A node also asks itself.
 
 mod lineage;
@@ -144,7 +144,7 @@ struct LastReport {
 
 /// One node's search for a map that works.
 #[derive(Debug)]
-pub struct Founding {
+pub struct Bootstrap {
     pledge: Pledge,
     min_members: usize,
     rng: StdRng,
@@ -171,7 +171,7 @@ pub struct Founding {
     bootstrap_until: Duration,
 }
 
-impl Founding {
+impl Bootstrap {
     /// Begins with what the data directory has, or with a new voter that knows nothing.
     pub fn new(now: Duration, pledge: Pledge, min_members: usize, seed: u64) -> Self {
         Self {
@@ -384,11 +384,11 @@ impl Founding {
             }
             Question::Prepare { .. } | Question::Accept(_) => {}
         }
-        self.refusal(env)
+        self.rejection(env)
     }
 
     /// Returns the answer that promises nothing.
-    pub fn refusal(&self, env: &Environment) -> Answer {
+    pub fn rejection(&self, env: &Environment) -> Answer {
         Answer::Report(self.report(env))
     }
 

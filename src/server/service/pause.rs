@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Rejection};
 
 use super::backend::BackendService;
 
@@ -22,21 +22,21 @@ impl BackendService {
         &self,
         read_at: Duration,
         call: impl Future<Output = T>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, Rejection> {
         let (mut call, mut has_begun) = (pin!(call), false);
         // Before each poll: the node may have stood still while the call waited for its body, for capacity or for a node.
         poll_fn(|context| {
-            if !self.router.standstills.is_stale(read_at) {
+            if !self.router.pause_detector.is_stale(read_at) {
                 has_begun = true;
                 return call.as_mut().poll(context).map(Ok);
             }
-            self.router.counters().api_stale_calls.add();
+            self.router.counters().api_stale_calls.inc();
             Poll::Ready(Err(if has_begun {
                 let message = "this node has stood still during the call, which may have had an effect: repeat it";
-                Refusal::new(ErrorCode::Unknown, message)
+                Rejection::new(ErrorCode::Unknown, message)
             } else {
                 let message = "this node has stood still, and has not begun the call: try another, or again in a second";
-                Refusal::new(ErrorCode::Unreachable, message)
+                Rejection::new(ErrorCode::Unreachable, message)
             }))
         })
         .await

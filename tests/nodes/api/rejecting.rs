@@ -30,10 +30,10 @@ fn post(node: &Node, headers: &[(&str, &str)], body: &[u8]) -> Response {
 fn errors_are_json() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
-    let refused = |status: u16, code: &str| (status, code.to_owned());
+    let rejected = |status: u16, code: &str| (status, code.to_owned());
     for body in ["", "{", "7", "null", "{} {}", "\"x\"", "{\"from\":"] {
         let response = call(node, "POST", "/v1/send", body);
-        assert_eq!(error(&response), refused(400, "bad_request"), "{body}");
+        assert_eq!(error(&response), rejected(400, "bad_request"), "{body}");
     }
     for (method, target) in [
         ("GET", "/v1/nothing"),
@@ -42,7 +42,11 @@ fn errors_are_json() {
     ] {
         let response = call(node, method, target, "");
         let status = if target == "/v1/users/" { 400 } else { 404 };
-        assert_eq!(error(&response), refused(status, "bad_request"), "{target}");
+        assert_eq!(
+            error(&response),
+            rejected(status, "bad_request"),
+            "{target}"
+        );
     }
     for (method, target, allow) in [
         ("GET", "/v1/send", "POST"),
@@ -51,7 +55,7 @@ fn errors_are_json() {
         ("POST", "/v1/cluster", "GET, HEAD"),
     ] {
         let response = call(node, method, target, "");
-        assert_eq!(error(&response), refused(405, "bad_request"), "{target}");
+        assert_eq!(error(&response), rejected(405, "bad_request"), "{target}");
         assert_eq!(response.header("allow"), Some(allow), "{target}");
     }
     let wrong = message("shop", "bob", "o1", &json!(1));
@@ -67,7 +71,7 @@ fn errors_are_json() {
         let mut message = wrong.clone();
         message[field] = value;
         let response = call(node, "POST", "/v1/send", &message.to_string());
-        assert_eq!(error(&response), refused(status, code), "{message}");
+        assert_eq!(error(&response), rejected(status, code), "{message}");
         let receipt = response.json();
         assert_eq!(receipt["status"], "failed", "{receipt}");
         assert_eq!(receipt.get("id").is_some(), field != "id", "{receipt}");
@@ -122,7 +126,7 @@ fn requests_and_messages_over_a_limit_get_413() {
 }
 
 #[test]
-fn requests_of_web_pages_are_refused() {
+fn requests_of_web_pages_are_rejected() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let body = message("shop", "bob", "o1", &json!(1)).to_string();
@@ -165,7 +169,7 @@ fn requests_of_web_pages_are_refused() {
 }
 
 #[test]
-fn a_node_refuses_requests_until_it_has_a_cluster() {
+fn a_node_rejects_requests_until_it_has_a_cluster() {
     let body = message("shop", "bob", "o1", &json!(1)).to_string();
     for attempt in 1..=3 {
         let mut cluster = Cluster::reserve(2);

@@ -52,7 +52,7 @@ impl Right {
 impl World {
     /// Returns what the token of a client allows in a room.
     pub fn right(&self, client: usize, room: usize) -> Right {
-        self.clients[client].rights[room]
+        self.clients[client].permissions[room]
     }
 
     /// Returns whether the token of a client allows it to send to a stream.
@@ -66,8 +66,8 @@ impl World {
     /// Returns a new token for a client. After the last fault no new token expires, so that the sessions come to rest.
     pub fn issue_token(&mut self, client: usize) -> String {
         let client = &mut self.clients[client];
-        let rights = client.rights.iter().enumerate();
-        let rooms: Map<_, _> = rights
+        let permissions = client.permissions.iter().enumerate();
+        let rooms: Map<_, _> = permissions
             .filter_map(|(room, right)| Some((format!("r{room}"), right.claim()?.into())))
             .collect();
         let user = format!("u{}", client.user);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ringpost_base::id::{Generation, NodeId};
-use ringpost_cluster::map::founding::{
+use ringpost_cluster::map::bootstrap::{
     ANCESTORS_MAX, Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge,
     Promise, Proposed, Question, Report,
 };

@@ -5,7 +5,7 @@ use hyper::{Method, Request};
 use ringpost_protocol::websocket::handshake::single;
 
 use super::{Admin, centrifugo, grpc};
-use crate::credentials::KeyRights;
+use crate::credentials::KeyPermissions;
 
 /// Probes, which need no key: they reveal nothing about the cluster.
 pub(super) const OPEN_PATHS: [&str; 2] = ["/healthz", "/readyz"];
@@ -14,15 +14,15 @@ const CENTRIFUGO_READS: [&str; 5] = ["presence", "presence_stats", "history", "c
 
 impl Admin {
     /// Returns the rights of a request: all if the node has no keys, and `None` without a valid key.
-    pub(super) fn rights_of<B>(&self, request: &Request<B>) -> Option<KeyRights> {
+    pub(super) fn permissions_of<B>(&self, request: &Request<B>) -> Option<KeyPermissions> {
         let Some(keys) = self.api_keys.as_ref().map(|keys| keys.load()) else {
-            return Some(KeyRights::All);
+            return Some(KeyPermissions::All);
         };
         let bearer = keys.admit(single(request.headers(), AUTHORIZATION).unwrap_or_default());
         let others = centrifugo::keys_of(request);
         others
             .iter()
-            .filter_map(|key| keys.rights_of(key))
+            .filter_map(|key| keys.permissions_of(key))
             .chain(bearer)
             .max()
     }
@@ -40,7 +40,7 @@ impl Admin {
 }
 
 /// Returns the least rights that allow a request. A call that is not known to be a read needs all.
-pub(super) fn needed<B>(request: &Request<B>) -> KeyRights {
+pub(super) fn needed<B>(request: &Request<B>) -> KeyPermissions {
     let path = request.uri().path();
     let is_read = if grpc::is_grpc(request) {
         path.starts_with("/grpc.health.")
@@ -50,8 +50,8 @@ pub(super) fn needed<B>(request: &Request<B>) -> KeyRights {
         matches!(*request.method(), Method::GET | Method::HEAD)
     };
     match (is_read, path) {
-        (true, "/metrics") => KeyRights::Metrics,
-        (true, _) => KeyRights::ReadOnly,
-        (false, _) => KeyRights::All,
+        (true, "/metrics") => KeyPermissions::Metrics,
+        (true, _) => KeyPermissions::ReadOnly,
+        (false, _) => KeyPermissions::All,
     }
 }

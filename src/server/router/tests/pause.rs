@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::two_nodes::Pair;
 use super::{ManualClock, starting_with};
-use crate::router::standstill::BEAT;
+use crate::router::pause::BEAT;
 use crate::router::{DELAY_MAX, Router};
 use crate::service::BackendService;
 
@@ -30,14 +30,14 @@ fn stand_still(clock: &ManualClock, time: Duration) {
 fn beat_for(router: &Router, clock: &ManualClock, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
         stand_still(clock, BEAT);
-        router.standstills.beat();
+        router.pause_detector.beat();
     }
 }
 
 /// Runs both nodes, of which the first one beats.
 fn run(pair: &mut Pair, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
-        pair.nodes[0].standstills.beat();
+        pair.nodes[0].pause_detector.beat();
         pair.run(BEAT);
     }
 }
@@ -45,58 +45,58 @@ fn run(pair: &mut Pair, time: Duration) {
 fn running() -> (Arc<Router>, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
     router.cluster.found();
-    router.standstills.beat();
+    router.pause_detector.beat();
     (Arc::new(router), clock)
 }
 
 #[test]
-fn calls_are_stale_from_before_a_standstill_until_its_backlog_is_read() {
+fn calls_are_stale_from_before_a_pause_until_its_backlog_is_read() {
     let (router, clock) = running();
     let before = router.since_start();
     stand_still(&clock, DELAY_MAX);
     assert!(
-        router.standstills.has_just_woken(),
+        router.pause_detector.has_just_woken(),
         "before the overdue beat"
     );
     beat_for(&router, &clock, SECOND / 2);
     let in_backlog = router.since_start();
-    assert!(router.standstills.has_just_woken());
+    assert!(router.pause_detector.has_just_woken());
     beat_for(&router, &clock, SECOND);
-    assert!(!router.standstills.has_just_woken());
-    assert!(router.standstills.is_stale(before) && router.standstills.is_stale(in_backlog));
+    assert!(!router.pause_detector.has_just_woken());
+    assert!(router.pause_detector.is_stale(before) && router.pause_detector.is_stale(in_backlog));
     assert_eq!(router.counters().standstills.get(), 1);
 }
 
 #[test]
-fn beats_are_fast_only_in_the_backlog_of_a_standstill() {
+fn beats_are_fast_only_in_the_backlog_of_a_pause() {
     let (router, clock) = running();
-    assert!(router.standstills.beat() > BEAT);
+    assert!(router.pause_detector.beat() > BEAT);
     stand_still(&clock, DELAY_MAX);
-    assert_eq!(router.standstills.beat(), BEAT);
+    assert_eq!(router.pause_detector.beat(), BEAT);
     beat_for(&router, &clock, SECOND);
-    assert!(router.standstills.beat() > BEAT);
+    assert!(router.pause_detector.beat() > BEAT);
 }
 
 #[test]
-fn beats_that_are_only_late_are_no_standstill() {
+fn beats_that_are_only_late_are_no_pause() {
     let (router, clock) = running();
     let before = router.since_start();
     for _ in 0..10 {
         stand_still(&clock, DELAY_MAX * 9 / 10);
-        assert!(!router.standstills.is_stale(before));
-        router.standstills.beat();
+        assert!(!router.pause_detector.is_stale(before));
+        router.pause_detector.beat();
     }
 }
 
 #[test]
-fn a_standstill_that_only_the_wall_clock_shows_counts() {
+fn a_pause_that_only_the_wall_clock_shows_counts() {
     let (router, clock) = running();
     clock.advance_wall_clock(60_000);
-    assert!(router.standstills.has_just_woken());
+    assert!(router.pause_detector.has_just_woken());
 }
 
 #[test]
-fn a_call_that_waits_during_a_standstill_takes_no_further_step() {
+fn a_call_that_waits_during_a_pause_takes_no_further_step() {
     let (router, clock) = running();
     let service = BackendService::new(Arc::clone(&router));
     let (answer, answered) = oneshot::channel::<()>();
@@ -122,7 +122,7 @@ fn pair_with_room() -> (Pair, RoomName) {
 }
 
 #[test]
-fn an_erasure_that_was_called_before_a_standstill_is_not_sent_after_it() {
+fn an_erasure_that_was_called_before_a_pause_is_not_sent_after_it() {
     for (pause, is_erased) in [(Duration::ZERO, true), (DELAY_MAX, false)] {
         let (mut pair, room) = pair_with_room();
         let (done, result) = mpsc::channel();
@@ -135,10 +135,10 @@ fn an_erasure_that_was_called_before_a_standstill_is_not_sent_after_it() {
 }
 
 #[test]
-fn a_message_that_waits_for_its_owner_is_given_up_after_a_standstill_unless_it_is_the_programs() {
+fn a_message_that_waits_for_its_owner_is_given_up_after_a_pause_unless_it_is_the_programs() {
     // Nodes that have not met yet accept nothing, so the messages wait in their send queue.
     let mut pair = Pair::new(1 << 20);
-    pair.nodes[0].standstills.beat();
+    pair.nodes[0].pause_detector.beat();
     let service = BackendService::new(Arc::clone(&pair.nodes[0]));
     let (from, to) = (UserId::new("shop").unwrap(), pair.users[0].clone());
     let message = |id: &'static str| SendRequest {
@@ -155,8 +155,8 @@ fn a_message_that_waits_for_its_owner_is_given_up_after_a_standstill_unless_it_i
     assert!(of_backend.try_recv().is_err(), "the message waits");
     stand_still(&pair.clock, DELAY_MAX);
     run(&mut pair, 5 * SECOND);
-    let refused = of_backend.try_recv().unwrap().receipt;
-    assert_eq!(refused, ErrorCode::Unreachable.into());
+    let rejected = of_backend.try_recv().unwrap().receipt;
+    assert_eq!(rejected, ErrorCode::Unreachable.into());
     let accepted = of_program.try_recv().unwrap().receipt;
     assert!(matches!(accepted, Receipt::Accepted { .. }), "{accepted:?}");
 }
