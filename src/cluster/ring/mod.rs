@@ -62,8 +62,7 @@ pub struct Partitions(pub u8);
 impl Partitions {
     /// The number in every cluster: 4,096, so that each of a hundred nodes has about 40. A change
     /// of owner takes about 0.1 ms of processor time per partition, so more would make starts slow.
-    /// Debug builds are slower, and have 1,024.
-    pub const DEFAULT: Self = Self(if cfg!(debug_assertions) { 10 } else { 12 });
+    pub const DEFAULT: Self = Self(12);
 
     /// Returns the number of partitions.
     pub const fn count(self) -> u16 {
