@@ -76,20 +76,19 @@ fn every_link_leads_to_an_existing_file_and_heading() {
 }
 
 #[test]
-fn the_index_the_book_and_the_readme_name_every_document() {
-    let lists = [
-        (read("docs/README.md"), ""),
-        (read("docs/SUMMARY.md"), ""),
-        (read("README.md"), "docs/"),
-    ];
+fn the_landing_page_and_the_summary_link_to_every_page() {
+    let indexes = [read("docs/README.md"), read("docs/SUMMARY.md")];
     for document in documents() {
-        if lists.iter().any(|(list, _)| list.name == document.name) {
+        if indexes.iter().any(|index| index.name == document.name) {
             continue;
         }
-        let name = document.name.trim_start_matches("docs/");
-        for (list, folder) in &lists {
-            let link = format!("({folder}{name}");
-            assert!(list.text.contains(&link), "{}: {name}", list.name);
+        // The top-level README is not part of the book.
+        let Some(page) = document.name.strip_prefix("docs/") else {
+            continue;
+        };
+        let link = format!("]({page})");
+        for index in &indexes {
+            assert!(index.text.contains(&link), "{} omits {page}", index.name);
         }
     }
 }
