@@ -12,16 +12,16 @@ CHART = "images/peers.svg"
 
 # The rows of the tables: title, measurement, figure.
 STORED_ROWS = [
-    ("full load: CPU per message, µs", full_load, "cpu_us"),
-    ("full load: messages/s", full_load, "per_second"),
-    ("steady load: CPU per message, µs", steady_load, "cpu_us"),
-    ("steady load: median latency, µs", steady_load, "p50_us"),
-    ("steady load: 99th percentile, µs", steady_load, "p99_us"),
+    ("Full load: CPU per message, µs", full_load, "cpu_us"),
+    ("Full load: messages/s", full_load, "per_second"),
+    ("Steady load: CPU per message, µs", steady_load, "cpu_us"),
+    ("Steady load: median latency, µs", steady_load, "p50_us"),
+    ("Steady load: p99 latency, µs", steady_load, "p99_us"),
 ]
 TRANSIENT_ROWS = STORED_ROWS + [
-    ("broadcast: CPU per delivery, µs", broadcast, "cpu_us"),
-    ("idle connections: memory of all servers, MiB", idle_connections, "mib"),
-    ("idle connections: CPU to open one, µs", idle_connections, "cpu_us"),
+    ("Broadcast: CPU per delivery, µs", broadcast, "cpu_us"),
+    ("Idle connections: total server memory, MiB", idle_connections, "mib"),
+    ("Idle connections: CPU per connect, µs", idle_connections, "cpu_us"),
 ]
 
 
@@ -43,11 +43,11 @@ def main(options):
     results = Results()
     results.run_in_turn(cases, options)
 
-    paragraphs = [] if options.no_chart else [f"![Bar charts of figures from the tables below]({CHART})"]
+    paragraphs = [] if options.no_chart else [f"![Bar charts of selected results from the tables below]({CHART})"]
     if transient:
-        paragraphs.append(_table(results, "transient messages", transient, TRANSIENT_ROWS))
+        paragraphs.append(_table(results, "Transient messages", transient, TRANSIENT_ROWS))
     if stored:
-        paragraphs.append(_table(results, "stored messages", stored, STORED_ROWS))
+        paragraphs.append(_table(results, "Stored messages", stored, STORED_ROWS))
     programs = [program for system in systems for program in system.programs]
     paragraphs.append("\n".join(report.conditions(results, programs, options) + skipped))
     report.publish(options, "compare", paragraphs)

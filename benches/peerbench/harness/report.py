@@ -34,9 +34,9 @@ def conditions(results, programs, options):
         f"- Options: `runs` {results.rounds}, {settings}.",
     ]
     if load := [run["other_load"] for runs in results.runs.values() for run in runs if "other_load" in run]:
-        lines.append(f"- Other load: {statistics.median(load):.2f} processors in the median, {max(load):.2f} at most.")
+        lines.append(f"- Background load: median {statistics.median(load):.2f} cores, maximum {max(load):.2f}.")
     problems = [f"- **Problem** ({case}): {'; '.join(texts)}." for case, texts in results.problems.items()]
-    return lines + (problems or ["- No message was lost, duplicated, reordered or damaged, and no run failed."])
+    return lines + (problems or ["- No message was lost, duplicated, reordered, or corrupted, and no run failed."])
 
 
 def replace_section(document, name, text):

@@ -10,14 +10,14 @@ STORED = System("stored", "ringpost-stored", start_ringpost, (RINGPOST,), stores
 
 # The rows of the table: title, system, measurement, figure.
 ROWS = [
-    ("full load: CPU per transient message, µs", TRANSIENT, full_load, "cpu_us"),
-    ("full load: CPU per stored message, µs", STORED, full_load, "cpu_us"),
-    ("steady load: CPU per transient message, µs", TRANSIENT, steady_load, "cpu_us"),
-    ("steady load: CPU per stored message, µs", STORED, steady_load, "cpu_us"),
-    ("start of the cluster: CPU per node, s", STORED, failover, "start_seconds"),
-    ("idle node: CPU, % of a processor", STORED, failover, "idle_percent"),
-    ("idle node: memory, MiB", STORED, failover, "idle_mib"),
-    ("failover after `kill -9`, s", STORED, failover, "seconds"),
+    ("Full load: CPU per transient message, µs", TRANSIENT, full_load, "cpu_us"),
+    ("Full load: CPU per stored message, µs", STORED, full_load, "cpu_us"),
+    ("Steady load: CPU per transient message, µs", TRANSIENT, steady_load, "cpu_us"),
+    ("Steady load: CPU per stored message, µs", STORED, steady_load, "cpu_us"),
+    ("Cluster startup: CPU per node, s", STORED, failover, "start_seconds"),
+    ("Idle node: CPU, % of one core", STORED, failover, "idle_percent"),
+    ("Idle node: memory, MiB", STORED, failover, "idle_mib"),
+    ("Failover after `kill -9`, s", STORED, failover, "seconds"),
 ]
 
 
@@ -51,16 +51,16 @@ def _growth_table(results, sizes):
         spreads = [results.spread(Case(system, nodes, measurement), figure) for nodes in sizes]
         growth = f"× {spreads[-1].median / spreads[0].median:.2f}" if all(spreads) else ""
         rows.append([title, *map(report.cell, spreads), growth])
-    return report.table(["", *(f"{nodes} nodes" for nodes in sizes), f"from {sizes[0]} to {sizes[-1]}"], rows)
+    return report.table(["", *(f"{nodes} nodes" for nodes in sizes), f"From {sizes[0]} to {sizes[-1]}"], rows)
 
 
 def _connections_table(nodes, figures):
     rows = [
-        ["connections", f"{figures['connections']:,}"],
-        ["those that got their message at the end", f"{figures['delivered']:,}"],
-        ["limited by", figures["limited_by"]],
-        ["new connections/s", report.number(figures["per_second"])],
-        ["memory of all nodes, MiB", report.number(figures["mib"])],
-        ["CPU of all nodes to hold them, % of a processor", report.number(figures["cpu_percent"])],
+        ["Connections", f"{figures['connections']:,}"],
+        ["Connections that received the final message", f"{figures['delivered']:,}"],
+        ["Limited by", figures["limited_by"]],
+        ["New connections/s", report.number(figures["per_second"])],
+        ["Total memory, MiB", report.number(figures["mib"])],
+        ["Total CPU while idle, % of one core", report.number(figures["cpu_percent"])],
     ]
-    return report.table(["many connections, one run", f"{nodes} nodes"], rows)
+    return report.table(["Many connections (single run)", f"{nodes} nodes"], rows)
