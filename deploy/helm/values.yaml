@@ -1,135 +1,154 @@
-# The settings of this chart. Change them with --set, or in a file of your own: -f my-values.yaml
+# Default values for the Ringpost chart. Override them with --set or -f my-values.yaml.
 
-# Number of nodes. Three tolerate the loss of one. Two accept no writes while either is down or
+# Number of nodes. Three nodes tolerate one failure. Two accept no writes while either is down or
 # restarting. A new cluster waits until all of its pods are running.
-# Change it with `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node, and a
-# job removes the surplus nodes from the cluster. To keep the quorum, one upgrade may remove only
+# Change this with `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node, and
+# a job removes surplus nodes from the cluster. To preserve the quorum, an upgrade may remove only
 # one node, or two if there are at least five.
 nodes: 3
 
 image:
-  # Build the image with the Dockerfile of this repository, and push it to a registry that your cluster can reach.
+  # Build the image from this repository's Dockerfile and push it to a registry that your cluster
+  # can reach.
   repository: ringpost
-  # Empty: the version of this chart.
+  # Defaults to the chart's appVersion.
   tag: ""
-# For a private registry: [{name: my-registry}]
+# Credentials for a private registry, for example [{name: my-registry}].
 imagePullSecrets: []
 
 ingress:
-  # The host name in your clients' URL, such as ws.example.com. Empty: no Ingress; only clients inside the cluster can
-  # reach the nodes.
-  # The Ingress takes only /ws, /locate, /connection/websocket, /connection/http_stream, /connection/sse, /emulation
-  # and the paths of the nodes, so your web site can have the same host name.
+  # The host name that clients connect to, such as ws.example.com. If empty, no Ingress is created
+  # and only in-cluster clients can connect.
+  # The Ingress claims only /ws, /locate, /connection/websocket, /connection/http_stream,
+  # /connection/sse, /emulation and the per-node paths, so your website can share the host name.
   host: ""
-  # path-per-node: each node has a URL of its own, such as wss://ws.example.com/ringpost-0. Clients are redirected to
-  #   the node that has their messages. They stay connected while nodes are restarted one after the other.
-  # one-address: all nodes have the same URL, and clients are never redirected. For clients that cannot follow a
-  #   redirect. Most messages take one hop more, and clients of a node that restarts have to connect again.
+  # How clients reach the nodes:
+  # - path-per-node: Each node has its own URL, such as wss://ws.example.com/ringpost-0. Clients are
+  #   redirected to the node that owns their user, and stay connected during rolling restarts.
+  # - one-address: All nodes share one URL. Use this for clients that cannot follow redirects. Most
+  #   messages take an extra hop, and clients must reconnect when their node restarts.
   routing: path-per-node
-  # The IngressClass. Empty: the default one of your cluster.
+  # The IngressClass. If empty, the cluster's default is used.
   className: ""
-  # Settings of your ingress controller, such as {cert-manager.io/cluster-issuer: letsencrypt}, which makes a certificate
-  # in `tlsSecret`. The chart is made for controllers inside the cluster, such as ingress-nginx or Traefik. Load balancers
-  # of a cloud have to be told to check /readyz, and to keep silent connections open for 40 s or more.
+  # Ingress annotations. For example, {cert-manager.io/cluster-issuer: letsencrypt} issues a
+  # certificate into `tlsSecret`. The chart is designed for in-cluster controllers such as
+  # ingress-nginx and Traefik. Configure a cloud load balancer to check /readyz and to keep idle
+  # connections open for at least 40 s.
   annotations: {}
-  # False: clients use ws:// instead of wss://. Only to try Ringpost.
+  # If false, clients use ws:// instead of wss://. For evaluation only.
   tls: true
-  # The Secret with the certificate, of type kubernetes.io/tls. Empty: the default certificate of your controller.
+  # The kubernetes.io/tls Secret that holds the certificate. If empty, the controller's default
+  # certificate is used.
   tlsSecret: ""
-  # Networks of your ingress controller's pods. Nodes take a client's address, for limits and logs, from the
-  # X-Forwarded-For header of these. The default is every private network. Set the controller's own network: other pods
-  # could claim any address. Clients that reach the controller from an address in these networks have no limits for each
-  # address, so its Service needs `externalTrafficPolicy: Local`.
+  # Networks whose X-Forwarded-For header the nodes trust for limits and logs. The default covers
+  # all private networks, which lets any pod spoof a client address, so narrow it to your ingress
+  # controller's pods. Clients that appear to come from these networks are exempt from per-address
+  # limits, so set `externalTrafficPolicy: Local` on the controller's Service.
   trustedProxies: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, "fc00::/7"]
 
-# How nodes check who a user is. Your own server logs users in and gives each a token (JWT).
-# shared-secret: your server signs with the key `jwt-secret` of the Secret (HS256).
-# public-key: your server signs with a private key. Nodes have its public key: `publicKey`, or `jwt-key.pem` of
-#   `existingSecret`.
-# none: nodes do not check who a user is. Only to try Ringpost.
+# How nodes authenticate users. Your own server logs users in and issues each a token (JWT).
+# - shared-secret: Your server signs tokens with `jwt-secret` from the Secret (HS256).
+# - public-key: Your server signs tokens with a private key. Nodes verify them with `publicKey`, or
+#   with `jwt-key.pem` from `existingSecret`.
+# - none: Users are not authenticated. For evaluation only.
 tokens: shared-secret
-# PEM or JWKS. Set it with --set-file publicKey=jwt-key.pem
+# The public key, in PEM or JWKS format. Set it with --set-file publicKey=jwt-key.pem.
 publicKey: ""
 
-# The name of a Secret that you have made. It needs the keys `cluster` (at least 32 characters), `api-keys` (one in each
-# line, at least 16 characters), and `jwt-secret` (at least 32) or `jwt-key.pem`.
-# Empty: the chart makes a Secret with random values at the first installation, and keeps them when you upgrade. Argo CD
-# and others that only run `helm template` would make new values each time: make the Secret yourself there.
+# The name of an existing Secret with these keys:
+# - cluster: at least 32 characters
+# - api-keys: one key per line, each at least 16 characters
+# - jwt-secret (at least 32 characters) or jwt-key.pem
+# If empty, the chart generates random values on install and preserves them on upgrade. Tools that
+# only run `helm template`, such as Argo CD, would regenerate the values on every sync, so create
+# the Secret yourself if you use one.
 existingSecret: ""
 
-# HTTPS on the admin address: the name of a Secret of type kubernetes.io/tls. Its certificate must be for the host name
-# ringpost-admin.NAMESPACE.svc. The chart's jobs and the ServiceMonitor need its key `ca.crt`, too. Empty: plain HTTP.
+# The name of a kubernetes.io/tls Secret that enables HTTPS on the admin port. The certificate must
+# be valid for ringpost-admin.NAMESPACE.svc. The Secret must also contain `ca.crt`, which the
+# chart's jobs and the ServiceMonitor use. If empty, the port serves plain HTTP.
 adminTlsSecret: ""
 
-# Your PostgreSQL, for years of history and for the outbox: docs/guides/postgres.md. The chart installs no database.
+# An external PostgreSQL database for the archive and the outbox. The chart does not install one.
+# See docs/guides/postgres.md.
 postgres:
-  # The name of a Secret that you have made. Empty: no database.
+  # The name of an existing Secret. If empty, no database is used.
   secret: ""
-  # Its key with the URL, postgres://user:password@host/name?sslmode=require. Nodes use a change for their next connection.
+  # The Secret key that holds the URL (postgres://user:password@host/name?sslmode=require). Changes
+  # apply to new database connections.
   urlKey: url
-  # Its key with the root certificates for TLS. Empty: those of the image.
+  # The Secret key that holds the TLS root certificates. If empty, the image's are used.
   caKey: ""
   archive: true
   outbox: false
 
-# Rules for what clients may do: docs/reference/configuration.md, "Access". Set them with --set-file access=access.toml
-# Nodes use a change within about a minute, without a restart.
+# Access rules for clients. Set them with --set-file access=access.toml. Nodes pick up changes
+# within about a minute, without a restart.
 access: ""
 
-# All other settings of `ringpost serve`, by their names in docs/reference/configuration.md. For example
-#   allowed_origins: ["https://www.example.com"]    needed if your web pages have another host name than `ingress.host`
-#   webhook_url: http://my-backend/ringpost         signed with the key `webhook-secret` of the Secret
+# Any other `ringpost serve` settings, named as in docs/reference/configuration.md. For example:
+# - allowed_origins: ["https://www.example.com"] is required if your web app is not served from
+#   `ingress.host`.
+# - webhook_url: http://my-backend/ringpost enables webhooks, which are signed with `webhook-secret`
+#   from the Secret.
 settings:
   log_format: json
 
-# How long a node that stops may take to hand over its messages and clients. Kubernetes kills it 15 s later.
+# How long a stopping node may take to hand off its data and clients. Kubernetes kills the pod 15 s
+# after that.
 drainSeconds: 45
 
 resources:
   requests:
     cpu: 500m
-  # No CPU limit: other nodes may declare a throttled node dead.
+  # There is no CPU limit, because peers may declare a throttled node dead.
   limits:
-    # In Mi or Gi. A node reads this limit itself (cgroup v2): stored messages get half of it, and it admits 16,384
-    # connections for each GiB. Kubernetes requests the same amount. Do not request less: pods that use more than they
-    # requested are evicted first, several at once.
+    # In Mi or Gi. The node reads this limit from cgroup v2, uses half of it for stored messages,
+    # and accepts 16,384 connections per GiB. The memory request defaults to the same value. Do not
+    # lower it: pods that exceed their request are evicted first, possibly several at once.
     memory: 2Gi
 
 storage:
-  # The size of each node's volume. Messages are also kept there, so they survive a restart of all nodes. Plan for
-  # three times the memory for stored messages, which is half of resources.limits.memory, and 64 MiB more; four times if
-  # nearly all messages are in one room or inbox. Empty: messages are kept in memory only.
+  # The size of each node's volume, which lets messages survive a restart of all nodes. Plan for
+  # three times the message memory (half of resources.limits.memory) plus 64 MiB, or four times if
+  # nearly all messages are in a single room or inbox. If empty, messages are kept in memory only.
   size: 8Gi
-  # The StorageClass. Empty: the default one of your cluster. Fast local disks are best.
+  # The StorageClass. If empty, the cluster's default is used. Prefer fast local disks.
   className: ""
 
-# The copies of a message go to different zones: docs/concepts/guarantees.md, "Zones". `nodes` should be a multiple of their number.
+# Replicas are placed in different zones. Set `nodes` to a multiple of the zone count. See
+# docs/concepts/guarantees.md.
 zones:
-  # How a node learns the label topology.kubernetes.io/zone of its machine. `ringpost status` shows the result.
-  # label: from its pod, to which Kubernetes 1.35 and later copy it. On older ones the nodes have no zone.
-  # lookup: an init container asks the API of Kubernetes. Works on all versions. The chart then makes a ClusterRole that
-  #   may read Nodes, and a pod does not start on a machine without the label.
-  # none: the nodes have no zone.
+  # How a node discovers its machine's topology.kubernetes.io/zone label. Check the result with
+  # `ringpost status`.
+  # - label: Read it from the pod. Requires Kubernetes 1.35 or later; on older versions, nodes have
+  #   no zone.
+  # - lookup: Query the Kubernetes API from an init container. Works on all versions, but creates a
+  #   ClusterRole that can read Nodes. Pods fail to start on machines without the label.
+  # - none: Nodes have no zone.
   source: label
-  # For lookup: an image with sh, curl, grep, head and cut.
+  # The init container image for `lookup`. It must provide sh, curl, grep, head and cut.
   lookupImage: docker.io/curlimages/curl:8.11.1
 
-# Backups of all stored messages, to a volume: docs/operations/backup.md. They are not encrypted.
+# Scheduled, unencrypted backups to a volume. See docs/operations/backup.md.
 backup:
   enabled: false
-  # A CronJob for each entry, which replaces the file NAME.backup. For older backups add more, such as
-  # weekly: "47 4 * * 0". Names have at most 10 characters. The times should differ, because the jobs share the volume.
+  # Each entry creates a CronJob that replaces NAME.backup. To keep older backups, add entries such
+  # as `weekly: "47 4 * * 0"`. Names can be up to 10 characters long. Stagger the times, because the
+  # jobs share one volume.
   schedules:
     daily: "17 3 * * *"
-  # The entry whose file the job for restoring reads.
+  # The schedule whose file the restore job reads.
   restoreFrom: daily
-  # The size of the volume. It holds a file for each entry, and one that is being written.
+  # The volume size. Allow for one file per schedule, plus one that is being written.
   size: 8Gi
-  # The StorageClass. Empty: the default one of your cluster. Choose one that survives the failure of a zone.
+  # The StorageClass. If empty, the cluster's default is used. Choose one that survives a zone
+  # failure.
   className: ""
-  # The name of a PersistentVolumeClaim that you have made. Empty: the chart makes one, which stays after `helm uninstall`.
+  # The name of an existing PersistentVolumeClaim. If empty, the chart creates one and retains it
+  # after `helm uninstall`.
   existingClaim: ""
-  # A job that takes longer is ended.
+  # Jobs that run longer than this are terminated.
   deadlineSeconds: 3600
   resources:
     requests:
@@ -137,13 +156,15 @@ backup:
     limits:
       memory: 512Mi
 
-# True if the pods have only IPv6 addresses.
+# Set to true if pods have only IPv6 addresses.
 ipv6: false
 
-# Who may connect to the admin address (API, metrics, dashboard). Clients may connect from anywhere, and nodes to nodes.
+# Restricts access to the admin port (API, metrics and dashboard). The client port is open to
+# everyone, and the peer port only to other nodes.
 networkPolicy:
   enabled: true
-  # `from` of a NetworkPolicy: pods with this label, and everything in the namespace `monitoring`.
+  # NetworkPolicy `from` entries. The default allows pods with the label below and everything in the
+  # `monitoring` namespace.
   admin:
     - podSelector:
         matchLabels:
@@ -152,15 +173,16 @@ networkPolicy:
         matchLabels:
           kubernetes.io/metadata.name: monitoring
 
-# For the Prometheus Operator.
+# Creates a ServiceMonitor for the Prometheus Operator.
 serviceMonitor:
   enabled: false
-  # Labels by which your Prometheus selects it, such as {release: prometheus}
+  # Labels that your Prometheus selects on, such as {release: prometheus}.
   labels: {}
-  # The key of the Secret with the API key for Prometheus. It must have one line, and no line break at its end.
+  # The Secret key that holds the API key for Prometheus. The value must be a single line with no
+  # trailing newline.
   apiKey: api-keys
 
-# Settings of the pods, as in a PodSpec.
+# Standard pod settings.
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

@@ -1,4 +1,4 @@
-{{/* The name of all objects. At most 46 characters: with "-peers" and a hash it has to fit into a label. */}}
+{{/* Base name for all objects. Limited to 46 characters to fit a label with "-peers" and a hash. */}}
 {{- define "ringpost.name" -}}
 {{- $name := .Release.Name }}
 {{- if not (contains .Chart.Name $name) }}
@@ -7,25 +7,25 @@
 {{- $name | trunc 46 | trimSuffix "-" }}
 {{- end }}
 
-{{/* The labels of the pods, and of everything that selects them. */}}
+{{/* Labels for node pods and their selectors. */}}
 {{- define "ringpost.labels" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The labels of backup jobs. Their name differs, so that nothing selects them as nodes. */}}
+{{/* Labels for backup jobs. The name differs so that node selectors do not match them. */}}
 {{- define "ringpost.backupLabels" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}-backup
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The labels of the job that removes members after scaling down. */}}
+{{/* Labels for the job that removes members after a scale-down. */}}
 {{- define "ringpost.scaleDownLabels" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}-scale-down
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The beginning of the names of CronJobs, which have at most 52 characters. */}}
+{{/* Prefix for job names. CronJob names are limited to 52 characters. */}}
 {{- define "ringpost.jobPrefix" -}}
 {{ include "ringpost.name" . | trunc 34 | trimSuffix "-" }}
 {{- end }}
@@ -50,7 +50,7 @@ capabilities:
   drop: [ALL]
 {{- end }}
 
-{{/* What the pods of all jobs share. They run on the same machines, so each of them can reach the backups' volume. */}}
+{{/* Pod spec shared by all jobs. They are scheduled alike so that each can mount the backups. */}}
 {{- define "ringpost.jobPod" -}}
 restartPolicy: Never
 automountServiceAccountToken: false
@@ -64,7 +64,7 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* Of the secrets, only what a job needs to call the admin address. */}}
+{{/* Volumes with only the secrets that a job needs to call the admin API. */}}
 {{- define "ringpost.adminVolumes" -}}
 - name: secrets
   secret:
@@ -90,7 +90,7 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* A pod that only mounts the volume of `claim`. `root` is the chart's context. */}}
+{{/* A pod that mounts `claim` and exits. `root` is the chart's root context. */}}
 {{- define "ringpost.firstConsumer" -}}
 metadata:
   labels:
@@ -118,7 +118,7 @@ spec:
 {{ .Values.existingSecret | default (include "ringpost.name" .) }}
 {{- end }}
 
-{{/* The URL of a node; the kubelet puts in the pod's name. */}}
+{{/* A node's advertised URL. The kubelet substitutes the pod name. */}}
 {{- define "ringpost.url" -}}
 {{- $scheme := ternary "wss" "ws" .Values.ingress.tls }}
 {{- if not .Values.ingress.host -}}
@@ -130,7 +130,7 @@ ws://$(POD_NAME).{{ include "ringpost.name" . }}-peers.$(POD_NAMESPACE).svc:7001
 {{- end }}
 {{- end }}
 
-{{/* The URL of the admin address, for backends in the cluster. */}}
+{{/* The admin URL for in-cluster backends. */}}
 {{- define "ringpost.admin" -}}
 {{ ternary "http" "https" (empty .Values.adminTlsSecret) }}://{{ include "ringpost.name" . }}-admin.{{ .Release.Namespace }}.svc:7201
 {{- end }}
@@ -146,13 +146,13 @@ the scale-down job removes it, which itself needs a quorum. Any pod may be one o
 {{- if and .Values.storage.size (lt (int .Values.nodes) $lowest) }}
 {{- $advice := printf "go to nodes=%d first, and wait for that upgrade to finish" $lowest }}
 {{- if eq $current 2 }}
-{{- $advice = "see \"From two nodes to one\" in deploy/README.md" }}
+{{- $advice = "see \"Scale from two nodes to one\" in deploy/README.md" }}
 {{- end }}
 {{- fail (printf "scaling from %d nodes to %d could stop half of the voters and lose the quorum: %s" $current (int .Values.nodes) $advice) }}
 {{- end }}
 {{- end }}
 
-{{/* The settings that are the same on every node, as TOML. */}}
+{{/* Settings shared by all nodes, as TOML. */}}
 {{- define "ringpost.toml" -}}
 {{- $secrets := "/etc/ringpost/secrets" }}
 {{- $settings := dict
@@ -203,7 +203,7 @@ the scale-down job removes it, which itself needs a quorum. Any pod may be one o
 {{- $_ := set $settings $key $value }}
 {{- end }}
 {{- range $key, $value := $settings }}
-{{- /* Helm reads numbers as floats, and would write 1e+06. */}}
+{{- /* Helm parses numbers as floats and would render 1000000 as 1e+06. */}}
 {{- if and (kindIs "float64" $value) (eq $value (floor $value)) }}
 {{- $value = int64 $value }}
 {{- end }}

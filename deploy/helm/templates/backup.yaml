@@ -12,7 +12,7 @@ metadata:
   labels:
     {{- include "ringpost.backupLabels" . | nindent 4 }}
   annotations:
-    # The backups stay after `helm uninstall`.
+    # Retain the backups after `helm uninstall`.
     helm.sh/resource-policy: keep
 spec:
   accessModes: [ReadWriteOnce]
@@ -24,12 +24,13 @@ spec:
       storage: {{ $backup.size }}
 ---
 {{- $pod := include "ringpost.firstConsumer" (dict "root" $ "claim" $claim) }}
-# Mounts the volume once, and ends. Most storage classes make a volume only when a pod needs it, so `helm install --wait`
-# would otherwise wait for the first backup. This is no hook, because those run before the claim exists or after the wait.
+# Mounts the volume once and exits. Most storage classes provision a volume only when a pod first
+# uses it, so `helm install --wait` would otherwise block until the first backup. This cannot be a
+# hook, because hooks run either before the claim exists or after the wait.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # The pod of a Job cannot be changed, so an upgrade that changes it needs another name.
+  # A Job's pod template is immutable, so the name must change whenever the template does.
   name: {{ include "ringpost.jobPrefix" . }}-bind-{{ sha256sum $pod | trunc 8 }}
   labels:
     {{- include "ringpost.backupLabels" . | nindent 4 }}
@@ -46,9 +47,10 @@ spec:
 {{- $isRestore := eq .command "restore" }}
 ---
 {{- if $isRestore }}
-# Never runs by itself. It is the pattern for `kubectl create job --from`.
+# Always suspended. Serves as the template for `kubectl create job --from`.
 {{- else }}
-# Replaces its file only when the new backup is complete. Fails during a restore, and if only the file has anything.
+# Replaces the backup file only once the new backup is complete. Fails during a restore, or if the
+# cluster is empty and the existing file is not.
 {{- end }}
 apiVersion: batch/v1
 kind: CronJob
@@ -63,7 +65,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: {{ ternary 0 3 $isRestore }}
-      # A job that hangs would prevent all later ones.
+      # A hung job would block all later runs.
       activeDeadlineSeconds: {{ int $backup.deadlineSeconds }}
       template:
         metadata:

@@ -1,4 +1,5 @@
-# Settings that all nodes share. The environment has the others, and overrides this file.
+# Settings shared by all nodes. Per-node settings come from environment variables, which take
+# precedence over this file.
 apiVersion: v1
 kind: ConfigMap
 metadata:

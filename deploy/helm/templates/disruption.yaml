@@ -1,5 +1,5 @@
-# Machines are drained one node at a time. The next node may stop only when the last one is ready again: it has fetched
-# what it has missed, and has taken over its users (/readyz). So the two copies of a message are never offline together.
+# Evict one pod at a time. A pod is ready only once it has caught up and taken over its users, so
+# both replicas of a message are never offline together.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -27,7 +27,7 @@ spec:
     - host: {{ .host | quote }}
       http:
         paths:
-          # Paths for new clients.
+          # Entry points for new connections.
           {{- range list "/ws" "/locate" "/connection/websocket" "/connection/http_stream" "/connection/sse" "/emulation" }}
           - path: {{ . }}
             pathType: Exact
@@ -37,7 +37,7 @@ spec:
                 port:
                   name: clients
           {{- end }}
-          # Paths for redirected clients. Nodes remove their path by themselves, so the Ingress need not rewrite it.
+          # Redirect targets. Nodes strip their own path prefix, so no rewrite is needed.
           {{- range until $nodes }}
           - path: /{{ $name }}-{{ . }}
             pathType: Prefix
@@ -56,7 +56,7 @@ metadata:
   labels:
     {{- include "ringpost.labels" $ | nindent 4 }}
 spec:
-  # Clients must reach a node before it is ready, and while it drains.
+  # Clients must be able to reach a node before it is ready and while it drains.
   publishNotReadyAddresses: true
   selector:
     statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }}

@@ -9,7 +9,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # The job is named "ringpost", as the alerts and the dashboard in contrib/ expect.
+  # Names the scrape job "ringpost", as the alerts and the dashboard in contrib/ expect.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:

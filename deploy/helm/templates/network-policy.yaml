@@ -1,5 +1,5 @@
 {{- if .Values.networkPolicy.enabled }}
-# Probes of the kubelet come from the pod's machine and are always allowed.
+# Kubelet probes need no rule, because traffic from the pod's own machine is always allowed.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

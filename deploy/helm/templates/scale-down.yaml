@@ -1,7 +1,7 @@
 {{- if .Values.storage.size }}
-# A pod cannot tell whether it is restarted or scaled away, and a node with a volume expects to come back. So after each
-# upgrade this job removes the members that have no pod any more. It fails rather than give up the only copy of anything.
-# A node without a volume removes itself.
+# A pod cannot distinguish a scale-down from a restart, and a node with a volume assumes that it
+# will return. After each upgrade, this job removes the members that no longer have a pod. It fails
+# rather than discard the last replica of any data. Nodes without a volume remove themselves.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -12,7 +12,7 @@ metadata:
     helm.sh/hook: post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  # The node that it asks may be the next one to restart.
+  # Retry, because the node that handles the request may be the next to restart.
   backoffLimit: 4
   template:
     metadata:

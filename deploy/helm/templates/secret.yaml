@@ -1,7 +1,7 @@
 {{- if not .Values.existingSecret }}
 {{- $name := include "ringpost.name" . }}
 {{- $kept := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict }}
-# Nodes use a changed value after about a minute, without a restart; webhook-secret needs one.
+# Nodes pick up changed values within about a minute, without a restart.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -9,7 +9,7 @@ metadata:
   labels:
     {{- include "ringpost.labels" . | nindent 4 }}
   annotations:
-    # The Secret stays after `helm uninstall`, and when `existingSecret` names it.
+    # Retain the Secret after `helm uninstall`, or after switching to it with `existingSecret`.
     helm.sh/resource-policy: keep
 data:
   {{- range $key, $length := dict "cluster" 64 "api-keys" 32 "jwt-secret" 64 "webhook-secret" 64 }}

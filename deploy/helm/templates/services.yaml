@@ -1,6 +1,6 @@
 {{- $name := include "ringpost.name" . }}
-# Nodes find each other by this name. It includes pods that are not ready, because a node becomes
-# ready only after it has found the others.
+# The headless Service for peer discovery. It includes pods that are not ready, because a node
+# becomes ready only after it has found its peers.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,11 +15,11 @@ spec:
   ports:
     - name: peers
       port: 7101
-    # Clients inside the cluster are redirected to POD.{{ $name }}-peers.
+    # In-cluster clients are redirected to POD.{{ $name }}-peers.
     - name: clients
       port: 7001
 ---
-# Clients connect here first, to any node that is ready.
+# The entry point for clients. Routes to any ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,8 +34,8 @@ spec:
       port: 7001
       targetPort: clients
 ---
-# The admin address for backends. Every node answers for the whole cluster, but has only its own metrics. So
-# Prometheus must scrape every pod.
+# The admin port, for backends. Any node can serve API requests for the whole cluster, but metrics
+# are per node, so Prometheus must scrape every pod.
 apiVersion: v1
 kind: Service
 metadata:

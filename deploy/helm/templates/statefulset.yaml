@@ -1,8 +1,8 @@
 {{- $name := include "ringpost.name" . }}
 {{- $isLookup := eq .Values.zones.source "lookup" }}
 {{- include "ringpost.checkScaleDown" . }}
-# All nodes have the same configuration: the pod gives a node its id and addresses, and the only seed is one name for
-# all nodes.
+# All nodes share one configuration. Each derives its ID and addresses from its pod, and the only
+# seed is a DNS name that resolves to every node.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,7 +12,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .Values.nodes }}
-  # All pods start together, because none is ready until the first bootstrap has seen them all.
+  # Start all pods together, because none becomes ready until the first bootstrap has seen them all.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -33,12 +33,12 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # The node drains on SIGTERM, so no preStop hook is needed. After drain_timeout it may take 10 s to write its last
-      # messages to disk.
+      # The node drains on SIGTERM, so no preStop hook is needed. Allow for drain_timeout plus up to
+      # 10 s for the final disk write.
       terminationGracePeriodSeconds: {{ add .Values.drainSeconds 15 }}
       securityContext:
         {{- include "ringpost.podSecurity" . | nindent 8 }}
-      # The copies of a message are on different nodes, which should run on different machines and in different zones.
+      # Spread pods so that replicas end up on different machines and in different zones.
       topologySpreadConstraints:
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
         - maxSkew: 1
@@ -56,7 +56,7 @@ spec:
       {{- if $isLookup }}
       serviceAccountName: {{ $name }}
       initContainers:
-        # Writes the settings again, with the zone of the pod's machine.
+        # Writes a copy of the configuration with the machine's zone added.
         - name: zone
           image: {{ .Values.zones.lookupImage }}
           command: ["sh", "-euc"]
@@ -108,7 +108,8 @@ spec:
             - name: RINGPOST_ID
               value: $(POD_NAME)
             {{- if eq .Values.zones.source "label" }}
-            # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it the node has no zone.
+            # Kubernetes 1.35 and later copy this label from the Node to the pod. On older versions,
+            # the zone is unset.
             - name: RINGPOST_ZONE
               valueFrom:
                 fieldRef:
@@ -116,7 +117,7 @@ spec:
             {{- end }}
             - name: RINGPOST_ADVERTISE_URL
               value: {{ include "ringpost.url" . | quote }}
-            # An address and not the pod's name, because DNS returns the old address for a while after a restart.
+            # Advertise the IP address, because DNS can return a stale one after a restart.
             - name: RINGPOST_ADVERTISE_PEER
               value: {{ ternary "[$(POD_IP)]:7101" "$(POD_IP):7101" .Values.ipv6 | quote }}
             {{- if .Values.ipv6 }}
@@ -134,16 +135,16 @@ spec:
               containerPort: 7101
             - name: admin
               containerPort: 7201
-          # Probes need no TLS, even if the admin address has it.
-          # A node reads its messages from disk before it answers.
+          # Probes can use plain HTTP even if the admin port has TLS enabled. The long startup
+          # allowance gives the node time to load its messages from disk.
           startupProbe:
             httpGet:
               path: /healthz
               port: admin
             periodSeconds: 1
             failureThreshold: 600
-          # A node is ready when it has a majority, its copies are in sync again, it has taken over all its users, and
-          # it does not drain. A rolling update waits for that.
+          # A node is ready when it has a quorum, has synced its replicas, has taken over its users
+          # and is not draining. Rolling updates wait for this.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -151,7 +152,8 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # Waits a minute, because a restart ends all sessions. Other nodes detect a dead node within seconds.
+          # Tolerate a minute of failures, because a restart drops every session. Peers detect a
+          # dead node within seconds regardless.
           livenessProbe:
             httpGet:
               path: /healthz
@@ -163,8 +165,8 @@ spec:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             {{- include "ringpost.containerSecurity" . | nindent 12 }}
-          # Not mounted by subPath, because such files never change, and nodes reload changed secrets and access
-          # rules.
+          # Do not use subPath: those mounts never update, which would prevent nodes from reloading
+          # secrets and access rules.
           volumeMounts:
             - name: config
               mountPath: /etc/ringpost/config
@@ -221,7 +223,7 @@ spec:
               - configMap: {name: kube-root-ca.crt}
         {{- end }}
   {{- with .Values.storage.size }}
-  # Messages are also kept on disk, so all nodes may be restarted at once.
+  # Persist messages so that they survive a restart of all nodes.
   volumeClaimTemplates:
     - metadata:
         name: data

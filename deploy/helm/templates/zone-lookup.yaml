@@ -1,7 +1,7 @@
 {{- if eq .Values.zones.source "lookup" }}
 {{- $name := include "ringpost.name" . }}
 {{- $role := printf "%s.%s" $name .Release.Namespace }}
-# The init container of each pod reads the Node object of its machine. Ringpost itself gets no token.
+# Lets each pod's init container read its Node object. The Ringpost container receives no token.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
