@@ -1,6 +1,7 @@
 """Generates the types from api/*.json, and the synchronous client from the asynchronous one.
 
-Fails if a file is outdated, or with --write writes it. ./check runs this with the pinned tools.
+Fails if a generated file is out of date, or rewrites the files with --write. Run it through
+./check, which installs the pinned tools.
 """
 
 import copy
@@ -17,14 +18,14 @@ import unasync
 HERE = Path(__file__).resolve().parent
 PACKAGE = HERE / "src/ringpost"
 API = HERE.parent.parent / "api"
-# Before Python 3.12, pydantic and so FastAPI accept only the TypedDict of typing_extensions.
+# Before Python 3.12, pydantic (and therefore FastAPI) accepts only typing_extensions.TypedDict.
 GENERATOR = """
     datamodel-codegen --input-file-type openapi --output-model-type typing.TypedDict --target-python-version 3.10
     --openapi-scopes schemas paths parameters --use-operation-id-as-name --naming-strategy parent-prefixed
     --disable-future-imports --use-schema-description --use-field-description --use-single-line-docstring
     --no-use-closed-typed-dict --formatters builtin --import-overrides {"TypedDict":"typing_extensions"}
 """
-# Beside these, unasync removes `async` and `await`.
+# Names that unasync replaces, in addition to removing `async` and `await`.
 SYNC_NAMES = {
     "_tasks": "_threads",
     "aclose": "close",
@@ -47,7 +48,11 @@ def types(document: Any, title: str) -> str:
 
 
 def api_document() -> Any:
-    """Returns the API with the messages that `send` takes. Their id is optional, and `to` decides what it returns."""
+    """Returns the OpenAPI document, adapted to the messages that `send` accepts.
+
+    `id` becomes optional, and multi-user messages get their own type so that `send` can overload
+    its return type.
+    """
     document = json.loads((API / "openapi.json").read_bytes())
     schemas = document["components"]["schemas"]
     schemas["Message"]["required"].remove("id")
@@ -64,10 +69,14 @@ def api_document() -> Any:
 
 
 def generated() -> Iterator[tuple[str, str, str]]:
-    """Yields the name, the origin and the code of each file."""
-    yield "types.py", "api/openapi.json", types(api_document(), "The types of the HTTP API.")
+    """Yields the name, source path and code of each generated file."""
+    yield "types.py", "api/openapi.json", types(api_document(), "Request and response types for the HTTP API.")
     webhooks = json.loads((API / "webhooks.json").read_bytes())
-    yield "webhook_types.py", "api/webhooks.json", types(webhooks, "The types of events, questions and answers.")
+    yield (
+        "webhook_types.py",
+        "api/webhooks.json",
+        types(webhooks, "Types for webhook events, callbacks and callback responses."),
+    )
     with tempfile.TemporaryDirectory() as directory:
         for source in sorted((PACKAGE / "_async").glob("[a-z]*.py")):
             unasync.unasync_files([str(source)], [unasync.Rule(str(source.parent), directory, SYNC_NAMES)])
@@ -82,4 +91,4 @@ for name, origin, code in generated():
     if "--write" in sys.argv:
         file.write_text(code, "utf-8")
     elif not file.exists() or file.read_text("utf-8") != code:
-        sys.exit(f"{file} is outdated: run clients/python/check --write")
+        sys.exit(f"{file} is out of date: run clients/python/check --write")

@@ -1,4 +1,7 @@
-"""A test that takes `connect` or `backend` runs twice: with `Backend`, and with `AsyncBackend`."""
+"""Shared fixtures.
+
+A test that uses `connect` or `backend` runs twice: with `Backend`, and with `AsyncBackend`.
+"""
 
 import asyncio
 import contextlib
@@ -10,13 +13,13 @@ from typing import Any, cast
 import httpx
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
-from support import PATIENCE_S, SECRET, Connect, Node, Proxy, cluster, server
+from support import SECRET, TIMEOUT_S, Connect, Node, Proxy, cluster, server
 
 from ringpost import AsyncBackend, Backend, Delta
 
 
 class Blocking:
-    """Gives an `AsyncBackend` the methods of a `Backend`."""
+    """Wraps an `AsyncBackend` in the blocking interface of `Backend`."""
 
     def __init__(self, portal: BlockingPortal, backend: AsyncBackend) -> None:
         self._portal: Any = portal
@@ -45,7 +48,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
     with start_blocking_portal() as portal, contextlib.ExitStack() as stack:
 
         def connect(*urls: str, **options: Any) -> Backend:
-            options = {"api_key": SECRET, "timeout_s": PATIENCE_S, **options}
+            options = {"api_key": SECRET, "timeout_s": TIMEOUT_S, **options}
             if request.param == "sync":
                 return stack.enter_context(Backend(urls, **options))
             backend = stack.enter_context(portal.wrap_async_context_manager(AsyncBackend(urls, **options)))
@@ -56,7 +59,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
 
 @pytest.fixture(scope="session")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """Its limit for messages is below the default, which `pipe` has to find out."""
+    """A node with a message size limit below the default, which `pipe` must discover."""
     with cluster(tmp_path_factory.mktemp("node"), 1, "--max-message-bytes=16384") as (node,):
         yield node
 
@@ -67,15 +70,15 @@ def backend(connect: Connect, node: Node) -> Backend:
 
 
 @pytest.fixture(scope="session")
-def other(node: Node) -> Iterator[Backend]:
-    """A client beside the one that is tested."""
+def observer(node: Node) -> Iterator[Backend]:
+    """A second client, independent of the one under test."""
     with Backend(node.admin, api_key=SECRET) as backend:
         yield backend
 
 
 @pytest.fixture
 def proxy(node: Node) -> Iterator[Proxy]:
-    with httpx.Client(base_url=node.admin, timeout=PATIENCE_S, trust_env=False) as http:
+    with httpx.Client(base_url=node.admin, timeout=TIMEOUT_S, trust_env=False) as http:
         proxy = Proxy(http)
         with server(proxy.handle) as proxy.url:
             yield proxy

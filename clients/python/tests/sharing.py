@@ -1,4 +1,7 @@
-"""The scenarios of test_sharing.py. Run one with `python sharing.py NAME`, given NODE and API_KEY."""
+"""Scenarios for test_sharing.py.
+
+To run one by hand, set NODE and API_KEY, and run `python sharing.py NAME`.
+"""
 
 import asyncio
 import contextlib
@@ -20,9 +23,9 @@ from typing import Any
 import httpx
 
 from ringpost import AsyncBackend, Backend
-from ringpost._repeats import Deadline, new_id
+from ringpost._retries import Deadline, new_id
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 SCENARIOS: dict[str, Callable[[], None]] = {}
 
 
@@ -38,13 +41,13 @@ def async_backend(**options: Any) -> AsyncBackend:
     return AsyncBackend(os.environ["NODE"], api_key=os.environ["API_KEY"], **options)
 
 
-def ask(backend: Backend, times: int = 1) -> None:
+def check_responses(backend: Backend, times: int = 1) -> None:
     """Asserts that each response belongs to its request."""
     for user in (new_id() for _ in range(times)):
         assert backend.get_user(user, details=False)["user"] == user
 
 
-async def ask_async(backend: AsyncBackend, times: int = 1) -> None:
+async def check_responses_async(backend: AsyncBackend, times: int = 1) -> None:
     users = [new_id() for _ in range(times)]
     responses = await asyncio.gather(*(backend.get_user(user, details=False) for user in users))
     assert [response["user"] for response in responses] == users
@@ -63,7 +66,7 @@ def sockets() -> set[int]:
 def fork(function: Callable[[], object]) -> int:
     if pid := os.fork():
         return pid
-    signal.alarm(PATIENCE_S)
+    signal.alarm(TIMEOUT_S)
     try:
         function()
     except BaseException:
@@ -77,7 +80,7 @@ def join(*pids: int) -> None:
 
 
 @contextlib.contextmanager
-def expect_error_about_forks() -> Iterator[None]:
+def expect_sharing_error() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
@@ -88,7 +91,7 @@ def expect_error_about_forks() -> Iterator[None]:
 
 def wsgi_app() -> Callable[..., list[bytes]]:
     backend = sync_backend()
-    ask(backend)
+    check_responses(backend)
 
     def app(environ: dict[str, str], start_response: Callable[..., object]) -> list[bytes]:
         user = backend.get_user(environ["PATH_INFO"][1:], details=False)["user"]
@@ -101,19 +104,21 @@ def wsgi_app() -> Callable[..., list[bytes]]:
 @scenario
 def forked_workers_get_their_own_responses() -> None:
     for backend in (sync_backend(), sync_backend(http=lambda: httpx.Client(transport=httpx.HTTPTransport()))):
-        ask(backend)
+        check_responses(backend)
         context = multiprocessing.get_context("fork")
-        workers = [context.Process(target=ask, args=(backend.with_timeout(PATIENCE_S), 50)) for _ in range(4)]
+        workers = [
+            context.Process(target=check_responses, args=(backend.with_timeout(TIMEOUT_S), 50)) for _ in range(4)
+        ]
         for worker in workers:
             worker.start()
-        ask(backend, 50)
+        check_responses(backend, 50)
         for worker in workers:
             worker.join()
             assert worker.exitcode == 0
 
 
 @scenario
-def a_child_inherits_no_held_lock_or_request_slot() -> None:
+def child_inherits_no_held_locks_or_request_slots() -> None:
     parent, arrived, resume = os.getpid(), threading.Semaphore(0), threading.Event()
     lock_is_held = threading.Event()
     clients: list[Any] = []
@@ -137,15 +142,15 @@ def a_child_inherits_no_held_lock_or_request_slot() -> None:
 
     def child() -> None:
         backend.close()
-        ask(backend)
+        check_responses(backend)
 
-    backend = sync_backend(http=http, timeout_s=4 * PATIENCE_S)
+    backend = sync_backend(http=http, timeout_s=4 * TIMEOUT_S)
     with ThreadPoolExecutor(33) as pool:
-        calls = [pool.submit(ask, backend) for _ in range(32)]
+        calls = [pool.submit(check_responses, backend) for _ in range(32)]
         try:
-            assert all(arrived.acquire(timeout=PATIENCE_S) for _ in calls)
+            assert all(arrived.acquire(timeout=TIMEOUT_S) for _ in calls)
             pool.submit(hold_pool_locks)
-            assert lock_is_held.wait(PATIENCE_S)
+            assert lock_is_held.wait(TIMEOUT_S)
             join(fork(child))
         finally:
             resume.set()
@@ -154,18 +159,18 @@ def a_child_inherits_no_held_lock_or_request_slot() -> None:
 
 
 @scenario
-def a_child_that_closes_or_drops_the_client_leaves_the_parent_connected() -> None:
+def closing_the_client_in_a_child_leaves_the_parent_connected() -> None:
     loop = asyncio.new_event_loop()
     backends: list[Any] = [sync_backend(), async_backend()]
 
     def use() -> set[int]:
-        ask(backends[0])
-        loop.run_until_complete(ask_async(backends[1]))
+        check_responses(backends[0])
+        loop.run_until_complete(check_responses_async(backends[1]))
         return sockets()
 
     def close() -> None:
-        ask(backends[0])
-        asyncio.run(ask_async(backends[1]))
+        check_responses(backends[0])
+        asyncio.run(check_responses_async(backends[1]))
         backends[0].close()
         asyncio.run(backends[1].aclose())
 
@@ -174,7 +179,7 @@ def a_child_that_closes_or_drops_the_client_leaves_the_parent_connected() -> Non
         gc.collect()
 
     def unwind() -> None:
-        """Does what `asyncio.run` does if a child leaves it by `sys.exit`."""
+        """Mimics the cleanup in `asyncio.run` when a child calls `sys.exit` inside it."""
         loop.run_until_complete(loop.shutdown_asyncgens())
 
     before = use()
@@ -189,63 +194,63 @@ def children_with_the_same_seed_have_different_ids_and_jitter() -> None:
 
     def child() -> None:
         random.seed(0)
-        os.write(writer, f"{new_id()} {Deadline(10).next_pause_s(1)} ".encode())
+        os.write(writer, f"{new_id()} {Deadline(10).next_backoff_s(1)} ".encode())
 
     join(fork(child), fork(child))
     assert len(set(os.read(reader, 1000).split())) == 4
 
 
 @scenario
-def a_supplied_client_is_bound_to_where_it_was_first_used() -> None:
+def supplied_http_client_is_bound_to_its_first_scope() -> None:
     http = httpx.Client(transport=httpx.HTTPTransport())
     backend = sync_backend(http=http)
-    join(fork(lambda: ask(backend)))
-    ask(backend)
+    join(fork(lambda: check_responses(backend)))
+    check_responses(backend)
 
     def child() -> None:
-        for sharer in (backend, sync_backend(http=http)):
-            with expect_error_about_forks():
-                ask(sharer)
+        for client in (backend, sync_backend(http=http)):
+            with expect_sharing_error():
+                check_responses(client)
 
     join(fork(child))
     backend.close()
     assert not http.is_closed
     other = async_backend(http=httpx.AsyncClient(transport=httpx.AsyncHTTPTransport()))
-    asyncio.run(ask_async(other))
-    with expect_error_about_forks():
-        asyncio.run(ask_async(other))
+    asyncio.run(check_responses_async(other))
+    with expect_sharing_error():
+        asyncio.run(check_responses_async(other))
 
 
 @scenario
 def threads_get_their_own_responses() -> None:
     before = sockets()
     with sync_backend() as backend, ThreadPoolExecutor(48) as pool:
-        list(pool.map(lambda _: ask(backend, 10), range(48)))
+        list(pool.map(lambda _: check_responses(backend, 10), range(48)))
     assert sockets() == before
 
 
 @scenario
-def event_loops_close_their_connections_when_they_end() -> None:
+def event_loops_close_their_connections_on_shutdown() -> None:
     gc.disable()
     backend, before = async_backend(), sockets()
     for _ in range(3):
-        asyncio.run(ask_async(backend, 40))
+        asyncio.run(check_responses_async(backend, 40))
         assert sockets() == before
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda _: asyncio.run(ask_async(backend, 5)), range(20)))
+        list(pool.map(lambda _: asyncio.run(check_responses_async(backend, 5)), range(20)))
     assert sockets() == before
 
 
 @scenario
-def abandoned_loops_and_clients_keep_no_connections() -> None:
+def abandoned_loops_and_clients_leak_no_connections() -> None:
     backend, before = async_backend(), sockets()
-    asyncio.new_event_loop().run_until_complete(ask_async(backend))
+    asyncio.new_event_loop().run_until_complete(check_responses_async(backend))
     gc.collect()
     assert sockets() == before
 
     async def drop_a_client() -> None:
-        before, deadline = sockets(), time.monotonic() + PATIENCE_S
-        await ask_async(async_backend())
+        before, deadline = sockets(), time.monotonic() + TIMEOUT_S
+        await check_responses_async(async_backend())
         while sockets() != before:
             assert time.monotonic() < deadline
             gc.collect()
@@ -255,11 +260,11 @@ def abandoned_loops_and_clients_keep_no_connections() -> None:
 
 
 @scenario
-def a_cancelled_call_leaves_no_response_for_the_next() -> None:
+def cancelled_call_does_not_leak_its_response() -> None:
     backend, before = async_backend(), sockets()
 
     async def main() -> None:
-        # Cancels a read and a change after each number of loop iterations.
+        # Cancel a read and a mutation after every possible number of loop iterations.
         for steps in range(60):
             for call in (backend.get_user("cancelled"), backend.remove_member("room", "cancelled")):
                 task = asyncio.ensure_future(call)
@@ -267,7 +272,7 @@ def a_cancelled_call_leaves_no_response_for_the_next() -> None:
                     await asyncio.sleep(0)
                 task.cancel()
                 await asyncio.wait([task])
-                await ask_async(backend)
+                await check_responses_async(backend)
 
     asyncio.run(main())
     gc.collect()

@@ -1,4 +1,4 @@
-"""Real nodes, and a proxy that disturbs the calls to one."""
+"""Test support: clusters of real nodes, and a fault-injecting HTTP proxy."""
 
 import base64
 import contextlib
@@ -23,9 +23,9 @@ from ringpost import Backend, RingpostError
 
 T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[3]
-PROGRAM = Path(os.environ.get("RINGPOST_BIN", ROOT / "target/release/ringpost"))
-PATIENCE_S = 60
-# The API key, and the secret of tokens and webhooks.
+BINARY = Path(os.environ.get("RINGPOST_BIN", ROOT / "target/release/ringpost"))
+TIMEOUT_S = 60
+# Used as the API key, the JWT secret and the webhook secret.
 SECRET = base64.b64encode(secrets.token_bytes(32)).decode()
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("RINGPOST_")}
 
@@ -34,9 +34,9 @@ Handler = Callable[[httpx.Request], httpx.Response | None]
 
 
 def until(condition: Callable[[], T]) -> T:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition has not come true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.02)
     return result
 
@@ -65,21 +65,21 @@ class Node:
 
 @contextlib.contextmanager
 def cluster(directory: Path, count: int, *flags: str) -> Iterator[list[Node]]:
-    """Starts the nodes n1, n2 and so on, and waits until they can lose one."""
-    if not PROGRAM.exists():
-        reason = f"there is no {PROGRAM} (RINGPOST_BIN)"
+    """Starts nodes n1, n2 and so on, and waits until all are voters and fully replicated."""
+    if not BINARY.exists():
+        reason = f"{BINARY} not found: set RINGPOST_BIN"
         assert os.environ.get("RINGPOST_INSIST") != "1", reason
         pytest.skip(reason)
     (directory / "secret").touch(0o600)
     (directory / "secret").write_text(f"{SECRET}\n")
-    command = [str(PROGRAM.resolve()), "serve", "--api-keys-file=secret", "--jwt-secret-file=secret", *flags]
+    command = [str(BINARY.resolve()), "serve", "--api-keys-file=secret", "--jwt-secret-file=secret", *flags]
     command += [f"--{name}=127.0.0.1:0" for name in ("listen", "peer-listen", "admin-listen")]
     scheme = "https" if any(flag.startswith("--admin-tls-cert") for flag in flags) else "http"
     nodes: list[Node] = []
     with contextlib.ExitStack() as stack:
         for number in range(1, count + 1):
-            own = [f"--id=n{number}", *(f"--seeds={node.peer}" for node in nodes[:1])]
-            process = subprocess.Popen(command + own, cwd=directory, env=ENVIRONMENT, stdout=subprocess.PIPE)
+            node_flags = [f"--id=n{number}", *(f"--seeds={node.peer}" for node in nodes[:1])]
+            process = subprocess.Popen(command + node_flags, cwd=directory, env=ENVIRONMENT, stdout=subprocess.PIPE)
             stack.enter_context(process)
             stack.callback(process.kill)
             assert process.stdout
@@ -93,13 +93,13 @@ def cluster(directory: Path, count: int, *flags: str) -> Iterator[list[Node]]:
 def is_settled(backend: Backend, count: int) -> bool:
     backend.readyz()
     view = backend.cluster()
-    is_copied = not view["partitions"]["copying"] and not any(node["under_replicated"] for node in view["members"])
-    return len(view["voters"]) == count and is_copied
+    is_replicated = not view["partitions"]["copying"] and not any(node["under_replicated"] for node in view["members"])
+    return len(view["voters"]) == count and is_replicated
 
 
 @contextlib.contextmanager
 def server(handle: Handler) -> Iterator[str]:
-    """Serves HTTP, and yields its URL. Without a response it closes the connection."""
+    """Runs an HTTP server and yields its URL. If `handle` returns `None`, the connection closes."""
 
     class Adapter(BaseHTTPRequestHandler):
         def serve(self) -> None:
@@ -122,7 +122,7 @@ def server(handle: Handler) -> Iterator[str]:
 
 
 class Proxy:
-    """Passes requests on to a node. Each of `faults` takes one request instead."""
+    """Forwards requests to a node. Each handler in `faults` intercepts one request instead."""
 
     def __init__(self, http: httpx.Client) -> None:
         self._http = http
@@ -137,7 +137,7 @@ class Proxy:
     def forward(self, request: httpx.Request) -> httpx.Response:
         return self._http.request(request.method, request.url, headers=request.headers, content=request.content)
 
-    def lose_answer(self, request: httpx.Request) -> None:
+    def drop_response(self, request: httpx.Request) -> None:
         self.forward(request)
 
     def messages(self) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Each call, at a node that works."""
+"""Tests every API method against a healthy node."""
 
 import asyncio
 import contextlib
@@ -11,19 +11,19 @@ from pathlib import Path
 
 import httpx
 import pytest
-from support import ENVIRONMENT, PATIENCE_S, ROOT, SECRET, Connect, Node, bodies, fails, signed
+from support import ENVIRONMENT, ROOT, SECRET, TIMEOUT_S, Connect, Node, bodies, fails, signed
 
 from ringpost import AsyncBackend, Backend, RingpostError
 
 
-def test_each_operation_of_the_api_is_a_method() -> None:
+def test_every_api_operation_has_a_method() -> None:
     paths = json.loads((ROOT / "api/openapi.json").read_bytes())["paths"].values()
     names = {re.sub("(?=[A-Z])", "_", call["operationId"]).lower() for path in paths for call in path.values()}
     for client in (Backend, AsyncBackend):
         assert {name for name in dir(client) if name[0] != "_"} - {"pipe", "with_timeout", "close", "aclose"} == names
 
 
-def test_a_room_is_made_read_and_erased(backend: Backend, room: str) -> None:
+def test_creates_reads_and_erases_a_room(backend: Backend, room: str) -> None:
     user = f"ann-{room}"
     backend.add_member(room, user, rights="r", data={"name": "Ann"})
     assert backend.update_members(room, add=["bob", "cy"])["count"] == 3
@@ -44,7 +44,7 @@ def test_a_room_is_made_read_and_erased(backend: Backend, room: str) -> None:
         backend.get_room_data(room)
 
 
-def test_the_messages_of_users_are_read_and_removed(backend: Backend, room: str) -> None:
+def test_reads_and_removes_user_messages(backend: Backend, room: str) -> None:
     ann, bob, cy = users = [f"{name}-{room}" for name in ("ann", "bob", "cy")]
     assert len(backend.send({"from": room, "to": {"users": users}, "body": "hello"})) == 3
     assert backend.get_messages(cy)["messages"][0]["body"] == "hello"
@@ -55,7 +55,7 @@ def test_the_messages_of_users_are_read_and_removed(backend: Backend, room: str)
     assert backend.remove_sent(room)["removed"] == 1
 
 
-def test_the_calls_for_operators_work(backend: Backend, room: str) -> None:
+def test_operator_endpoints_work(backend: Backend, room: str) -> None:
     with backend.tail(room=room, bodies=True) as activities:
         backend.send({"from": "ann", "to": {"room": room}, "body": "one\u2028line"})
         assert "one\u2028line" in next(activities)["body"]
@@ -66,18 +66,18 @@ def test_the_calls_for_operators_work(backend: Backend, room: str) -> None:
     assert backend.set_log_filter("warn", node="n1")["nodes"] == {"n1": "warn"}
     assert backend.bootstrap()["cluster_id"] == backend.cluster()["cluster_id"]
     assert backend.remove_node("n9", dry_run=True)["state"] == "gone"
-    with fails("not_allowed"):  # The step `begin`, at a cluster that is not empty.
+    with fails("not_allowed"):  # The `begin` step is rejected on a non-empty cluster.
         backend.restore(b"\x0912345678\x12\x00")
 
 
-def test_names_may_have_odd_characters(backend: Backend) -> None:
+def test_names_can_contain_special_characters(backend: Backend) -> None:
     for name in ("a/b", "../x", "a?b=c&d#e", "100%", "%2F", " a+b ", "ü🙂", "a\\b;c", "..."):
         assert backend.add_member(name, name) == {"room": name, "user": name, "member": True}
         id = backend.send({"from": name, "to": {"room": name}, "body": name})["id"]
         assert backend.get_room_messages(name, around_from=name, around_id=id)["messages"][-1]["id"] == id
 
 
-def test_a_name_cannot_lead_to_another_call(backend: Backend, room: str) -> None:
+def test_names_cannot_traverse_to_another_endpoint(backend: Backend, room: str) -> None:
     backend.send({"from": "ann", "to": {"room": room}, "body": "stays"})
     for name in ("", ".", ".."):
         with contextlib.suppress(RingpostError):
@@ -85,7 +85,7 @@ def test_a_name_cannot_lead_to_another_call(backend: Backend, room: str) -> None
     assert bodies(backend, room) == ["stays"]
 
 
-def test_a_list_has_a_receipt_for_each_message_and_user(backend: Backend, room: str) -> None:
+def test_batch_returns_a_receipt_per_message_and_user(backend: Backend, room: str) -> None:
     receipts = backend.send(
         [
             {"from": "ann", "to": {"users": [room, ""]}, "body": 1},
@@ -98,29 +98,29 @@ def test_a_list_has_a_receipt_for_each_message_and_user(backend: Backend, room: 
     assert backend.send([]) == []
 
 
-def test_a_wrong_key_fails_for_good(connect: Connect, node: Node) -> None:
+def test_wrong_api_key_fails_permanently(connect: Connect, node: Node) -> None:
     with fails("unauthorized") as failure:
         connect(node.admin, api_key="guessed").send([{"from": "ann", "to": "everyone", "body": 1}])
     error = pickle.loads(pickle.dumps(failure.value))
     assert (error.code, error.retry, error.definite) == ("unauthorized", False, True)
 
 
-def test_arguments_that_cannot_work_are_refused() -> None:
-    with pytest.raises(ValueError, match="admin addresses"):
+def test_rejects_invalid_arguments() -> None:
+    with pytest.raises(ValueError, match="admin URLs"):
         Backend("ws://127.0.0.1:7001")
     with pytest.raises(ValueError, match="at least 3"):
         Backend("http://127.0.0.1:7201", attempt_timeout_s=1)
-    with pytest.raises(ValueError, match="one line"):
+    with pytest.raises(ValueError, match="single line"):
         Backend("http://127.0.0.1:7201", api_key="two\nkeys")
 
 
-def test_calls_beyond_32_wait_and_those_that_give_up_keep_no_slot(node: Node) -> None:
-    begun: asyncio.Queue[None] = asyncio.Queue()
-    go_on = asyncio.Event()
+def test_limits_concurrency_and_releases_abandoned_slots(node: Node) -> None:
+    started: asyncio.Queue[None] = asyncio.Queue()
+    resume = asyncio.Event()
 
     async def hold(_: httpx.Request) -> None:
-        begun.put_nowait(None)
-        await go_on.wait()
+        started.put_nowait(None)
+        await resume.wait()
 
     async def main() -> None:
         async with httpx.AsyncClient(event_hooks={"request": [hold]}, trust_env=False) as http:
@@ -128,20 +128,20 @@ def test_calls_beyond_32_wait_and_those_that_give_up_keep_no_slot(node: Node) ->
             for is_cancelled in (True, False):
                 calls = asyncio.gather(*(backend.healthz() for _ in range(50)))
                 for _ in range(32):
-                    await begun.get()
+                    await started.get()
                 with fails("rate_limited"):
                     await backend.with_timeout(0.1).healthz()
-                assert begun.empty()
+                assert started.empty()
                 if is_cancelled:
                     calls.cancel()
                     await asyncio.gather(calls, return_exceptions=True)
-            go_on.set()
+            resume.set()
             assert all(await calls)
 
-    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_the_examples_of_the_reference_run(node: Node, other: Backend, tmp_path: Path) -> None:
+def test_reference_examples_run(node: Node, observer: Backend, tmp_path: Path) -> None:
     page = (ROOT / "docs/reference/backend-libraries.md").read_text("utf-8")
     for name, code in re.findall(r"^```python file=(\S+)\n(.*?)^```", page, re.M | re.S):
         (tmp_path / name).write_text(re.sub(r'\["http.*"\]', f"{node.admin!r}, api_key={SECRET!r}", code))
@@ -151,6 +151,6 @@ def test_the_examples_of_the_reference_run(node: Node, other: Backend, tmp_path:
 routes.webhook({event!r}, {signed(event)})
 print(routes.access({question!r}, {signed(question)})["allow"], routes.token("ann")[:3], answer.ended)"""
     secrets = {**ENVIRONMENT, "JWT_SECRET": SECRET, "WEBHOOK_SECRET": SECRET}
-    output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=secrets, timeout=PATIENCE_S)
+    output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=secrets, timeout=TIMEOUT_S)
     assert output == b"ann has 2 unread\nTrue eyJ done\n"
-    assert bodies(other, "ticket:42") == ["Thank you!", "It arrives today."]
+    assert bodies(observer, "ticket:42") == ["Thank you!", "It arrives today."]

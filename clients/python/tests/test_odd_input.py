@@ -1,4 +1,4 @@
-"""Values that users, strangers and misconfigured proxies bring."""
+"""Tests malformed input from users, attackers and misconfigured proxies."""
 
 import time
 
@@ -9,31 +9,31 @@ from support import SECRET, Connect, Proxy, bodies, fails
 from ringpost import Backend, Delta, sign_token, verify_events
 
 
-def test_a_body_with_half_of_a_character_is_sent_as_it_is(backend: Backend, room: str) -> None:
+def test_preserves_lone_surrogates_in_bodies(backend: Backend, room: str) -> None:
     backend.send({"from": "ann", "to": {"room": room}, "body": "🙂\\\ud83d"})
     assert bodies(backend, room) == ["🙂\\\ud83d"]
 
 
-def test_a_name_with_half_of_a_character_is_refused(backend: Backend, room: str) -> None:
+def test_rejects_lone_surrogates_in_names(backend: Backend, room: str) -> None:
     with fails("bad_request"):
         backend.add_member(room, "\ud83d")
     with fails("bad_request"):
         backend.get_members(room, after="\ud83d")
 
 
-def test_pipe_joins_the_halves_of_a_character_and_replaces_lone_ones(backend: Backend, room: str) -> None:
+def test_pipe_combines_surrogate_pairs_and_replaces_lone_surrogates(backend: Backend, room: str) -> None:
     source: list[Delta] = ["a\ud83d", "\ude42", "\ude42b\ud83d", {"text": "\ud83d"}, "\ude42\ud83d"]
     assert backend.pipe(source, from_="bot", to={"room": room}, body=[]).ended == "done"
     assert bodies(backend, room) == [[{"type": "text", "text": "a🙂\ufffdb\ufffd"}, {"text": "🙂\ufffd"}]]
 
 
-def test_a_send_that_another_server_answers_has_an_unknown_outcome(connect: Connect, proxy: Proxy, room: str) -> None:
+def test_send_outcome_is_unknown_after_an_unexpected_response(connect: Connect, proxy: Proxy, room: str) -> None:
     proxy.faults = [lambda _: httpx.Response(200, json={"ok": True})]
     with fails("unknown"):
         connect(proxy.url).send({"from": "ann", "to": {"room": room}, "body": 1})
 
 
-def test_white_space_before_a_secret_is_part_of_it_as_for_a_node() -> None:
+def test_secret_keeps_leading_whitespace() -> None:
     assert jwt.decode(sign_token({"sub": "ann"}, f" {SECRET}\n"), f" {SECRET}", ["HS256"])["sub"] == "ann"
 
 

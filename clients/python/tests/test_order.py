@@ -1,4 +1,4 @@
-"""The order of a list of messages."""
+"""Tests per-recipient ordering within a batch."""
 
 import enum
 import json
@@ -36,29 +36,29 @@ def reject_once(proxy: Proxy, body: int | None, code: str) -> None:
 
 
 @pytest.mark.parametrize("retried", [None, 0, 2])
-def test_a_list_with_several_senders_stays_in_order_per_recipient(
-    connect: Connect, proxy: Proxy, other: Backend, room: str, retried: int | None
+def test_batch_with_several_senders_stays_in_order_per_recipient(
+    connect: Connect, proxy: Proxy, observer: Backend, room: str, retried: int | None
 ) -> None:
     reject_once(proxy, retried, "rate_limited")
     connect(proxy.url).send(dialogue(room) + dialogue(f"{room}-2"))
-    assert bodies(other, room) == bodies(other, f"{room}-2") == [0, 1, 2, 3, 4]
+    assert bodies(observer, room) == bodies(observer, f"{room}-2") == [0, 1, 2, 3, 4]
     assert len(proxy.requests) == (5 if retried is None else 6), "recipients share requests"
 
 
 @pytest.mark.parametrize(
     ("code", "later", "stored"), [("inbox_full", "inbox_full", [0]), ("too_large", "accepted", [0, 2, 3, 4])]
 )
-def test_only_a_failure_that_the_caller_may_retry_holds_back_later_messages(
-    connect: Connect, proxy: Proxy, other: Backend, room: str, code: str, later: str, stored: list[int]
+def test_only_retryable_failures_hold_back_later_messages(
+    connect: Connect, proxy: Proxy, observer: Backend, room: str, code: str, later: str, stored: list[int]
 ) -> None:
     reject_once(proxy, 1, code)
     receipts = connect(proxy.url).send(dialogue(room) + dialogue(f"{room}-2"))
     outcomes = [receipt["error"]["code"] if receipt["status"] == "failed" else "accepted" for receipt in receipts]
     assert outcomes == ["accepted", code] + [later] * 3 + ["accepted"] * 5
-    assert bodies(other, room) == stored
+    assert bodies(observer, room) == stored
 
 
-def test_a_room_named_by_an_enum_is_the_same_recipient(backend: Backend, room: str) -> None:
+def test_enum_room_name_is_the_same_recipient(backend: Backend, room: str) -> None:
     class Rooms(str, enum.Enum):
         LOBBY = room
 
@@ -68,7 +68,7 @@ def test_a_room_named_by_an_enum_is_the_same_recipient(backend: Backend, room: s
     assert bodies(backend, room) == [0, 1, 2, 3, 4]
 
 
-def test_a_list_above_the_limit_is_rejected_before_anything_is_sent(connect: Connect, proxy: Proxy, room: str) -> None:
+def test_rejects_an_oversized_batch_before_sending(connect: Connect, proxy: Proxy, room: str) -> None:
     with fails("too_large"):
         connect(proxy.url).send(dialogue(room) * 201)
     assert not proxy.requests

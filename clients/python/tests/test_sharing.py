@@ -1,6 +1,6 @@
-"""One client shared by forked processes, threads and event loops.
+"""Tests sharing one client across forked processes, threads and event loops.
 
-Each scenario runs in a fresh interpreter, where it can fork and count sockets undisturbed.
+Each scenario runs in a fresh interpreter, so that it can fork and count sockets in isolation.
 """
 
 import socket
@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 import sharing
-from support import ENVIRONMENT, PATIENCE_S, SECRET, cluster
+from support import ENVIRONMENT, SECRET, TIMEOUT_S, cluster
 
 TESTS = Path(__file__).parent
 CERTIFICATE = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.crt
@@ -36,7 +36,7 @@ def environment(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
 @pytest.mark.parametrize("scenario", sharing.SCENARIOS)
 def test_scenario(environment: dict[str, str], scenario: str) -> None:
     command = [sys.executable, "sharing.py", scenario]
-    result = subprocess.run(command, cwd=TESTS, env=environment, capture_output=True, text=True, timeout=2 * PATIENCE_S)
+    result = subprocess.run(command, cwd=TESTS, env=environment, capture_output=True, text=True, timeout=2 * TIMEOUT_S)
     assert (result.returncode, result.stderr) == (0, "")
 
 
@@ -47,7 +47,7 @@ def test_preloaded_gunicorn_workers_get_their_own_responses(environment: dict[st
         url, users = f"http://127.0.0.1:{listener.getsockname()[1]}", [f"user-{number}" for number in range(200)]
         with subprocess.Popen(command, cwd=TESTS, env=environment, pass_fds=[listener.fileno()]) as gunicorn:
             try:
-                http = httpx.Client(timeout=PATIENCE_S, headers={"Connection": "close"}, trust_env=False)
+                http = httpx.Client(timeout=TIMEOUT_S, headers={"Connection": "close"}, trust_env=False)
                 with http, ThreadPoolExecutor(8) as pool:
                     assert list(pool.map(lambda user: http.get(f"{url}/{user}").text, users)) == users
             finally:

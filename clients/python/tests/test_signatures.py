@@ -1,4 +1,4 @@
-"""Tokens that a node checks, and requests that a node has signed."""
+"""Tests token signing and request verification against a real node."""
 
 import json
 import subprocess
@@ -8,7 +8,7 @@ import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from support import ENVIRONMENT, PATIENCE_S, PROGRAM, SECRET, cluster, fails, server, signed, until
+from support import BINARY, ENVIRONMENT, SECRET, TIMEOUT_S, cluster, fails, server, signed, until
 
 from ringpost import sign_token, verify_events, verify_question
 from ringpost.webhook_types import Event
@@ -16,7 +16,7 @@ from ringpost.webhook_types import Event
 OTHER_SECRET = "A" * 44
 
 
-def test_a_node_takes_only_valid_tokens(tmp_path: Path) -> None:
+def test_node_accepts_only_valid_tokens(tmp_path: Path) -> None:
     key = Ed25519PrivateKey.generate()
     (tmp_path / "key.pem").write_bytes(key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -24,7 +24,7 @@ def test_a_node_takes_only_valid_tokens(tmp_path: Path) -> None:
 
         def status(token: str) -> int:
             url, headers = f"{node.url.replace('ws', 'http')}/locate", {"Authorization": f"Bearer {token}"}
-            return httpx.get(url, headers=headers, timeout=PATIENCE_S, trust_env=False).status_code
+            return httpx.get(url, headers=headers, timeout=TIMEOUT_S, trust_env=False).status_code
 
         assert status(sign_token({"sub": "ann"}, (tmp_path / "secret").read_text())) == 200
         assert status(sign_token({"sub": "ann"}, private, alg="EdDSA")) == 200
@@ -34,31 +34,31 @@ def test_a_node_takes_only_valid_tokens(tmp_path: Path) -> None:
         sign_token({"sub": "ann"}, "short")
 
 
-def test_the_questions_and_events_of_a_node_pass_with_any_of_the_secrets(tmp_path: Path) -> None:
+def test_verifies_callbacks_and_events_with_any_listed_secret(tmp_path: Path) -> None:
     events: list[Event] = []
 
     def handle(request: httpx.Request) -> httpx.Response:
         if request.url.path == "/events":
             events.extend(verify_events(request.content, request.headers, [OTHER_SECRET, f"whsec_{SECRET}\n"]))
             return httpx.Response(204)
-        question = verify_question(request.content, request.headers, SECRET)
-        assert question["action"] == "check"
-        return httpx.Response(200, json={"allow": True, "body": question["body"].upper()})
+        callback = verify_question(request.content, request.headers, SECRET)
+        assert callback["action"] == "check"
+        return httpx.Response(200, json={"allow": True, "body": callback["body"].upper()})
 
     (tmp_path / "rules.toml").write_text('[[room]]\nname = "*"\ncheck = "backend"\n')
     flags = ["--webhook-secret-file=secret", "--webhook-events=message", "--access=rules.toml"]
     with (
         server(handle) as url,
-        cluster(tmp_path, 1, *flags, f"--webhook-url={url}/events", f"--access-url={url}/questions") as (node,),
+        cluster(tmp_path, 1, *flags, f"--webhook-url={url}/events", f"--access-url={url}/callbacks") as (node,),
     ):
         token = sign_token({"sub": "ann", "rooms": {"r": "rw"}}, SECRET)
-        command = [str(PROGRAM), "send", "--node", node.url, "--from", "ann", "--to-room", "r", "küche"]
-        subprocess.run(command, env={**ENVIRONMENT, "RINGPOST_TOKEN": token}, check=True, timeout=PATIENCE_S)
+        command = [str(BINARY), "send", "--node", node.url, "--from", "ann", "--to-room", "r", "küche"]
+        subprocess.run(command, env={**ENVIRONMENT, "RINGPOST_TOKEN": token}, check=True, timeout=TIMEOUT_S)
         event = until(lambda: events)[0]
     assert event["type"] == "message" and event["body"] == "KÜCHE"
 
 
-def test_a_forged_old_or_misdirected_request_is_refused() -> None:
+def test_rejects_forged_expired_or_misdirected_requests() -> None:
     body = json.dumps({"events": []})
     assert verify_events(body, signed(body), SECRET) == []
     malformed = [{**signed(body), name: value} for name in signed(body) for value in ("x", "v1,\udcff", "1e999")]

@@ -1,17 +1,17 @@
-"""The text of stored bodies."""
+"""Tests text extraction from message bodies."""
 
 import pytest
 
 from ringpost import text_of
 
 
-def test_a_string_and_parts_give_their_text() -> None:
+def test_extracts_text_from_strings_and_parts() -> None:
     parts = [{"type": "text", "text": "Look"}, {"type": "file"}, {"type": "text", "text": "here"}]
     assert text_of("Look\n\nhere") == text_of(parts) == text_of({"parts": parts}) == "Look\n\nhere"
 
 
-def test_an_answer_gives_its_blocks_without_reasoning_and_without_a_step_that_was_reset() -> None:
-    answer = [
+def test_omits_reasoning_and_reset_steps() -> None:
+    response = [
         {"type": "ringpost-answer", "askedBy": "alice"},
         {"type": "text-start", "id": "a"},
         {"type": "text-start", "id": "empty"},
@@ -25,7 +25,7 @@ def test_an_answer_gives_its_blocks_without_reasoning_and_without_a_step_that_wa
         {"type": "text-delta", "id": "a", "text": "Wrong"},
         {"type": "reset-step"},
     ]
-    assert text_of(answer) == "It arrives today.\n\nAnything else?"
+    assert text_of(response) == "It arrives today.\n\nAnything else?"
 
 
 @pytest.mark.parametrize(
@@ -37,5 +37,5 @@ def test_an_answer_gives_its_blocks_without_reasoning_and_without_a_step_that_wa
         [{"type": "text-start", "id": []}, {"type": "text-delta", "id": "unknown", "text": "Hi"}],
     ],
 )
-def test_a_body_of_another_form_has_no_text(body: object) -> None:
+def test_unrecognized_body_has_no_text(body: object) -> None:
     assert text_of(body) == ""

@@ -1,4 +1,4 @@
-"""The library for backends of a Ringpost cluster: the HTTP API, answers that grow, tokens, and webhooks."""
+"""Ringpost backend library: HTTP API client, streaming responses, tokens and webhooks."""
 
 from . import types, webhook_types
 from ._async.backend import AsyncBackend

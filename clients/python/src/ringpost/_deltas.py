@@ -1,4 +1,4 @@
-"""Joins the deltas of a source, and cuts them into appends."""
+"""Coalesces a source's deltas, and splits them into appends."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -8,32 +8,37 @@ from typing import Any, Literal, TypeAlias
 from ._http import encode
 
 Delta: TypeAlias = str | Mapping[str, Any]
-"""A string extends the text. A mapping is a new part, and needs a `body` that is a list. There a string extends the
-`text` of the last part, or begins a part `{"type": "text", "text": …}` if the last one has none."""
+"""An item yielded by the source of a `pipe`.
+
+A string extends the text. A mapping starts a new part, and requires a list `body`. In a list body,
+a string extends the last part's `text`, or starts a `{"type": "text", "text": …}` part if the last
+part has no text.
+"""
 
 Append: TypeAlias = str | list[dict[str, Any]]
-"""The text or the parts of one request."""
+"""The payload of one append request: text or a list of parts."""
 
 Ended: TypeAlias = Literal["done", "cancelled", "too_large", "timed_out", "closed"]
 
 
 @dataclass(frozen=True)
 class Piped:
-    """How a message of `pipe` has ended.
+    """The result of `pipe`: the message's `id`, and how it `ended`.
 
-    - `done`: it has all of the source.
-    - `cancelled`: somebody has pressed Stop.
-    - `too_large`: it is full, or one part is larger than a message. It has what fitted, and was cancelled.
-    - `timed_out`: no append has reached the cluster for `timeout_s`, or it may have lost one.
-    - `closed`: it was edited, deleted, dropped, or completed by somebody else.
+    - `done`: the whole source was sent.
+    - `cancelled`: a user pressed Stop.
+    - `too_large`: the message is full, or a single part is too large to send. The message keeps
+      what fit, and is cancelled.
+    - `timed_out`: no append reached the cluster for `timeout_s`, or the cluster may have lost one.
+    - `closed`: the message was edited, deleted, dropped, or completed by someone else.
     """
 
     id: str
     ended: Ended
 
 
-def halves(append: Append) -> list[Append]:
-    """Returns two smaller appends with the same effect, or none if this one cannot be split."""
+def split_append(append: Append) -> list[Append]:
+    """Splits an append into two with the same effect. Returns `[]` if it cannot be split."""
     if middle := len(append) // 2:
         return [append[:middle], append[middle:]]
     match append:
@@ -47,45 +52,45 @@ def has_text(part: Mapping[str, Any]) -> bool:
 
 
 class Deltas:
-    """What the source has yielded since the last `take`."""
+    """A buffer of the deltas that the source has yielded since the last `take`."""
 
     def __init__(self, body: str | Sequence[Mapping[str, Any]]) -> None:
-        self._takes_parts = not isinstance(body, str)
-        self._takes_text = isinstance(body, str) or (len(body) > 0 and has_text(body[-1]))
-        # The text that belongs to what was taken before, and the parts after it.
+        self._accepts_parts = not isinstance(body, str)
+        self._accepts_text = isinstance(body, str) or (len(body) > 0 and has_text(body[-1]))
+        # Text that continues the content already taken, followed by any new parts.
         self._text = ""
         self._parts: list[dict[str, Any]] = []
-        # The first half of a surrogate pair, until the next delta brings the second.
-        self._half = ""
+        # A trailing high surrogate, held back until the next delta completes the pair.
+        self._high_surrogate = ""
         self.bytes = 0
 
     def add(self, delta: Delta) -> None:
         if not isinstance(delta, str):
-            if not isinstance(delta, Mapping) or not self._takes_parts:
-                raise TypeError(f"a delta is a str, or with body=[] also a dict; this is a {type(delta).__name__}")
+            if not isinstance(delta, Mapping) or not self._accepts_parts:
+                raise TypeError(f"a delta must be a str, or a dict with body=[]; got {type(delta).__name__}")
             self.end_text()
-            self._takes_text = has_text(delta)
-            # A copy, because the source may go on to change its part.
-            encoded = encode({**delta, "text": ""} if self._takes_text else dict(delta))
+            self._accepts_text = has_text(delta)
+            # Copy the part, because the source may mutate it after yielding it.
+            encoded = encode({**delta, "text": ""} if self._accepts_text else dict(delta))
             self._parts.append(json.loads(encoded))
             self.bytes += len(encoded)
-            if self._takes_text:
+            if self._accepts_text:
                 self.add(delta["text"])
-        elif self._takes_text:
-            text = self._half + delta
-            self._half = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
-            self._extend(text.removesuffix(self._half))
+        elif self._accepts_text:
+            text = self._high_surrogate + delta
+            self._high_surrogate = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
+            self._extend(text.removesuffix(self._high_surrogate))
         elif delta:
             self.add({"type": "text", "text": delta})
 
     def end_text(self) -> None:
-        """Gives up waiting for the second half of a surrogate pair."""
-        if self._half:
-            self._extend(self._half)
-            self._half = ""
+        """Flushes a pending high surrogate instead of waiting for the rest of its pair."""
+        if self._high_surrogate:
+            self._extend(self._high_surrogate)
+            self._high_surrogate = ""
 
     def _extend(self, text: str) -> None:
-        # This joins the halves of surrogate pairs, and replaces lone ones.
+        # A round trip through UTF-16 combines surrogate pairs and replaces lone surrogates.
         text = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
         self.bytes += len(text.encode())
         if self._parts:
@@ -94,7 +99,7 @@ class Deltas:
             self._text += text
 
     def take(self) -> list[Append]:
-        """Returns everything, in its order. If there is nothing, that is one empty append."""
+        """Drains the buffer in order. An empty buffer produces one empty append."""
         appends: list[Append] = [self._text, self._parts]
         self._text, self._parts, self.bytes = "", [], 0
         return [append for append in appends if append] or [""]

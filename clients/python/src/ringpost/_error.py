@@ -1,18 +1,20 @@
-"""The one error of the library."""
+"""The library's exception type."""
 
 from .types import Error
 
 
 class RingpostError(Exception):
-    """A call has failed, and repeats have not helped. Or a request is not from a node.
+    """Raised when a call fails despite retries, or when a signed request fails verification.
 
     Attributes:
-        code: A code of the HTTP API, such as `not_found`. Or `unauthorized`, for a wrong API key or signature.
-        message: A sentence for a person.
+        code: An HTTP API error code such as `not_found`, or `unauthorized` for a wrong API key or
+            signature.
+        message: A human-readable description.
         retry: Whether the same call may succeed later.
-        definite: Whether the call certainly had no effect. False if one of its attempts may have had one.
-        retry_after_s: How long an overloaded node has asked to be left alone, or 0.
-        state: With the code `closed`, the state of the message, unless it is complete.
+        definite: Whether the call is known to have had no effect. False if any attempt may have
+            succeeded.
+        retry_after_s: The retry delay that an overloaded node requested, or 0.
+        state: With the code `closed`, the state of the message. `None` if the message is complete.
     """
 
     def __init__(
@@ -24,7 +26,7 @@ class RingpostError(Exception):
         retry_after_s: float = 0,
         state: str | None = None,
     ) -> None:
-        # With these `args` the error can be pickled, as queues of jobs do.
+        # These `args` make the error picklable, which job queues rely on.
         super().__init__(code, message)
         self.code = code
         self.message = message
@@ -38,7 +40,7 @@ class RingpostError(Exception):
 
 
 def from_json(error: Error) -> RingpostError:
-    """Converts the `error` of an answer or a receipt."""
+    """Converts the `error` field of a response or receipt."""
     return RingpostError(
         error["code"],
         error["message"],

@@ -1,4 +1,4 @@
-"""Concurrency for `_async/`. `_threads.py` has the same names for `_sync/`."""
+"""asyncio primitives for `_async/`. `_threads.py` provides the same interface for `_sync/`."""
 
 import asyncio
 import inspect
@@ -13,14 +13,14 @@ __all__ = ["Background", "Local", "Monitor", "Slots", "scope", "sleep"]
 T = TypeVar("T")
 Source = TypeVar("Source")
 
-# The event loop has only weak references to its tasks.
+# Keeps background tasks alive, because the event loop holds only weak references to them.
 running: set[asyncio.Task[Any]] = set()
 
 
-def forget(task: asyncio.Task[Any]) -> None:
+def on_task_done(task: asyncio.Task[Any]) -> None:
     running.discard(task)
     if not task.cancelled():
-        task.exception()  # Otherwise asyncio logs the failure of a task that was given up.
+        task.exception()  # Otherwise asyncio logs the failure of an abandoned task.
 
 
 def scope() -> object:
@@ -29,7 +29,7 @@ def scope() -> object:
 
 
 class Local(Generic[T]):
-    """Holds one value per process and event loop, from its first use until the loop shuts down."""
+    """Holds one value per process and event loop, from first use until the loop shuts down."""
 
     def __init__(self, create: Callable[[], T], close: Callable[[T], Awaitable[None]]) -> None:
         self._create = create
@@ -49,9 +49,9 @@ class Local(Generic[T]):
             await entry.lifetime.aclose()
 
     def _entries(self) -> "weakref.WeakKeyDictionary[Local[T], Entry[T]]":
-        # Sockets refer to their loop, so a table of loops, even a weak one, would keep abandoned
-        # loops alive. Stored on the loop, an entry is freed with either the loop or this object, and
-        # only the loop's thread uses it.
+        # Sockets refer to their loop, so a table keyed by loop, even a weak one, would keep
+        # abandoned loops alive. Storing the table on the loop frees each entry with either the loop
+        # or this object, and confines it to the loop's thread.
         attributes, name = vars(asyncio.get_running_loop()), f"_ringpost_{os.getpid()}"
         if name not in attributes:
             attributes[name] = weakref.WeakKeyDictionary()
@@ -67,13 +67,15 @@ class Entry(Generic[T]):
     def __init__(self, value: T, close: Callable[[T], Awaitable[None]]) -> None:
         closed, pid = asyncio.Event(), os.getpid()
 
-        # It must not refer to `self`: in a cycle, the garbage collector would get to the sockets first.
+        # This must not capture `self`. In a reference cycle, the garbage collector would finalize
+        # the sockets before the generator could close them.
         async def lifetime() -> AsyncGenerator[None]:
             try:
                 yield
             finally:
                 closed.set()
-                # Closing a stream shuts down its socket, which a forked child shares with its parent.
+                # Closing a stream shuts down its socket, which a forked child shares with its
+                # parent.
                 if os.getpid() == pid:
                     await close(value)
 
@@ -83,15 +85,15 @@ class Entry(Generic[T]):
 
 
 class Background(Generic[T]):
-    """A function that runs beside its caller. It goes on if the caller is cancelled."""
+    """Runs a function in its own task, which keeps running if the caller is cancelled."""
 
     def __init__(self, function: Callable[[], Coroutine[Any, Any, T]]) -> None:
         self._task = asyncio.create_task(function())
         running.add(self._task)
-        self._task.add_done_callback(forget)
+        self._task.add_done_callback(on_task_done)
 
     async def wait(self, timeout_s: float | None = None) -> bool:
-        """Returns whether the function has ended in this time."""
+        """Waits up to `timeout_s`, and returns whether the function has finished."""
         await asyncio.wait([self._task], timeout=timeout_s)
         return self._task.done()
 
@@ -101,11 +103,15 @@ class Background(Generic[T]):
     def abandon(self) -> None:
         self._task.cancel()
 
-    async def read_meanwhile(self, source: Source, read: Callable[[Source], Coroutine[Any, Any, None]]) -> None:
-        """Reads a source, and closes it. The reading is cancelled if this function ends first; the closing never is."""
+    async def consume(self, source: Source, read: Callable[[Source], Coroutine[Any, Any, None]]) -> None:
+        """Runs `read(source)` alongside the background function, and then closes the source.
+
+        Reading is cancelled if the background function finishes first. Closing is never cancelled.
+        """
         is_reading = True
 
-        # One task does both: a generator cannot be closed while it runs, and its `with` blocks may belong to its task.
+        # Read and close in the same task: a running generator cannot be closed, and its `with`
+        # blocks may be bound to the task that entered them.
         async def read_and_close() -> None:
             nonlocal is_reading
             try:
@@ -125,7 +131,7 @@ class Background(Generic[T]):
 
 
 class Monitor:
-    """Lets tasks wait for a change of shared state. Tasks switch only at `await`, so `with` needs no lock."""
+    """A condition variable for tasks. `with` takes no lock, since tasks switch only at `await`."""
 
     def __init__(self) -> None:
         self._changed = asyncio.Event()
@@ -141,23 +147,23 @@ class Monitor:
         self._changed.clear()
 
     async def wait_for(self, condition: Callable[[], object], timeout_s: float | None = None) -> None:
-        # Not asyncio.wait_for, which can swallow a cancellation before Python 3.12.
-        is_late = False
+        # Avoid `asyncio.wait_for`, which can swallow a cancellation before Python 3.12.
+        is_expired = False
 
         def expire() -> None:
-            nonlocal is_late
-            is_late = True
+            nonlocal is_expired
+            is_expired = True
             self.notify_all()
 
         timer = None if timeout_s is None else asyncio.get_running_loop().call_later(timeout_s, expire)
-        while not condition() and not is_late:
+        while not condition() and not is_expired:
             await self._changed.wait()
         if timer:
             timer.cancel()
 
 
 class Slots:
-    """A semaphore with a time limit."""
+    """A semaphore that is acquired with a timeout."""
 
     def __init__(self, count: int) -> None:
         self._semaphore = asyncio.Semaphore(count)
@@ -168,7 +174,7 @@ class Slots:
             await asyncio.wait([acquiring], timeout=timeout_s)
             is_taken = acquiring.done()
         finally:
-            # The caller may be cancelled just when it gets its slot.
+            # If the caller was cancelled just as the slot was granted, return the slot.
             if not is_taken and not acquiring.cancel() and not acquiring.cancelled():
                 self.release()
         return is_taken
@@ -178,7 +184,7 @@ class Slots:
 
 
 async def close_source(source: object) -> None:
-    """Closes a generator, or the stream of a model's SDK, whose coroutine may be named `close`."""
+    """Closes a generator or a model SDK's stream, whose async method may be named `close`."""
     close = getattr(source, "aclose", None) or getattr(source, "close", None)
     if close and inspect.isawaitable(closing := close()):
         await closing

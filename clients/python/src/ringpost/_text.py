@@ -1,11 +1,12 @@
-"""The text of a stored body. docs/reference/ai-sdk.md describes the forms, under "What the room stores"."""
+"""Extracts text from message bodies. See "Storage format" in docs/reference/ai-sdk.md."""
 
 
 def text_of(body: object) -> str:
-    """Returns the text of a message's body, for a push or a preview, as `textOf` does in JavaScript.
+    """Returns the text of a message body, for a push notification or preview.
 
-    It reads a string, the parts of `pipe`, and the questions and answers of `ringpost/ai`. Reasoning and tools are
-    left out. The result is empty if the body has no text or another form, since a member can send any JSON.
+    Like `textOf` in JavaScript, this supports strings, the parts written by `pipe`, and the
+    messages and responses of `ringpost/ai`. Reasoning and tool calls are omitted. Since a member
+    can send any JSON, an unrecognized body produces an empty string instead of an error.
     """
     if isinstance(body, str):
         return body

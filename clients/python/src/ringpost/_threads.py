@@ -1,4 +1,4 @@
-"""Concurrency for `_sync/`. `_tasks.py` has the same names for `_async/`."""
+"""Thread primitives for `_sync/`. `_tasks.py` provides the same interface for `_async/`."""
 
 import contextvars
 import os
@@ -21,11 +21,12 @@ def scope() -> object:
 
 
 class Local(Generic[T]):
-    """Holds one value per process, which is created on first use.
+    """Holds one value per process, created on first use.
 
-    A forked child never touches its parent's value, not even to close it: its locks may be held by
-    threads that do not exist in the child. For the same reason, this class has no lock. It goes by
-    process ID because servers that fork in C, such as uWSGI, may skip `os.register_at_fork` hooks.
+    A forked child never touches its parent's value, not even to close it, because its locks may be
+    held by threads that do not exist in the child. For the same reason, this class has no lock.
+    Values are keyed by process ID because servers that fork from C, such as uWSGI, may skip
+    `os.register_at_fork` hooks.
     """
 
     def __init__(self, create: Callable[[], T], close: Callable[[T], None]) -> None:
@@ -46,14 +47,14 @@ class Local(Generic[T]):
 
 
 class Slots(Semaphore):
-    """A semaphore with a time limit."""
+    """A semaphore that is acquired with a timeout."""
 
     def take(self, timeout_s: float) -> bool:
         return self.acquire(timeout=timeout_s)
 
 
 class Background(Generic[T]):
-    """A function that runs beside its caller. It does not keep the process from ending."""
+    """Runs a function in a daemon thread, which does not keep the process alive."""
 
     def __init__(self, function: Callable[[], T]) -> None:
         self._future: futures.Future[T] = futures.Future()
@@ -66,17 +67,21 @@ class Background(Generic[T]):
             self._future.set_exception(error)
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Returns whether the function has ended in this time."""
+        """Waits up to `timeout_s`, and returns whether the function has finished."""
         return bool(futures.wait([self._future], timeout_s).done)
 
     def result(self) -> T:
         return self._future.result()
 
     def abandon(self) -> None:
-        """A thread cannot be interrupted, so the function runs until its own time limit."""
+        """Does nothing. A thread cannot be interrupted, so it runs until its own timeout."""
 
-    def read_meanwhile(self, source: Source, read: Callable[[Source], None]) -> None:
-        """Reads a source, and closes it. The caller's thread does that: the source may use its database connection."""
+    def consume(self, source: Source, read: Callable[[Source], None]) -> None:
+        """Runs `read(source)`, and then closes the source.
+
+        Both happen on the caller's thread, because the source may use that thread's database
+        connection.
+        """
         try:
             read(source)
         finally:

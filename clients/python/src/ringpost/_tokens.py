@@ -1,11 +1,11 @@
-"""Tokens with which clients log in."""
+"""Signs the JWTs that clients authenticate with."""
 
 import time
 from collections.abc import Mapping
 
 import jwt
 
-# A node refuses a shorter secret.
+# Nodes reject shorter secrets.
 SECRET_BYTES_MIN = 32
 
 
@@ -17,23 +17,24 @@ def sign_token(
     alg: str = "HS256",
     kid: str | None = None,
 ) -> str:
-    """Returns a token with which a client logs in.
+    """Returns a signed token that a client can authenticate with.
 
     Args:
-        claims: `sub` is the user. `rooms` and `users` give rights, such as `{"news:*": "r"}`; members need none.
-        key: The content of `--jwt-secret-file`. With another `alg` than HS…, a private key in PEM, which needs
-            the package `ringpost[crypto]`.
-        expires_in_s: How long the token is valid, unless the claims have `exp`.
-        alg: The algorithm, as JWT names it.
-        kid: Names the key among those of `--jwt-keys`.
+        claims: `sub` is the user ID. `rooms` and `users` grant permissions, such as
+            `{"news:*": "r"}`. Room members need no additional permissions.
+        key: The contents of `--jwt-secret-file` or, for algorithms other than HMAC, a PEM-encoded
+            private key. Private keys require `ringpost[crypto]`.
+        expires_in_s: The token's lifetime. Ignored if the claims include `exp`.
+        alg: The JWT algorithm name.
+        kid: Identifies the key among those in `--jwt-keys`.
 
     Raises:
-        ValueError: There is no `sub`, or the key has fewer than 32 bytes.
+        ValueError: `sub` is missing, or the key is shorter than 32 bytes.
     """
-    # A node, too, ignores the white space at the end of a secret.
+    # Nodes also strip trailing whitespace from a secret.
     key = (key.encode() if isinstance(key, str) else key).rstrip()
     if len(key) < SECRET_BYTES_MIN:
-        raise ValueError(f"the key needs at least {SECRET_BYTES_MIN} bytes")
+        raise ValueError(f"the key must be at least {SECRET_BYTES_MIN} bytes")
     if claims.get("sub") is None:
-        raise ValueError("the claims need `sub`, the user")
+        raise ValueError("the claims must include `sub`, the user ID")
     return jwt.encode({"exp": int(time.time()) + expires_in_s, **claims}, key, alg, {"kid": kid} if kid else None)

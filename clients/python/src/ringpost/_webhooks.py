@@ -1,4 +1,4 @@
-"""Checks that a request comes from a node."""
+"""Verifies the signatures on webhook and callback requests from nodes."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -11,40 +11,46 @@ from .webhook_types import Event, Question
 
 
 class Headers(Protocol):
-    """A `dict`, or the headers of any web framework. The case of their names does not matter."""
+    """A `dict`, or any web framework's headers object. Names are case-insensitive."""
 
     def items(self) -> Iterable[tuple[str, Any]]: ...
 
 
 def verify_events(body: bytes | str, headers: Headers, secrets: str | Sequence[str]) -> list[Event]:
-    """Returns the events of a request to `--webhook-url`. An event may come twice: drop repeats by its `id`.
+    """Verifies a request to `--webhook-url`, and returns its events.
+
+    Events are delivered at least once, so deduplicate them by `id`.
 
     Args:
-        body: The body as it came, not parsed.
-        headers: The headers of the request.
-        secrets: The text of `--webhook-secret-file`; several while you replace it.
+        body: The raw, unparsed request body.
+        headers: The request headers.
+        secrets: The contents of `--webhook-secret-file`. Pass several during a rotation.
 
     Raises:
-        RingpostError: `unauthorized` if no secret has signed the request, its time is 5 minutes off, or it has no
-            events. Answer with status 401.
-        ValueError: A secret is missing, or is not base64.
+        RingpostError: `unauthorized` if the signature matches no secret, the timestamp is off by
+            more than 5 minutes, or the body has no `events` field. Respond with status 401.
+        ValueError: A secret is missing or is not base64.
     """
-    return cast(list[Event], verified(body, headers, secrets, "events")["events"])
+    return cast(list[Event], verify_request(body, headers, secrets, "events")["events"])
 
 
 def verify_question(body: bytes | str, headers: Headers, secrets: str | Sequence[str]) -> Question:
-    """Returns the question of a request to `--access-url`. Otherwise like `verify_events`."""
-    return cast(Question, verified(body, headers, secrets, "action"))
+    """Verifies a callback request to `--access-url`, and returns its parsed body.
+
+    The arguments and exceptions are the same as for `verify_events`.
+    """
+    return cast(Question, verify_request(body, headers, secrets, "action"))
 
 
-def verified(body: bytes | str, headers: Headers, secrets: str | Sequence[str], field: str) -> dict[str, Any]:
+def verify_request(body: bytes | str, headers: Headers, secrets: str | Sequence[str], field: str) -> dict[str, Any]:
     texts = [secrets] if isinstance(secrets, str) else secrets
     keys = ["".join(text.split()).removeprefix("whsec_") for text in texts]
-    # The decoder skips other characters, and so could make a key of nothing.
+    # The base64 decoder skips invalid characters, so a malformed secret could produce an empty key.
     if not keys or not all(re.fullmatch("[A-Za-z0-9+/]+=*", key) for key in keys):
         raise ValueError("the webhook secret is missing, or is not base64")
-    # The signature does not cover the URL, so a genuine question could be replayed to the address for events.
-    reason = f"it has no `{field}`"
+    # The signature does not cover the URL, so a genuine callback could be replayed to the webhook
+    # endpoint. Requiring `field` tells the two kinds of request apart.
+    reason = f"the `{field}` field is missing"
     for webhook in [Webhook(key) for key in keys]:
         try:
             request = webhook.verify(body, {name: str(value) for name, value in headers.items()})
@@ -53,4 +59,4 @@ def verified(body: bytes | str, headers: Headers, secrets: str | Sequence[str], 
         else:
             if isinstance(request, dict) and field in request:
                 return request
-    raise RingpostError("unauthorized", f"the request is refused: {reason}")
+    raise RingpostError("unauthorized", f"the request was rejected: {reason}")

@@ -1,5 +1,5 @@
 # Generated from api/openapi.json by `check --write`. Do not edit.
-"""The types of the HTTP API."""
+"""Request and response types for the HTTP API."""
 
 from typing import Any, Literal, TypeAlias
 

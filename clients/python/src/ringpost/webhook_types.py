@@ -1,5 +1,5 @@
 # Generated from api/webhooks.json by `check --write`. Do not edit.
-"""The types of events, questions and answers."""
+"""Types for webhook events, callbacks and callback responses."""
 
 from typing import Any, Literal, TypeAlias
 
@@ -95,36 +95,36 @@ ReactedEvent = TypedDict(
 
 
 class MemberEvent(TypedDict):
-    """A membership has begun, has other rights or data, or has ended."""
+    """A membership started or ended, or its permissions or data changed."""
 
     type: Literal["member"]
     id: str
-    """The same in each repeat of the event."""
+    """The event ID. Use it to deduplicate redelivered events."""
     ts: int
     """Milliseconds since the Unix epoch."""
     node: str
-    """The node that sends the event."""
+    """The node that sent the event."""
     stream: str
     """`room:NAME` or `inbox:USER`."""
     room: str
     user: str
     member: bool
     rights: NotRequired[Literal["rw", "r"]]
-    """Absent if the membership has ended."""
+    """The member's permissions. Omitted if the membership has ended."""
     version: int
-    """Of two events about one thing, the one with the higher version counts."""
+    """If two events describe the same message or membership, the higher version wins."""
 
 
 class ReadEvent(TypedDict):
-    """A member has read up to a position."""
+    """A member marked a room as read up to a position."""
 
     type: Literal["read"]
     id: str
-    """The same in each repeat of the event."""
+    """The event ID. Use it to deduplicate redelivered events."""
     ts: int
     """Milliseconds since the Unix epoch."""
     node: str
-    """The node that sends the event."""
+    """The node that sent the event."""
     stream: str
     """`room:NAME` or `inbox:USER`."""
     room: str
@@ -164,29 +164,29 @@ GapEvent = TypedDict(
 
 
 class ConnectedEvent(TypedDict):
-    """A session was welcomed."""
+    """A session started."""
 
     type: Literal["connected"]
     id: str
-    """The same in each repeat of the event."""
+    """The event ID. Use it to deduplicate redelivered events."""
     ts: int
     """Milliseconds since the Unix epoch."""
     node: str
-    """The node that sends the event."""
+    """The node that sent the event."""
     user: str
     session: str
 
 
 class DisconnectedEvent(TypedDict):
-    """A session has ended."""
+    """A session ended."""
 
     type: Literal["disconnected"]
     id: str
-    """The same in each repeat of the event."""
+    """The event ID. Use it to deduplicate redelivered events."""
     ts: int
     """Milliseconds since the Unix epoch."""
     node: str
-    """The node that sends the event."""
+    """The node that sent the event."""
     user: str
     session: str
 
@@ -206,27 +206,27 @@ InboxFullEvent = TypedDict(
 
 
 class NodeDownEvent(TypedDict):
-    """A node has died, so its sessions have ended."""
+    """A node failed, ending all of its sessions."""
 
     type: Literal["node_down"]
     id: str
-    """The same in each repeat of the event."""
+    """The event ID. Use it to deduplicate redelivered events."""
     ts: int
     """Milliseconds since the Unix epoch."""
     node: str
-    """The dead node."""
+    """The failed node."""
     generation: int
-    """Names the process that has died."""
+    """Identifies the failed process."""
 
 
 class ConnectQuestion(TypedDict):
-    """Who is this client without a token? Takes a `ConnectAnswer`."""
+    """Asks the backend to identify a client that has no token. Respond with a `ConnectAnswer`."""
 
     action: Literal["connect"]
     headers: dict[str, str]
-    """Names are in lower case."""
+    """The forwarded headers, with lowercase names."""
     data: NotRequired[Any]
-    """What a client of Centrifugo's protocol has sent along. Do not trust it."""
+    """Data supplied by a Centrifugo client. Do not trust it."""
     name: NotRequired[str]
     """The name of the client's library or application."""
     version: NotRequired[str]
@@ -241,34 +241,34 @@ class ToRoom(TypedDict):
 
 
 Claims: TypeAlias = dict[str, Any]
-"""The claims of a user's token or login."""
+"""The claims from the user's token or login."""
 
 
 class AccessAnswer(TypedDict):
-    """The answer to `join`, `history`, `send` and `presence`."""
+    """The response to a `join`, `history`, `send` or `presence` callback."""
 
     allow: bool
     for_ms: NotRequired[int]
-    """How long the answer holds. Without it the node asks each time, and a session stays in its room."""
+    """How long the decision is valid, in milliseconds. If omitted, it is not cached, and a session that it admits stays in the room."""
 
 
 class CheckAnswer(TypedDict):
-    """The answer to `check`."""
+    """The response to a `check` callback."""
 
     allow: bool
     body: NotRequired[Any]
-    """Replaces the body, also if it is `null`."""
+    """Replaces the message body, even if the value is `null`."""
     reason: NotRequired[str]
-    """For a refusal. The client gets the first 500 characters."""
+    """Why the message was rejected. The client receives the first 500 characters."""
 
 
 class ConnectAnswer(TypedDict):
-    """The answer to `connect`."""
+    """The response to a `connect` callback."""
 
     allow: bool
     claims: NotRequired[Claims]
     data: NotRequired[Any]
-    """For the connect reply of Centrifugo's protocol."""
+    """Returned to a Centrifugo client in its connect reply."""
 
 
 class CallResult(TypedDict):
@@ -278,7 +278,7 @@ class CallResult(TypedDict):
 
 class CallRefusal(TypedDict):
     error: str
-    """The client gets it as the message of `not_allowed`."""
+    """Returned to the client as the message of a `not_allowed` error."""
 
 
 Event: TypeAlias = (
@@ -298,18 +298,18 @@ Event: TypeAlias = (
 
 
 class JoinQuestion(TypedDict):
-    """May the user join the room and read its history? Takes an `AccessAnswer`."""
+    """Asks whether the user may join the room and read its history. Respond with an `AccessAnswer`."""
 
     action: Literal["join"]
     user: str
     claims: Claims
     room: str
     data: NotRequired[Any]
-    """What a client of Centrifugo's protocol has sent along. Do not trust it."""
+    """Data supplied by a Centrifugo client. Do not trust it."""
 
 
 class HistoryQuestion(TypedDict):
-    """May the user read the history of the room? Takes an `AccessAnswer`."""
+    """Asks whether the user may read the room's history. Respond with an `AccessAnswer`."""
 
     action: Literal["history"]
     user: str
@@ -318,51 +318,51 @@ class HistoryQuestion(TypedDict):
 
 
 class SendQuestion(TypedDict):
-    """May the user send to the room, or to the user `to`? Takes an `AccessAnswer`."""
+    """Asks whether the user may send to `room` or to the user `to`. Respond with an `AccessAnswer`."""
 
     action: Literal["send"]
     user: str
     claims: Claims
     room: NotRequired[str]
     to: NotRequired[str]
-    """A user. Absent if there is `room`."""
+    """The target user. Omitted if `room` is present."""
 
 
 class PresenceQuestion(TypedDict):
-    """May the user see who is in the room, or whether `to` is online? Takes an `AccessAnswer`."""
+    """Asks whether the user may see the presence of `room` or of the user `to`. Respond with an `AccessAnswer`."""
 
     action: Literal["presence"]
     user: str
     claims: Claims
     room: NotRequired[str]
     to: NotRequired[str]
-    """A user. Absent if there is `room`."""
+    """The target user. Omitted if `room` is present."""
 
 
 class CheckQuestion(TypedDict):
-    """May this message, edit or reaction be sent? Takes a `CheckAnswer`."""
+    """Asks whether to accept a message, edit or reaction. Respond with a `CheckAnswer`."""
 
     action: Literal["check"]
     user: str
     claims: Claims
     to: ToUser | ToRoom | Literal["everyone"]
     id: str
-    """Empty if a message with qos 0 has none."""
+    """The ID of the message or change. Empty for a transient message without an ID."""
     body: Any
-    """Any JSON value. For a reaction, its name."""
+    """The body: any JSON value. For a reaction, the reaction's name."""
     target: NotRequired[str]
-    """For an edit or a reaction: the id of its message."""
+    """For an edit or a reaction, the ID of the affected message."""
     author: NotRequired[str]
-    """For a reaction: the sender of its message."""
+    """For a reaction, the sender of the affected message."""
     reaction: NotRequired[str]
-    """The name of a reaction."""
+    """For a reaction, its name."""
     mentions: NotRequired[list[str]]
     silent: NotRequired[Literal[True]]
     qos: NotRequired[Literal[0]]
 
 
 class CallQuestion(TypedDict):
-    """A client calls a method. Takes a `CallAnswer`."""
+    """A method call from a client. Respond with a `CallAnswer`."""
 
     action: Literal["call"]
     user: str
@@ -373,11 +373,11 @@ class CallQuestion(TypedDict):
 
 
 CallAnswer: TypeAlias = CallResult | CallRefusal
-"""The answer to `call`."""
+"""The response to a `call` callback."""
 
 
 class Events(TypedDict):
-    """The body of a webhook."""
+    """The body of a webhook request."""
 
     events: list[Event]
 

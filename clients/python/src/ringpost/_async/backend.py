@@ -1,4 +1,4 @@
-"""The calls of the HTTP API."""
+"""The HTTP API client, with one method per endpoint."""
 
 import contextlib
 import copy
@@ -12,8 +12,8 @@ from typing_extensions import Self, Unpack
 from .. import types
 from .._deltas import Delta, Piped
 from .._error import RingpostError
-from .._http import Call, encode, no_answer, parse, path
-from .._repeats import expand, new_id, users_of
+from .._http import Call, encode, parse, path, transport_error
+from .._retries import expand, new_id, users_of
 from .nodes import Nodes
 from .pipe import Pipe
 
@@ -21,22 +21,29 @@ T = TypeVar("T")
 
 
 class AsyncBackend:
-    """A client of the HTTP API. Keep one and share it: it remembers which node works, and keeps its connections.
+    """A client for the Ringpost HTTP API.
 
-    It is safe to share across threads, forks and event loops: each process and each loop opens its
-    own connections.
+    Create one client and share it, so that it can reuse connections and remember which node is
+    healthy. It is safe to share across threads, forks and event loops: each process and each loop
+    opens its own connections.
 
-    The calls are named as in the OpenAPI document. Each is repeated, also at other nodes, and raises a `RingpostError`
-    if that does not help. An `idempotency_key` is random by default; give one if you may repeat the call yourself.
+    Methods are named after the operations in the OpenAPI document. Each call is retried, failing
+    over to other nodes, and raises `RingpostError` if it still fails. Methods that take an
+    `idempotency_key` generate a random one by default. Pass your own if your application may retry
+    the call itself.
 
     Args:
-        nodes: Admin addresses, such as `http://10.0.0.1:7201`. Calls go to the first until it fails, then to the next.
-        api_key: A key of `--api-keys-file`.
-        timeout_s: How long a call may take with all its repeats. Keep it below `--dedupe-window`.
-        attempt_timeout_s: How long a node may be silent before a call goes to the next one. At least 3.
+        nodes: Admin URLs, such as `http://10.0.0.1:7201`. Calls go to the first node until it
+            fails, and then to the next.
+        api_key: A key from `--api-keys-file`.
+        timeout_s: Total time allowed for a call, including retries. Keep it below
+            `--dedupe-window`.
+        attempt_timeout_s: How long to wait for an unresponsive node before failing over. Must be at
+            least 3.
         http: A function that creates an httpx client, for example to trust a private CA. It is
-            called once per process and event loop. You can also pass a client, which you must close
-            yourself. Using that from a second process or event loop raises `RuntimeError`.
+            called once per process and event loop. You can also pass a client instance, which you
+            must close yourself. Using an instance from a second process or event loop raises
+            `RuntimeError`.
 
     Raises:
         ValueError: An argument is invalid.
@@ -61,14 +68,14 @@ class AsyncBackend:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Closes the connections of this process and event loop. A later call opens new ones."""
+        """Closes the connections of this process and event loop. Later calls reconnect."""
         await self._nodes.aclose()
 
     def with_timeout(self, timeout_s: float) -> Self:
-        """Returns a client with another `timeout_s`, which shares the connections and the choice of the node."""
-        other = copy.copy(self)
-        other._timeout_s = timeout_s
-        return other
+        """Returns a copy with a different timeout. It shares connections and failover state."""
+        client = copy.copy(self)
+        client._timeout_s = timeout_s
+        return client
 
     @overload
     async def send(self, message: types.Message, /, *, traceparent: str | None = None) -> types.Receipt: ...
@@ -83,13 +90,15 @@ class AsyncBackend:
     ) -> list[types.Receipt | types.FailedReceipt]: ...
 
     async def send(self, messages: Any, /, *, traceparent: str | None = None) -> Any:
-        """Sends or changes a message, and raises if that fails. A message without an `id` gets a random one.
+        """Sends or changes one or more messages. A message without an `id` gets a random one.
 
-        For a list, or a message to several `users`, it returns a receipt for each message and user, up to 1,000.
-        Check the `status` of each. Such a call raises only if no node has answered with receipts.
-        Each recipient gets its messages in list order.
+        For a single message, this returns its receipt or raises `RingpostError`.
 
-        The nodes log `traceparent`, a W3C trace context, with the messages.
+        For a list, or a message to several `users`, it returns one receipt per message and user, up
+        to 1,000. Check the `status` of every receipt, because a batch raises only if no node
+        responded with receipts. Each recipient receives its messages in list order.
+
+        `traceparent` is a W3C trace context, which the nodes log with the messages.
         """
         is_list = not isinstance(messages, Mapping)
         outgoing = expand(messages if is_list else [messages])
@@ -117,22 +126,27 @@ class AsyncBackend:
         on_stop: Callable[[], object] | None = None,
         traceparent: str | None = None,
     ) -> Piped:
-        """Sends a stream as one message that grows, and returns when that has ended. It always closes the source.
+        """Streams `source` into a single open message, and returns when the message ends.
 
-        If the message ends first, as after Stop, an asynchronous source is cancelled where it waits. A synchronous one
-        is closed at its next delta. If the source raises, the caller is interrupted, or an append fails for good, the
-        message is cancelled with the text so far, and the exception goes on to the caller.
+        The source is always closed. If the message ends first, for example because a user pressed
+        Stop, an asynchronous source is cancelled at its current `await`, and a synchronous source
+        is closed after its next delta.
+
+        If the source raises, the caller is interrupted, or an append fails permanently, the message
+        is cancelled with the text sent so far and the exception propagates.
 
         Args:
-            source: Yields text, and with `body=[]` also parts. It is read once the message is open.
-            from_: The sender. `to`, `id`, `mentions`, `silent`, `notify` and `traceparent` are as in `send`, too.
-            body: What the message begins with. Give `[]` for a list of parts.
-            timeout_s: How long the message stays open if this process dies: 1 to 3,600.
-            join_s: How long deltas are joined.
-            keep_alive_s: How often a silent source causes an empty append, which keeps the message open and notices
-                Stop.
-            on_stop: Called at once if the message ends before the source; by the synchronous client in another thread.
-                It lets you wake a source that blocks.
+            source: Yields text, or also parts if `body` is a list. It is not read until the message
+                is open.
+            from_: The sender. This, `to`, `id`, `mentions`, `silent`, `notify` and `traceparent`
+                have the same meaning as in `send`.
+            body: The initial body. Pass `[]` for a list of parts.
+            timeout_s: How long the message stays open if this process dies, from 1 to 3,600.
+            join_s: How long to coalesce deltas into one append.
+            keep_alive_s: How often to send an empty append while the source is idle. This keeps the
+                message open and detects Stop.
+            on_stop: Called as soon as the message ends before the source does, so that you can wake
+                a blocked source. The synchronous client calls it from another thread.
         """
         opening: types.Message = {
             "from": from_,
@@ -149,7 +163,7 @@ class AsyncBackend:
         return Piped(opening["id"], await pipe.run(source))
 
     async def get_user(self, user: str, **query: Unpack[types.GetUserParametersQuery]) -> types.User:
-        """Returns a user's sessions and inbox. Give `details=False` if you call it often."""
+        """Returns a user's sessions and inbox. For frequent calls, pass `details=False`."""
         return await self._json(types.User, Call("GET", path("users", user), query))
 
     async def get_user_rooms(self, user: str, **query: Unpack[types.GetUserRoomsParametersQuery]) -> types.UserRooms:
@@ -157,72 +171,81 @@ class AsyncBackend:
         return await self._json(types.UserRooms, Call("GET", path("users", user, "rooms"), query))
 
     async def get_messages(self, user: str, **query: Unpack[types.GetMessagesParametersQuery]) -> types.History:
-        """Returns a page of a user's inbox, the oldest message first."""
+        """Returns a page of a user's inbox, oldest message first."""
         return await self._json(types.History, Call("GET", path("users", user, "messages"), query))
 
     async def disconnect(self, user: str) -> types.Closed:
-        """Closes all sessions of a user."""
+        """Closes all of a user's sessions."""
         return await self._json(types.Closed, Call("DELETE", path("users", user, "sessions")))
 
     async def clear_inbox(self, user: str, *, idempotency_key: str | None = None) -> types.Removed:
-        """Removes the messages that are stored for a user."""
-        call = Call("DELETE", path("users", user, "messages"), headers=keyed(idempotency_key))
+        """Removes all stored messages from a user's inbox."""
+        call = Call("DELETE", path("users", user, "messages"), headers=idempotency_header(idempotency_key))
         return await self._json(types.Removed, call)
 
     async def remove_sent(self, user: str, *, idempotency_key: str | None = None) -> types.Removed:
         """Removes the messages and reactions that a user has sent."""
-        call = Call("DELETE", path("users", user, "sent"), headers=keyed(idempotency_key))
+        call = Call("DELETE", path("users", user, "sent"), headers=idempotency_header(idempotency_key))
         return await self._json(types.Removed, call)
 
     async def erase_user(self, user: str, *, idempotency_key: str | None = None) -> types.Removed:
         """Erases a user's memberships, inbox, sent messages and reactions."""
-        return await self._json(types.Removed, Call("DELETE", path("users", user), headers=keyed(idempotency_key)))
+        return await self._json(
+            types.Removed, Call("DELETE", path("users", user), headers=idempotency_header(idempotency_key))
+        )
 
     async def list_rooms(self, **query: Unpack[types.ListRoomsParametersQuery]) -> types.ListRoomsResponse:
-        """Lists rooms, for operators. It asks all nodes."""
+        """Lists rooms. This queries every node, and is intended for operators."""
         return await self._json(types.ListRoomsResponse, Call("GET", path("rooms"), query))
 
     async def get_room(self, room: str, **query: Unpack[types.GetRoomParametersQuery]) -> types.Room:
-        """Returns who is in a room now."""
+        """Returns the users who are currently in a room."""
         return await self._json(types.Room, Call("GET", path("rooms", room), query))
 
     async def get_room_messages(
         self, room: str, **query: Unpack[types.GetRoomMessagesParametersQuery]
     ) -> types.History:
-        """Returns a page of a room's messages, the oldest first."""
+        """Returns a page of a room's messages, oldest first."""
         return await self._json(types.History, Call("GET", path("rooms", room, "messages"), query))
 
     async def get_room_data(self, room: str) -> types.RoomData:
-        """Returns a room's data. Fails with `not_found` if the room has no member."""
+        """Returns a room's data. Fails with `not_found` if the room has no members."""
         return await self._json(types.RoomData, Call("GET", path("rooms", room, "data")))
 
     async def patch_room_data(
         self, room: str, data: types.Data, *, idempotency_key: str | None = None
     ) -> types.RoomData:
-        """Replaces these keys of a room's data; `None` removes one. The room needs a member. 8 KiB in all."""
-        call = Call("PATCH", path("rooms", room, "data"), content=encode(data), headers=keyed(idempotency_key))
+        """Sets the given keys in a room's data. A value of `None` removes the key.
+
+        The room must have at least one member, and its data is limited to 8 KiB.
+        """
+        call = Call(
+            "PATCH", path("rooms", room, "data"), content=encode(data), headers=idempotency_header(idempotency_key)
+        )
         return await self._json(types.RoomData, call)
 
     async def clear_room(self, room: str, *, idempotency_key: str | None = None) -> types.Removed:
         """Removes a room's messages."""
-        call = Call("DELETE", path("rooms", room, "messages"), headers=keyed(idempotency_key))
+        call = Call("DELETE", path("rooms", room, "messages"), headers=idempotency_header(idempotency_key))
         return await self._json(types.Removed, call)
 
     async def erase_room(self, room: str, *, idempotency_key: str | None = None) -> types.Removed:
         """Erases a room's messages, data and members."""
-        return await self._json(types.Removed, Call("DELETE", path("rooms", room), headers=keyed(idempotency_key)))
+        return await self._json(
+            types.Removed, Call("DELETE", path("rooms", room), headers=idempotency_header(idempotency_key))
+        )
 
     async def get_members(self, room: str, **query: Unpack[types.GetMembersParametersQuery]) -> types.RoomMembers:
         """Returns a page of a room's members."""
         return await self._json(types.RoomMembers, Call("GET", path("rooms", room, "members"), query))
 
     async def add_member(self, room: str, user: str, **fields: Unpack[types.MemberOptions]) -> types.Membership:
-        """Adds a member, or changes its rights or data."""
+        """Adds a member, or updates an existing member's permissions or data."""
         call = Call("PUT", path("rooms", room, "members", user), content=encode(fields))
         return await self._json(types.Membership, call)
 
     async def remove_member(self, room: str, user: str) -> types.Membership:
-        """Removes a member. Succeeds also if the user is none."""
+        """Removes a member. Succeeds even if the user is not a member."""
         return await self._json(types.Membership, Call("DELETE", path("rooms", room, "members", user)))
 
     async def update_members(self, room: str, **fields: Unpack[types.MemberUpdate]) -> types.MemberCount:
@@ -233,72 +256,82 @@ class AsyncBackend:
     async def patch_prefs(
         self, room: str, user: str, *, idempotency_key: str | None = None, **fields: Unpack[types.PrefsPatch]
     ) -> types.MemberPrefs:
-        """Changes a member's own settings."""
+        """Updates a member's personal settings for a room."""
         call = Call(
             "PATCH",
             path("rooms", room, "members", user, "prefs"),
-            headers=keyed(idempotency_key),
+            headers=idempotency_header(idempotency_key),
             content=encode(fields),
         )
         return await self._json(types.MemberPrefs, call)
 
     async def cluster(self) -> types.Cluster:
-        """Returns the cluster as one node sees it."""
+        """Returns one node's view of the cluster."""
         return await self._json(types.Cluster, Call("GET", path("cluster")))
 
     async def bootstrap(self) -> types.Bootstrap:
-        """Bootstraps a new cluster without waiting for missing seeds. Retry until `cluster_id` is set."""
+        """Bootstraps a new cluster without waiting for missing seeds.
+
+        Retry until `cluster_id` is set.
+        """
         return await self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap")))
 
     async def remove_node(self, member: str, **query: Unpack[types.RemoveNodeParametersQuery]) -> types.NodeRemoval:
-        """Takes a node out of the cluster. Call it again until `state` is `gone`."""
+        """Removes a node from the cluster. Call it again until `state` is `gone`."""
         return await self._json(types.NodeRemoval, Call("DELETE", path("cluster", "members", member), query))
 
     async def compact(self) -> types.Compacted:
-        """Erases removed data from the disks of all nodes. With much data, give it more time by `with_timeout`."""
+        """Erases removed data from every node's disk.
+
+        On a large cluster, use `with_timeout` to allow more time.
+        """
         return await self._json(types.Compacted, Call("POST", path("compact")))
 
     async def get_stats(self, **query: Unpack[types.GetStatsParametersQuery]) -> types.Stats:
-        """Returns the recent figures and the alerts of all nodes."""
+        """Returns recent statistics and alerts for every node."""
         return await self._json(types.Stats, Call("GET", path("stats"), query))
 
     async def get_config(self) -> types.GetConfigResponse:
-        """Returns the settings of one node, and where the others differ."""
+        """Returns one node's configuration, and how the other nodes differ from it."""
         return await self._json(types.GetConfigResponse, Call("GET", path("config")))
 
     async def set_log_filter(
         self, filter: str, **query: Unpack[types.SetLogFilterParametersQuery]
     ) -> types.SetLogFilterResponse:
-        """Changes what the nodes log."""
+        """Changes the nodes' log filter."""
         call = Call("PUT", path("log-filter"), query, content=encode({"filter": filter}))
         return await self._json(types.SetLogFilterResponse, call)
 
     async def backup(self, **query: Unpack[types.BackupParametersQuery]) -> bytes:
-        """Returns a page of a backup, as protobuf."""
+        """Returns one page of a backup, encoded as protobuf."""
         return (await self._call(Call("GET", path("backup"), query))).content
 
     async def restore(self, step: bytes) -> bytes:
-        """Takes a step of a restore. Both bodies are protobuf."""
+        """Executes one step of a restore. The request and response are protobuf."""
         call = Call("POST", path("restore"), headers={"Content-Type": "application/x-protobuf"}, content=step)
         return (await self._call(call)).content
 
     @contextlib.asynccontextmanager
     async def tail(self, **query: Unpack[types.TailParametersQuery]) -> AsyncIterator[AsyncIterator[types.Activity]]:
-        """Follows a user or a room, until you leave the `with` block or the node ends it. It does not resume."""
+        """Streams live activity for a user or room.
+
+        The stream ends when you leave the `with` block or the node closes it. It does not
+        reconnect.
+        """
         response = await self._call(Call("GET", path("tail"), query, is_stream=True))
         async with contextlib.aclosing(response):
-            yield activities(response)
+            yield parse_activities(response)
 
     async def healthz(self) -> str:
-        """Returns as soon as one of the nodes is alive."""
+        """Returns as soon as any node is up."""
         return (await self._call(Call("GET", "/healthz"))).text
 
     async def readyz(self) -> str:
-        """Returns as soon as one of the nodes is ready."""
+        """Returns as soon as any node is ready."""
         return (await self._call(Call("GET", "/readyz"))).text
 
     async def metrics(self) -> str:
-        """Returns the metrics of one node, in the text format of Prometheus."""
+        """Returns one node's metrics in the Prometheus text format."""
         return (await self._call(Call("GET", "/metrics"))).text
 
     async def _call(self, call: Call) -> httpx.Response:
@@ -308,12 +341,12 @@ class AsyncBackend:
         return cast(T, parse(await self._call(call)))
 
 
-def keyed(idempotency_key: str | None) -> dict[str, str]:
+def idempotency_header(idempotency_key: str | None) -> dict[str, str]:
     return {"Idempotency-Key": new_id() if idempotency_key is None else idempotency_key}
 
 
-async def activities(response: httpx.Response) -> AsyncIterator[types.Activity]:
-    # The lines of httpx also end at U+2028, which JSON does not escape.
+async def parse_activities(response: httpx.Response) -> AsyncIterator[types.Activity]:
+    # Split lines by hand: httpx also breaks at U+2028, which can appear unescaped in JSON.
     rest = b""
     try:
         async for chunk in response.aiter_bytes():
@@ -322,4 +355,4 @@ async def activities(response: httpx.Response) -> AsyncIterator[types.Activity]:
                 if line.startswith(b"data:"):
                     yield json.loads(line.removeprefix(b"data:"))
     except httpx.RequestError as failure:
-        raise no_answer(str(response.url), failure) from failure
+        raise transport_error(str(response.url), failure) from failure

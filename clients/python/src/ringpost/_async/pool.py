@@ -1,4 +1,4 @@
-"""Connections, which must never be shared between processes or event loops."""
+"""HTTP connection pools, which must never be shared between processes or event loops."""
 
 import functools
 import importlib
@@ -9,16 +9,17 @@ import httpx
 
 from .._tasks import Slots, scope
 
-# Further requests wait here, in their order and within the time of their call. The pool of httpx would queue them, too,
-# but it scans all that wait at each request, and so comes to a halt under a few hundred.
+# Additional requests wait for a slot in FIFO order, subject to their call's deadline. httpx could
+# queue them itself, but it scans the whole queue on every request and stalls at a few hundred.
 REQUESTS_MAX = 32
 
-# The first request would import these. If another thread forked meanwhile, the child would wait
-# forever for the import lock.
+# These are otherwise imported lazily by the first request. If another thread forked during that
+# import, the child would wait forever for the import lock.
 for module in ("encodings.idna", "httpcore"):
     importlib.import_module(module)
 
-# Where each caller-supplied client was first used. It is global because backends may share a client.
+# The scope in which each caller-supplied client was first used. This is global because several
+# backends may share one client.
 scopes: WeakKeyDictionary[httpx.AsyncClient, object] = WeakKeyDictionary()
 
 
@@ -44,5 +45,5 @@ def default_http() -> Callable[[], httpx.AsyncClient]:
     """Returns a client factory. Its clients share one TLS context, which is slow to create."""
     limits = httpx.Limits(max_connections=None, max_keepalive_connections=None)
     transport = functools.partial(httpx.AsyncHTTPTransport, verify=httpx.create_ssl_context(), limits=limits)
-    # With a transport of its own, httpx does not send the key and the messages to the environment's HTTP_PROXY.
+    # An explicit transport stops httpx from sending the API key and messages through HTTP_PROXY.
     return lambda: httpx.AsyncClient(transport=transport())

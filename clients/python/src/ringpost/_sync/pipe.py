@@ -1,26 +1,32 @@
 # Generated from _async/pipe.py by `check --write`. Do not edit.
-"""Sends a source as one message that grows. A reader fills a buffer, and a sender empties it in the background."""
+"""Streams a source of deltas into one open message.
+
+A reader moves deltas from the source into a bounded buffer, and a background sender drains the
+buffer as appends.
+"""
 
 import contextlib
 import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from .._deltas import Append, Delta, Deltas, Ended, halves
+from .._deltas import Append, Delta, Deltas, Ended, split_append
 from .._error import RingpostError
 from .._http import encode
-from .._repeats import new_id
+from .._retries import new_id
 from .._threads import Background, Monitor
 from ..types import Message
 
 if TYPE_CHECKING:
     from .backend import Backend
 
-# With so much in the buffer, the source is not read. As much again may be on its way to a node.
+# The reader pauses when this much is buffered. The same amount may also be in flight.
 BUFFER_BYTES_MAX = 64 * 1024
-# Fits the default of --max-message-bytes. A node with a lower limit says `too_large`, and then gets less.
+# Fits the default --max-message-bytes. If a node with a lower limit returns `too_large`, the pipe
+# reduces its append size.
 APPEND_BYTES_MAX = 60 * 1024
-# How long a pipe that has failed, or was interrupted, waits for the cancel. Without one the message times out.
+# How long a failed or interrupted pipe waits for its cancel request. If the cancel never arrives,
+# the message times out.
 CANCEL_TIMEOUT_S = 5
 
 
@@ -37,7 +43,7 @@ class Pipe:
     ) -> None:
         self._backend = backend
         self._opening = opening
-        # An append in each third of the timeout leaves time for a repeat.
+        # Append at least three times per timeout, to leave time for a retry.
         self._join_s = min(join_s, opening["timeout_s"] / 3)
         self._keep_alive_s = min(keep_alive_s, opening["timeout_s"] / 3)
         self._on_stop = on_stop
@@ -46,13 +52,13 @@ class Pipe:
         # Guards the fields below, which the reader and the sender share.
         self._monitor = Monitor()
         self._deltas = Deltas(opening["body"])
-        self._message: Literal["opening", "open", "ended"] = "opening"
-        self._source: Literal["running", "done", "failed"] = "running"
+        self._message_state: Literal["opening", "open", "ended"] = "opening"
+        self._source_state: Literal["running", "done", "failed"] = "running"
 
     def run(self, source: Iterable[Delta]) -> Ended:
         sender = Background(self._send)
         try:
-            sender.read_meanwhile(source, self._read)
+            sender.consume(source, self._read)
         except BaseException as error:
             self._end_source("failed")
             sender.wait(None if isinstance(error, Exception) else CANCEL_TIMEOUT_S)
@@ -62,60 +68,61 @@ class Pipe:
 
     def _read(self, source: Iterable[Delta]) -> None:
         try:
-            # A model costs money, so it does not begin before the message is open.
-            if not self._has_room():
+            # Model calls cost money, so do not start the source until the message is open.
+            if not self._wait_for_capacity():
                 return
             for delta in source:
                 with self._monitor:
                     self._deltas.add(delta)
                     self._monitor.notify_all()
-                if not self._has_room():
+                if not self._wait_for_capacity():
                     return
             self._end_source("done")
         except Exception:
-            # A source that `on_stop` has aborted may well raise.
-            if self._message != "ended":
+            # A source aborted by `on_stop` is expected to raise.
+            if self._message_state != "ended":
                 raise
 
-    def _has_room(self) -> bool:
-        """Waits for room in the buffer. Returns false if the message has ended."""
+    def _wait_for_capacity(self) -> bool:
+        """Waits for space in the buffer. Returns `False` if the message has ended."""
         with self._monitor:
             self._monitor.wait_for(
-                lambda: self._message == "ended" or (self._message == "open" and not self._is_full())
+                lambda: self._message_state == "ended" or (self._message_state == "open" and not self._is_full())
             )
-            return self._message == "open"
+            return self._message_state == "open"
 
     def _is_full(self) -> bool:
         return self._deltas.bytes >= BUFFER_BYTES_MAX
 
     def _end_source(self, state: Literal["done", "failed"]) -> None:
         with self._monitor:
-            if self._source == "running":
-                self._source = state
+            if self._source_state == "running":
+                self._source_state = state
                 self._deltas.end_text()
             self._monitor.notify_all()
 
-    def _set_message(self, state: Literal["open", "ended"]) -> None:
+    def _set_message_state(self, state: Literal["open", "ended"]) -> None:
         with self._monitor:
-            self._message = state
+            self._message_state = state
             self._monitor.notify_all()
 
     def _send(self) -> Ended:
         try:
             receipt = self._backend.send(self._opening, traceparent=self._traceparent)
-            return self._fill(is_repeat="duplicate" in receipt)
+            return self._stream(is_duplicate="duplicate" in receipt)
         finally:
-            self._set_message("ended")
-            if self._on_stop and self._source == "running":
+            self._set_message_state("ended")
+            if self._on_stop and self._source_state == "running":
                 self._on_stop()
 
-    def _fill(self, *, is_repeat: bool) -> Ended:
+    def _stream(self, *, is_duplicate: bool) -> Ended:
         try:
-            if is_repeat:
-                # This fails if the message has ended before, and then the model does not begin.
+            if is_duplicate:
+                # An empty append fails if the message has already ended, in which case the source
+                # is never started.
                 self._append([""], is_last=False)
-            self._set_message("open")
-            if self._follow_source() == "done":
+            self._set_message_state("open")
+            if self._forward_deltas() == "done":
                 return "done"
             self._backend.send(self._change(type="cancel"), traceparent=self._traceparent)
             return "cancelled"
@@ -123,21 +130,24 @@ class Pipe:
             if error.code in ("closed", "not_found"):
                 return cast(Ended, error.state) if error.state in ("cancelled", "timed_out") else "closed"
             with contextlib.suppress(RingpostError):
-                hasty = self._backend.with_timeout(CANCEL_TIMEOUT_S)
-                hasty.send(self._change(type="cancel"), traceparent=self._traceparent)
+                backend = self._backend.with_timeout(CANCEL_TIMEOUT_S)
+                backend.send(self._change(type="cancel"), traceparent=self._traceparent)
             if error.code == "too_large":
                 return "too_large"
             raise
 
-    def _follow_source(self) -> Literal["done", "failed"]:
-        """Sends all that the source yields. A delta after a pause goes at once, and those that follow are joined."""
+    def _forward_deltas(self) -> Literal["done", "failed"]:
+        """Sends everything that the source yields, and returns the source's final state.
+
+        The first delta after an idle period is sent immediately. Later ones are coalesced.
+        """
         join_until = 0.0
         while True:
             with self._monitor:
                 wait_for = self._monitor.wait_for
-                wait_for(lambda: self._source != "running" or self._deltas.bytes, self._keep_alive_s)
-                wait_for(lambda: self._source != "running" or self._is_full(), join_until - time.monotonic())
-                appends, source = self._deltas.take(), self._source
+                wait_for(lambda: self._source_state != "running" or self._deltas.bytes, self._keep_alive_s)
+                wait_for(lambda: self._source_state != "running" or self._is_full(), join_until - time.monotonic())
+                appends, source = self._deltas.take(), self._source_state
                 self._monitor.notify_all()
             join_until = time.monotonic() + self._join_s
             self._append(appends, is_last=source == "done")
@@ -145,13 +155,13 @@ class Pipe:
                 return source
 
     def _append(self, appends: list[Append], *, is_last: bool) -> None:
-        """Sends each append after the receipt of the one before, so that a failover cannot change their order."""
+        """Sends appends one at a time, so that a failover cannot reorder them."""
         id = new_id()
         while appends:
             append = appends.pop(0)
-            size, smaller = len(encode(append)), halves(append)
-            if size > self._append_bytes_max and smaller:
-                appends[:0] = smaller
+            size, halves = len(encode(append)), split_append(append)
+            if size > self._append_bytes_max and halves:
+                appends[:0] = halves
                 continue
             content = {"text" if isinstance(append, str) else "parts": append}
             change = self._change(type="append", id=id, done=is_last and not appends, **content)
@@ -159,10 +169,11 @@ class Pipe:
                 self._backend.send(change, traceparent=self._traceparent)
                 id = new_id()
             except RingpostError as error:
-                if error.code != "too_large" or not smaller:
+                if error.code != "too_large" or not halves:
                     raise
-                # The first half keeps the id: a node refuses later appends until the failed one is repeated.
-                appends[:0] = smaller
+                # The first half reuses the ID, because a node rejects later appends until the
+                # failed one is retried.
+                appends[:0] = halves
                 self._append_bytes_max = size * 3 // 4
 
     def _change(self, **fields: Any) -> Message:

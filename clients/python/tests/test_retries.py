@@ -1,4 +1,4 @@
-"""Calls whose requests or answers a proxy loses, delays or refuses."""
+"""Tests retries when a proxy drops, delays or rejects requests and responses."""
 
 import json
 import socket
@@ -11,49 +11,49 @@ from support import Connect, Node, Proxy, bodies, fails, until
 from ringpost import Backend, RingpostError
 
 
-def test_a_message_whose_answer_is_lost_is_stored_once(connect: Connect, proxy: Proxy, node: Node, room: str) -> None:
-    proxy.faults = [proxy.lose_answer]
+def test_stores_a_message_once_when_the_response_is_lost(connect: Connect, proxy: Proxy, node: Node, room: str) -> None:
+    proxy.faults = [proxy.drop_response]
     backend = connect(proxy.url, node.admin)
     assert backend.send({"from": "ann", "to": {"room": room}, "body": 1})["duplicate"]
     assert bodies(backend, room) == [1]
-    assert len(proxy.requests) == 1, "the client stays with the node that works"
+    assert len(proxy.requests) == 1, "the client should stay on the healthy node"
 
 
-def test_a_transient_message_that_may_have_arrived_is_not_repeated(connect: Connect, proxy: Proxy) -> None:
-    proxy.faults = [proxy.lose_answer]
+def test_does_not_retry_a_transient_message_that_may_have_arrived(connect: Connect, proxy: Proxy) -> None:
+    proxy.faults = [proxy.drop_response]
     with fails("unknown"):
         connect(proxy.url).send({"from": "ann", "to": "everyone", "body": 1, "qos": 0})
 
 
-def test_an_absent_user_is_no_reason_to_repeat(connect: Connect, proxy: Proxy) -> None:
+def test_does_not_retry_when_the_user_is_offline(connect: Connect, proxy: Proxy) -> None:
     with fails("offline"):
         connect(proxy.url).send({"from": "ann", "to": {"user": "bob"}, "body": 1, "qos": 0})
     assert len(proxy.requests) == 1
 
 
-def test_a_repeated_removal_spares_newer_messages(connect: Connect, proxy: Proxy, other: Backend, room: str) -> None:
+def test_retried_removal_keeps_newer_messages(connect: Connect, proxy: Proxy, observer: Backend, room: str) -> None:
     def send_in_between(request: httpx.Request) -> httpx.Response:
         proxy.forward(request)
-        other.send({"from": "ann", "to": {"room": room}, "body": "new"})
+        observer.send({"from": "ann", "to": {"room": room}, "body": "new"})
         return httpx.Response(502, text="<h1>Bad Gateway</h1>")
 
-    other.send({"from": "ann", "to": {"room": room}, "body": "old"})
+    observer.send({"from": "ann", "to": {"room": room}, "body": "old"})
     proxy.faults = [send_in_between]
     connect(proxy.url).clear_room(room)
-    assert bodies(other, room) == ["new"]
+    assert bodies(observer, room) == ["new"]
 
 
-def test_a_busy_node_gets_the_call_again_after_its_time(connect: Connect, proxy: Proxy, node: Node) -> None:
+def test_retries_the_same_node_after_retry_after(connect: Connect, proxy: Proxy, node: Node) -> None:
     proxy.faults = [lambda _: httpx.Response(429, headers={"Retry-After": "1"})]
-    backend, began = connect(proxy.url, node.admin), time.monotonic()
+    backend, started_at = connect(proxy.url, node.admin), time.monotonic()
     backend.cluster()
-    assert time.monotonic() - began >= 1
+    assert time.monotonic() - started_at >= 1
     assert len(proxy.requests) == 2
 
 
-def test_a_call_does_not_wait_beyond_its_time_and_remembers_doubt(connect: Connect, proxy: Proxy, room: str) -> None:
+def test_fails_early_on_a_long_retry_after_and_stays_indefinite(connect: Connect, proxy: Proxy, room: str) -> None:
     backend = connect(proxy.url)
-    proxy.faults = [proxy.lose_answer, lambda _: httpx.Response(429, headers={"Retry-After": "61"})] * 2
+    proxy.faults = [proxy.drop_response, lambda _: httpx.Response(429, headers={"Retry-After": "61"})] * 2
     with fails("rate_limited") as change:
         backend.add_member(room, "ann")
     with fails("rate_limited") as send:
@@ -62,7 +62,7 @@ def test_a_call_does_not_wait_beyond_its_time_and_remembers_doubt(connect: Conne
         assert (error.retry_after_s, error.definite) == (61, False)
 
 
-def test_a_call_ends_although_no_node_answers(connect: Connect) -> None:
+def test_times_out_when_no_node_responds(connect: Connect) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         backend = connect(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout_s=0.3, attempt_timeout_s=3600)
@@ -76,28 +76,28 @@ def test_a_call_ends_although_no_node_answers(connect: Connect) -> None:
             backend.send([{"from": "ann", "to": {"user": "bob"}, "body": 1}])
 
 
-def test_a_failed_message_of_a_list_is_repeated_alone_and_in_order(connect: Connect, proxy: Proxy, room: str) -> None:
-    def refuse_the_first(request: httpx.Request) -> httpx.Response:
+def test_retries_only_the_failed_message_of_a_batch_in_order(connect: Connect, proxy: Proxy, room: str) -> None:
+    def reject_first(request: httpx.Request) -> httpx.Response:
         first, *others = json.loads(request.content)
         headers = {"Authorization": request.headers["Authorization"]}
         receipts = proxy.forward(httpx.Request("POST", request.url, headers=headers, json=others)).json()
         error = {"code": "rate_limited", "message": "busy", "retry": True, "retry_after_ms": 400}
         return httpx.Response(200, json=[{"id": first["id"], "status": "failed", "error": error}, *receipts])
 
-    proxy.faults = [refuse_the_first]
-    backend, began = connect(proxy.url), time.monotonic()
+    proxy.faults = [reject_first]
+    backend, started_at = connect(proxy.url), time.monotonic()
     rooms = {"a": room, "b": room, "c": f"{room}-2"}
     receipts = backend.send([{"from": "ann", "to": {"room": to}, "id": id, "body": id} for id, to in rooms.items()])
-    assert time.monotonic() - began >= 0.4
+    assert time.monotonic() - started_at >= 0.4
     assert [(receipt["id"], receipt["status"]) for receipt in receipts] == [(id, "accepted") for id in "abc"]
     assert sorted(message["id"] for message in proxy.messages()) == ["a", "a", "b", "c"]
     assert bodies(backend, room) == ["a", "b"]
 
 
-def test_a_change_waits_for_a_slow_node_that_lives(connect: Connect, proxy: Proxy, node: Node, room: str) -> None:
+def test_mutation_waits_for_a_slow_but_healthy_node(connect: Connect, proxy: Proxy, node: Node, room: str) -> None:
     def delay(request: httpx.Request) -> httpx.Response:
         until(lambda: len(proxy.requests) > 1)
-        time.sleep(0.3)  # The fault: the answer comes well after the sign of life.
+        time.sleep(0.3)  # Respond well after the health check.
         return proxy.forward(request)
 
     proxy.faults = [delay]
