@@ -1,5 +1,6 @@
 #!/usr/bin/env node
-// Runs the program from the package for this platform, passes signals on to it, and ends as it ends.
+// Runs the `ringpost` binary from this platform's package, forwards signals to it, and exits with
+// its status.
 
 import { spawn } from "node:child_process";
 import { closeSync, fstatSync, openSync, readFileSync } from "node:fs";
@@ -7,24 +8,27 @@ import { createRequire } from "node:module";
 import { constants } from "node:os";
 import { isatty } from "node:tty";
 
-/** A second signal to stop within this time is a copy: npm repeats the Ctrl-C that the terminal has sent us. */
-const REPEAT_MS = 500;
-/** Editors send SIGHUP before they close the terminal, so we keep checking it for this long. */
-const HANGUP_MS = 3000;
+/**
+ * A second stop signal within this window is a duplicate: npm forwards the Ctrl-C that the terminal
+ * has already delivered.
+ */
+const DUPLICATE_SIGNAL_MS = 500;
+/** Editors send SIGHUP before they close the terminal, so keep checking it for this long. */
+const HANGUP_WINDOW_MS = 3000;
 
 function fail(message) {
   console.error(`ringpost-server: ${message}`);
   process.exit(1);
 }
 
-function findProgram() {
+function findBinary() {
   const require = createRequire(import.meta.url);
   const platform = `${process.platform}-${process.arch}`;
   const name = `ringpost-server-${platform}`;
   const version = require("./package.json").optionalDependencies[name];
   if (!version) {
     fail(
-      `there is no program for ${platform}, only for Linux and macOS on x64 and arm64.\n` +
+      `no binary is available for ${platform}. Linux and macOS are supported, on x64 and arm64.\n` +
         "On Windows, use WSL. Elsewhere, build it with Rust: cargo install --locked ringpost",
     );
   }
@@ -32,8 +36,8 @@ function findProgram() {
     return require.resolve(`${name}/ringpost`);
   } catch {
     fail(
-      `the program is in the optional dependency ${name}@${version}, which is not installed.\n` +
-        "Remove node_modules, and run this on this machine: npm install --include=optional",
+      `the binary is in the optional dependency ${name}@${version}, which is not installed.\n` +
+        "Remove node_modules and reinstall on this machine: npm install --include=optional",
     );
   }
 }
@@ -48,15 +52,15 @@ function hasTerminal() {
 }
 
 /**
- * Node resets the ignored SIGHUP that identifies nohup, so this looks for its redirections instead.
- * A socket is the pipe of a task runner. On macOS, nohup leaves stdin alone.
+ * Detects nohup by its redirections, because Node resets the ignored SIGHUP that would identify it.
+ * A socket indicates a task runner's pipe instead. On macOS, nohup does not redirect stdin.
  */
 function isUnderNohup() {
   const redirected = process.platform === "darwin" ? [1, 2] : [0, 1, 2];
   return !redirected.some((fd) => isatty(fd) || fstatSync(fd).isSocket());
 }
 
-/** Returns the word that names the program of a simple shell command. */
+/** Returns the executable name in a simple shell command, skipping assignments and wrappers. */
 function commandWord(command) {
   const prefix = /^(\w+=.*|exec|env|nohup|node|then|else|do|\{)$/;
   const words = command.match(/(?:"[^"]*"|'[^']*'|\S)+/g) ?? [];
@@ -64,69 +68,78 @@ function commandWord(command) {
 }
 
 /**
- * Whether npx or a package script runs us, and waits for us. All descendants of a script inherit
- * its text, including those that another program has detached, so the script must name us itself.
+ * Returns whether npx or a package script is running the launcher in the foreground.
+ *
+ * Every descendant of a script inherits `npm_lifecycle_script`, even one that another process has
+ * detached, so the script must invoke the launcher directly.
  */
 function isAwaitedByNpm() {
   const script = process.env.npm_lifecycle_script ?? "";
   const commands = script.split(/[;&|()\n]/).map(commandWord);
-  const namesUs = commands.some((word) => /(^|\.bin\/)ringpost-server$/.test(word));
+  const runsLauncher = commands.some((word) => /(^|\.bin\/)ringpost-server$/.test(word));
   const background = /\bsetsid\b|(?<![&>|])&(?![&>])/;
-  return namesUs && !background.test(script);
+  return runsLauncher && !background.test(script);
 }
 
-/** Returns the IDs of our parent and, if that is a shell, of its parent. They change when one exits. */
+/**
+ * Returns the parent's PID and, if the parent is a shell, the grandparent's. The result changes
+ * when either of them exits.
+ */
 function ancestors() {
   try {
     const stat = readFileSync(`/proc/${process.ppid}/stat`, "utf8");
     return `${process.ppid} ${stat.match(/^\d+ \((?:a|ba|da|z)?sh\) \S (\d+)/)?.[1]}`;
   } catch {
-    // macOS has no /proc, but its shell replaces itself with a simple command.
+    // macOS has no /proc, but its shell execs a simple command, so the parent is enough.
     return `${process.ppid}`;
   }
 }
 
-// The listeners come first, so that no signal ends the launcher while it starts the program.
+// Install the signal handlers before spawning, so that a signal cannot kill the launcher in
+// between.
 let stoppedAt;
 function stop(signal) {
-  if (stoppedAt !== undefined && performance.now() - stoppedAt < REPEAT_MS) return;
+  if (stoppedAt !== undefined && performance.now() - stoppedAt < DUPLICATE_SIGNAL_MS) return;
   stoppedAt = performance.now();
-  program.kill(signal);
+  child.kill(signal);
 }
 for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, stop);
-for (const signal of ["SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"]) process.on(signal, () => program.kill(signal));
+for (const signal of ["SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"]) process.on(signal, () => child.kill(signal));
 
-// The program has no terminal of its own (see below), so it cannot tell a hangup from a reload.
+// The child has no controlling terminal (see below), so it cannot tell a hangup from a reload.
 let hangupAt;
-// npm passes SIGTERM only to the script's shell, which exits without telling us. SIGKILL reaches neither.
-let npm = isAwaitedByNpm() ? ancestors() : undefined;
+// npm forwards SIGTERM only to the script's shell, which exits without forwarding it, and SIGKILL
+// is never forwarded. Poll for the exit of either ancestor instead.
+let npmAncestors = isAwaitedByNpm() ? ancestors() : undefined;
 if (hasTerminal()) {
   // A hangup kills npm even under nohup, and the node must survive that.
-  process.on("SIGHUP", isUnderNohup() ? () => (npm = undefined) : () => (hangupAt = performance.now()));
+  process.on("SIGHUP", isUnderNohup() ? () => (npmAncestors = undefined) : () => (hangupAt = performance.now()));
 }
 
 function stopIfAbandoned() {
-  const isHungUp = hangupAt !== undefined && performance.now() - hangupAt < HANGUP_MS && !hasTerminal();
-  const isOrphaned = npm !== undefined && ancestors() !== npm;
+  const isHungUp = hangupAt !== undefined && performance.now() - hangupAt < HANGUP_WINDOW_MS && !hasTerminal();
+  const isOrphaned = npmAncestors !== undefined && ancestors() !== npmAncestors;
   if ((isHungUp || isOrphaned) && stoppedAt === undefined) stop("SIGTERM");
 }
-// Timers run before pending signals, and immediates after them.
+// Timers run before pending signal handlers, so defer the check until those have run.
 setInterval(() => setImmediate(stopIfAbandoned), 200).unref();
 
-// A node drains at the first signal, and exits at once at the second. In our process group it would get each Ctrl-C
-// twice, from the terminal and from us. So it has a group of its own.
-const program = spawn(findProgram(), process.argv.slice(2), { stdio: "inherit", detached: true });
-program.on("error", (error) => fail(`cannot run the program: ${error.message}`));
+// A node drains on the first signal and exits immediately on the second. In the launcher's process
+// group, it would receive each Ctrl-C twice, from the terminal and from the launcher, so it runs in
+// its own group.
+const child = spawn(findBinary(), process.argv.slice(2), { stdio: "inherit", detached: true });
+child.on("error", (error) => fail(`cannot run the binary: ${error.message}`));
 
-// We cannot pass on SIGKILL. But it closes the input of this shell, which then does.
-const guard = spawn("/bin/sh", ["-c", `read line; kill -KILL ${program.pid}`], {
+// SIGKILL cannot be forwarded. However, it closes this shell's stdin, and the shell then kills the
+// child.
+const guard = spawn("/bin/sh", ["-c", `read line; kill -KILL ${child.pid}`], {
   stdio: ["pipe", "ignore", "ignore"],
   detached: true,
 });
-// In an image without a shell the program runs unguarded, and ends with the container.
+// In an image without a shell, the child runs unguarded and exits with the container.
 guard.on("error", () => {});
 
-program.on("exit", (code, signal) => {
+child.on("exit", (code, signal) => {
   guard.kill("SIGKILL");
   process.exitCode = code ?? 128 + constants.signals[signal];
 });

@@ -1,4 +1,5 @@
-// Tests the launcher with a program that reports what it gets. `.ci/release program` tries it with the real one.
+// Tests the launcher with a fake binary that reports its arguments and signals.
+// `.ci/release program` tests it with the real binary.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -20,7 +21,7 @@ process.stdin.on("data", (code) => process.exit(Number(code)));
 setTimeout(() => {}, 120_000);
 console.log(JSON.stringify({ pid: process.pid, args: process.argv.slice(2) }));
 `;
-/** Records its signals in the file that its argument names, because a closed terminal shows nothing. */
+/** Logs signals to the file given as its argument, because a closed terminal has no output. */
 const RECORDER = `#!/usr/bin/env node
 const record = (line) => require("fs").appendFileSync(process.argv[2], line + "\\n");
 for (const signal of ["SIGTERM", "SIGHUP"]) process.on(signal, () => record(signal));
@@ -28,20 +29,20 @@ setTimeout(() => {}, 120_000);
 record(process.pid + " " + process.ppid);
 `;
 const TERMINAL = join(import.meta.dirname, "../../tests/support/terminal.py");
-/** Several of the launcher's checks. */
+/** Long enough for the launcher to poll several times. */
 const QUIET_MS = 1000;
 const deadline = { timeout: 30_000 };
 
-let project, launcher, program, pids;
+let project, launcher, binary, pids;
 
 beforeEach(() => {
   project = mkdtempSync(join(tmpdir(), "ringpost launcher "));
   launcher = join(project, "node_modules/ringpost-server/launcher.js");
-  program = join(project, "node_modules", PLATFORM_PACKAGE, "ringpost");
+  binary = join(project, "node_modules", PLATFORM_PACKAGE, "ringpost");
   pids = [];
   cpSync(import.meta.dirname, dirname(launcher), { recursive: true });
-  mkdirSync(dirname(program));
-  writeFileSync(program, REPORTER, { mode: 0o755 });
+  mkdirSync(dirname(binary));
+  writeFileSync(binary, REPORTER, { mode: 0o755 });
 });
 
 afterEach(() => {
@@ -55,7 +56,7 @@ afterEach(() => {
   rmSync(project, { recursive: true });
 });
 
-/** Starts a command in a process group of its own, as a terminal does, and waits for the program. */
+/** Starts a command in its own process group, like a terminal, and waits for the binary. */
 async function start(command = launcher, args = [], env = {}) {
   const child = spawn(command, args, { detached: true, env: { ...process.env, ...env } });
   pids.push(child.pid);
@@ -63,7 +64,8 @@ async function start(command = launcher, args = [], env = {}) {
   const nextLine = async () => (await lines.next()).value;
   const report = JSON.parse(await nextLine());
   pids.push(report.pid);
-  // Shows that the launcher has passed on all earlier signals, and that no unread one has reached the program.
+  // Sends marker signals and expects them next, which proves that the launcher has forwarded all
+  // earlier signals and that the binary received no extra ones.
   async function assertNoOtherSignal() {
     for (const marker of ["SIGUSR2", "SIGHUP"]) {
       child.kill(marker);
@@ -80,7 +82,7 @@ async function failure(...nodeOptions) {
   return message;
 }
 
-test("the program gets the arguments and the input, and its exit code is the launcher's", deadline, async () => {
+test("forwards the arguments, stdin and exit code", deadline, async () => {
   const args = ["--help", "two words", "$HOME", ""];
   const { child, report } = await start(launcher, args);
   assert.deepEqual(report.args, args);
@@ -88,22 +90,22 @@ test("the program gets the arguments and the input, and its exit code is the lau
   assert.deepEqual(await once(child, "exit"), [7, null]);
 });
 
-test("a program that is killed gives 128 plus the number of the signal", deadline, async () => {
+test("exits with 128 plus the signal number when the binary is killed", deadline, async () => {
   const { child, report } = await start();
   process.kill(report.pid, "SIGKILL");
   assert.deepEqual(await once(child, "exit"), [137, null]);
 });
 
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"]) {
-  test(`${signal} reaches the program`, deadline, async () => {
+  test(`forwards ${signal}`, deadline, async () => {
     const { child, nextLine } = await start();
     child.kill(signal);
     assert.equal(await nextLine(), signal);
   });
 }
 
-test("Ctrl-C arrives once although npm repeats it, and a later one arrives too", deadline, async () => {
-  // The test sets the launcher's clock, so that a slow machine changes nothing.
+test("drops npm's duplicate Ctrl-C but forwards a later one", deadline, async () => {
+  // Control the launcher's clock, so that the result does not depend on the machine's speed.
   const clock = join(project, "clock");
   const preload = join(project, "clock.cjs");
   writeFileSync(preload, `performance.now = () => Number(require("fs").readFileSync(${JSON.stringify(clock)}));`);
@@ -120,11 +122,11 @@ test("Ctrl-C arrives once although npm repeats it, and a later one arrives too",
   }
 });
 
-test("SIGKILL for the launcher's process group ends the program", deadline, async () => {
+test("SIGKILL to the launcher's process group kills the binary", deadline, async () => {
   const { child, nextLine, assertNoOtherSignal } = await start();
   await assertNoOtherSignal();
   process.kill(-child.pid, "SIGKILL");
-  // The output ends when no process has it open.
+  // The output reaches EOF only once every process holding it has exited.
   assert.equal(await nextLine(), undefined);
 });
 
@@ -132,7 +134,7 @@ test("SIGKILL for the launcher's process group ends the program", deadline, asyn
 async function startInTerminal(script, env = {}) {
   const log = join(project, "signals");
   writeFileSync(log, "");
-  writeFileSync(program, RECORDER);
+  writeFileSync(binary, RECORDER);
   const terminal = spawn("python3", [TERMINAL, "sh", "-c", script, "sh", launcher, log], {
     stdio: ["pipe", "ignore", "inherit"],
     env: { ...process.env, ...env },
@@ -140,8 +142,8 @@ async function startInTerminal(script, env = {}) {
   pids.push(terminal.pid);
   const lines = () => readFileSync(log, "utf8").split("\n").slice(0, -1);
   while (lines().length === 0) await sleep(20);
-  const [programPid, launcherPid] = lines()[0].split(" ").map(Number);
-  pids.push(programPid, launcherPid);
+  const [binaryPid, launcherPid] = lines()[0].split(" ").map(Number);
+  pids.push(binaryPid, launcherPid);
   return {
     close: () => terminal.stdin.end(),
     hangUp: () => process.kill(launcherPid, "SIGHUP"),
@@ -167,7 +169,7 @@ test("SIGHUP only reloads, and closing the terminal sends one SIGTERM", deadline
   await terminal.assertStops(1);
 });
 
-test("the program stops if SIGHUP arrives before the terminal is closed", deadline, async () => {
+test("the binary stops if SIGHUP arrives before the terminal is closed", deadline, async () => {
   // This shell survives the hangup, so the kernel sends no second signal.
   const terminal = await startInTerminal('trap : HUP; "$@" >/dev/null 2>&1; true');
   terminal.hangUp();
@@ -176,7 +178,7 @@ test("the program stops if SIGHUP arrives before the terminal is closed", deadli
   await terminal.received("SIGTERM");
 });
 
-test("under nohup the program outlives the terminal and npm", deadline, async () => {
+test("under nohup the binary outlives the terminal and npm", deadline, async () => {
   const terminal = await startInTerminal('nohup "$@" >/dev/null; true', NPM_RUN);
   terminal.close();
   await terminal.received("SIGHUP");
@@ -189,21 +191,21 @@ for (const [name, env] of Object.entries({
   "npx with quotes": { npm_lifecycle_script: '"ringpost-server"' },
   "a longer script": { npm_lifecycle_script: "tsc && A='b c' exec ./node_modules/.bin/ringpost-server serve" },
 })) {
-  test(`the program gets SIGTERM when the shell of ${name} ends`, deadline, async () => {
+  test(`sends SIGTERM when the shell of ${name} exits`, deadline, async () => {
     const { child, nextLine } = await start("/bin/sh", ["-c", '"$0"; true', launcher], env);
     child.kill("SIGTERM");
     assert.equal(await nextLine(), "SIGTERM");
   });
 }
 
-test("the program gets SIGTERM when npm is killed and its shell survives", deadline, async () => {
+test("sends SIGTERM when npm is killed and its shell survives", deadline, async () => {
   const npm = `require("child_process").spawn("sh", ["-c", '"$0"', process.argv[1]], { stdio: "inherit" })`;
   const { child, nextLine } = await start(process.execPath, ["-e", npm, launcher], NPM_RUN);
   child.kill("SIGKILL");
   assert.equal(await nextLine(), "SIGTERM");
 });
 
-test("the program outlives a script that starts it in the background", deadline, async () => {
+test("the binary outlives a script that starts it in the background", deadline, async () => {
   const env = { ...NPM_RUN, npm_lifecycle_script: "ringpost-server serve & sleep 1" };
   const terminal = await startInTerminal('setsid "$@" & wait', env);
   terminal.close();
@@ -211,7 +213,7 @@ test("the program outlives a script that starts it in the background", deadline,
 });
 
 for (const script of ["./start-ringpost.sh", "./ringpost-server.sh", "sh up.sh ringpost-server"]) {
-  test(`the program outlives \`${script}\`, which may have detached it`, deadline, async () => {
+  test(`the binary outlives \`${script}\`, which may have detached it`, deadline, async () => {
     const env = { npm_lifecycle_script: script };
     const { child, report, nextLine } = await start("/bin/sh", ["-c", '"$0"; true', launcher], env);
     child.kill("SIGKILL");
@@ -221,17 +223,17 @@ for (const script of ["./start-ringpost.sh", "./ringpost-server.sh", "sh up.sh r
   });
 }
 
-test("on another platform the error says what to do", deadline, async () => {
+test("suggests alternatives on an unsupported platform", deadline, async () => {
   const windows = 'data:text/javascript,Object.defineProperty(process, "platform", { value: "win32" })';
-  assert.match(await failure("--import", windows), /^ringpost-server: there is no program for win32-.*WSL/s);
+  assert.match(await failure("--import", windows), /^ringpost-server: no binary is available for win32-.*WSL/s);
 });
 
-test("without the optional dependency the error names it", deadline, async () => {
-  rmSync(dirname(program), { recursive: true });
+test("names the missing optional dependency", deadline, async () => {
+  rmSync(dirname(binary), { recursive: true });
   assert.match(await failure(), new RegExp(`^ringpost-server: .*${PLATFORM_PACKAGE}@.*--include=optional`, "s"));
 });
 
-test("a program that cannot run gives one line with the reason", deadline, async () => {
-  chmodSync(program, 0o644);
-  assert.match(await failure(), /^ringpost-server: cannot run the program: .*EACCES\n$/);
+test("prints a one-line error if the binary cannot run", deadline, async () => {
+  chmodSync(binary, 0o644);
+  assert.match(await failure(), /^ringpost-server: cannot run the binary: .*EACCES\n$/);
 });

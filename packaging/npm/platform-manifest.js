@@ -1,4 +1,7 @@
-// Prints the package.json of the package with the program. Arguments: Node's names of the system and the processor.
+// Prints the package.json for the package that contains one platform's binary.
+//
+// Usage: `node platform-manifest.js OS CPU`, with values from `process.platform` and
+// `process.arch`.
 
 import { readFileSync } from "node:fs";
 
@@ -7,13 +10,13 @@ const { name, version, license, repository } = JSON.parse(readFileSync(new URL("
 const manifest = {
   name: `${name}-${os}-${cpu}`,
   version,
-  description: `The program of ${name} for ${os} on ${cpu}`,
+  description: `The ${name} binary for ${os} on ${cpu}`,
   license,
   repository,
-  // There is no `libc`, because the program for Linux is static.
+  // `libc` is omitted because the Linux binary is statically linked.
   os: [os],
   cpu: [cpu],
-  // Yarn would keep the package in a zip file, from which no program can run.
+  // Otherwise Yarn keeps the package in a zip file, from which the binary cannot be executed.
   preferUnplugged: true,
 };
 console.log(JSON.stringify(manifest, null, 2));

@@ -1,4 +1,7 @@
-"""The command `ringpost-server`, a second name of `ringpost`: `uvx` runs the command that has the package's name."""
+"""The `ringpost-server` command, an alias for `ringpost`.
+
+It exists because `uvx` runs the command that has the same name as the package.
+"""
 
 import os
 import sys
@@ -6,10 +9,11 @@ from importlib.metadata import files
 
 
 def main() -> None:
-    """Replaces this process with the program, which thus gets its signals and gives its exit code."""
-    # PATH may have another `ringpost`, or none. The installer has recorded where it put ours.
-    program = next(str(file.locate()) for file in files("ringpost-server") if file.name == "ringpost")
+    """Execs the binary, so that signals and the exit code need no forwarding."""
+    # PATH may contain a different `ringpost`, or none, so use the location that the installer
+    # recorded.
+    binary = next(str(file.locate()) for file in files("ringpost-server") if file.name == "ringpost")
     try:
-        os.execv(program, [program, *sys.argv[1:]])
+        os.execv(binary, [binary, *sys.argv[1:]])
     except OSError as error:
-        sys.exit(f"ringpost-server: cannot run {program}: {error.strerror}")
+        sys.exit(f"ringpost-server: cannot run {binary}: {error.strerror}")
