@@ -1,4 +1,4 @@
-"""Three node processes on this machine. In production, systemd or Kubernetes does this."""
+"""Runs a local three-node cluster. In production, use systemd or Kubernetes instead."""
 
 import asyncio
 import base64
@@ -13,13 +13,13 @@ from ringpost import AsyncBackend
 HERE = Path(__file__).resolve().parent
 SECRETS = ["jwt-secret", "api-key", "webhook-secret", "cluster-secret"]
 START_TIMEOUT_S = 60
-# Long enough to see that the desk works without the node.
+# Long enough to show that the desk keeps working without the node.
 RESTART_AFTER_S = 30
 
 
 @dataclass
 class Node:
-    """A node takes free ports at its first start, and keeps them."""
+    """A node process. It binds free ports on its first start, and reuses them on restart."""
 
     id: str
     listen: str = "127.0.0.1:0"
@@ -29,7 +29,7 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, program: Path, directory: Path, backend_url: str, origins: list[str]):
+    def __init__(self, binary: Path, directory: Path, backend_url: str, origins: list[str]):
         self.nodes = [Node("n1"), Node("n2"), Node("n3")]
         self.directory = directory
         self.secrets = {name: base64.b64encode(secrets.token_bytes(32)).decode() for name in SECRETS}
@@ -37,7 +37,7 @@ class Cluster:
             (directory / name).touch(mode=0o600)
             (directory / name).write_text(secret)
         self.command = [
-            program,
+            binary,
             "serve",
             f"--config={HERE / 'node.toml'}",
             f"--access={HERE / 'access.toml'}",
@@ -50,14 +50,14 @@ class Cluster:
         for node in self.nodes:
             await self._spawn(node)
         for node in self.nodes:
-            await asyncio.wait_for(self._knows_all(node), START_TIMEOUT_S)
+            await asyncio.wait_for(self._wait_for_members(node), START_TIMEOUT_S)
 
     async def supervise(self):
-        """Starts nodes again when they end. Never returns."""
+        """Restarts nodes when they exit. Never returns."""
         await asyncio.gather(*map(self._keep_running, self.nodes))
 
     async def stop(self):
-        # The data is thrown away, so there is nothing to drain.
+        # The data is temporary, so there is no need to drain.
         running = [node.process for node in self.nodes if node.process and node.process.returncode is None]
         for process in running:
             process.kill()
@@ -75,11 +75,11 @@ class Cluster:
                 *self.command,
                 *flags,
                 cwd=self.directory,
-                # These variables would beat node.toml.
+                # RINGPOST_* variables would override node.toml.
                 env={name: value for name, value in os.environ.items() if not name.startswith("RINGPOST_")},
                 stdout=asyncio.subprocess.PIPE,
                 stderr=stderr,
-                # Ctrl-C reaches only this script, which stops the backend first.
+                # Keep Ctrl-C from reaching the nodes, so that the backend can stop first.
                 start_new_session=True,
             )
         line = await asyncio.wait_for(node.process.stdout.readline(), START_TIMEOUT_S)
@@ -90,7 +90,7 @@ class Cluster:
         node.listen, node.peer, node.admin = ready["url"].removeprefix("ws://"), ready["peer"], ready["admin"]
         print(f"{node.id} is up: dashboard http://{node.admin}  to crash it: kill -9 {node.process.pid}")
 
-    async def _knows_all(self, node: Node):
+    async def _wait_for_members(self, node: Node):
         async with AsyncBackend(f"http://{node.admin}", api_key=self.secrets["api-key"]) as api:
             while len((await api.cluster())["members"]) < len(self.nodes):
                 await asyncio.sleep(0.1)
@@ -98,6 +98,6 @@ class Cluster:
     async def _keep_running(self, node: Node):
         while True:
             await node.process.wait()
-            print(f"{node.id} is down, and starts again in {RESTART_AFTER_S} s")
+            print(f"{node.id} is down; restarting in {RESTART_AFTER_S} s")
             await asyncio.sleep(RESTART_AFTER_S)
             await self._spawn(node)

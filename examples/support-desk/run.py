@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Starts the support desk on this machine: three nodes, the backend and its page. Ctrl-C ends all of it."""
+"""Runs the support desk locally: three nodes, the backend and the web app. Press Ctrl-C to stop."""
 
 import argparse
 import asyncio
@@ -21,7 +21,7 @@ ROLES = {"alice": "customer", "carol": "customer", "bob": "agent"}
 
 
 def run(*command, hint: str) -> str:
-    """Returns the output of a command, or exits with a hint."""
+    """Runs a command and returns its output. On failure, exits with `hint`."""
     try:
         return subprocess.check_output(command, cwd=REPOSITORY, text=True)
     except (OSError, subprocess.CalledProcessError) as error:
@@ -29,7 +29,7 @@ def run(*command, hint: str) -> str:
 
 
 def ensure_packages():
-    """Starts this script again in a virtual environment, unless this Python has the packages."""
+    """Re-executes this script in a virtual environment if its dependencies are missing."""
     try:
         from aiohttp.web import AppKey  # noqa: F401
         from ringpost import AsyncBackend  # noqa: F401
@@ -46,14 +46,14 @@ def ensure_packages():
 
 
 def build_ringpost() -> Path:
-    print("Building Ringpost. The first time this takes some minutes.")
-    hint = "You need Rust 1.88 or later, or a built program: --ringpost FILE"
+    print("Building Ringpost. The first build takes a few minutes.")
+    hint = "You need Rust 1.88 or later, or a prebuilt binary: --ringpost FILE"
     output = run("cargo", "build", "--release", "--locked", "--message-format=json-render-diagnostics", hint=hint)
     return next(Path(built["executable"]) for built in map(json.loads, output.splitlines()) if built.get("executable"))
 
 
-async def serve(program: Path, listener: socket.socket, directory: Path):
-    # These imports need ensure_packages().
+async def serve(binary: Path, listener: socket.socket, directory: Path):
+    # These imports work only after ensure_packages().
     from aiohttp import web
     from backend.app import Settings, create_app
     from backend.login import Account
@@ -62,14 +62,15 @@ async def serve(program: Path, listener: socket.socket, directory: Path):
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
 
-    # A browser keeps the cookies of these two names apart, so it can be a customer and an agent at once.
+    # Browsers keep separate cookies for these two hosts, so one browser can be logged in as both a
+    # customer and an agent.
     port = listener.getsockname()[1]
     urls = {"customer": f"http://127.0.0.1:{port}", "agent": f"http://localhost:{port}"}
     origins = list(urls.values())
     passwords = {name: secrets.token_hex(6) for name in ROLES}
 
     async with contextlib.AsyncExitStack() as cleanup:
-        cluster = Cluster(program, directory, backend_url=urls["customer"], origins=origins)
+        cluster = Cluster(binary, directory, backend_url=urls["customer"], origins=origins)
         cleanup.push_async_callback(cluster.stop)
         await cluster.start()
 
@@ -91,17 +92,17 @@ async def serve(program: Path, listener: socket.socket, directory: Path):
         print(f"Logs, data and the dashboard's api-key are in {directory}\n")
         for name, role in ROLES.items():
             print(f"{role:9} {urls[role]}  user {name:6} password {passwords[name]}")
-        print("\nReady. Push notifications appear below. Ctrl-C ends everything.")
+        print("\nReady. Push notifications appear below. Press Ctrl-C to stop.")
         await cluster.supervise()
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--port", type=int, default=8090, help="of the page; 0 takes a free one (default: 8090)")
-    parser.add_argument("--ringpost", type=Path, metavar="FILE", help="the program (default: build it with cargo)")
+    parser.add_argument("--port", type=int, default=8090, help="HTTP port, or 0 for any free port (default: 8090)")
+    parser.add_argument("--ringpost", type=Path, metavar="FILE", help="path to the binary (default: build with cargo)")
     arguments = parser.parse_args()
     if arguments.ringpost and not arguments.ringpost.is_file():
-        parser.error(f"there is no file {arguments.ringpost}")
+        parser.error(f"no such file: {arguments.ringpost}")
     if sys.version_info < (3, 10):
         sys.exit("You need Python 3.10 or later.")
     sys.stdout.reconfigure(line_buffering=True)
@@ -110,9 +111,9 @@ def main():
         listener = socket.create_server(("127.0.0.1", arguments.port))
     except OSError as error:
         sys.exit(f"{error.strerror}\nChoose another port with --port.")
-    program = (arguments.ringpost or build_ringpost()).resolve()
+    binary = (arguments.ringpost or build_ringpost()).resolve()
     with tempfile.TemporaryDirectory(prefix="support-desk-") as directory:
-        asyncio.run(serve(program, listener, Path(directory)))
+        asyncio.run(serve(binary, listener, Path(directory)))
 
 
 if __name__ == "__main__":

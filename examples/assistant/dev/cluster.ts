@@ -1,4 +1,5 @@
-// Three node processes on this machine, which end with this process. In production, systemd or Kubernetes runs them.
+// Runs a local three-node cluster that exits with this process. In production, use systemd or
+// Kubernetes instead.
 
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
@@ -9,40 +10,41 @@ import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
 
 /**
- * Long enough for the longest answer to end without the node. The test needs that: a node that takes its rooms back
- * begins their timeouts anew, and the slow tool would not outlast one.
+ * Long enough for the longest response to finish while the node is down. The test relies on this: a
+ * returning node restarts the timeouts in the rooms it takes back, so the slow tool would no longer
+ * outlast one.
  */
 const RESTART_AFTER_S = 120;
 
-/** A node takes free ports at its first start, and keeps them. */
+/** A node process. It binds free ports on its first start, and reuses them on restart. */
 type Node = { id: string; listen: string; peer: string; admin: string; process?: ChildProcess };
 
-function findProgram(): string {
-  // npm runs its scripts in this package. INIT_CWD is where the user has typed the command.
+function findBinary(): string {
+  // npm runs scripts in the package directory. INIT_CWD is where the user ran the command.
   if (process.env.RINGPOST_BIN) return resolve(process.env.INIT_CWD ?? "", process.env.RINGPOST_BIN);
-  console.log("Building Ringpost. The first time this takes some minutes.");
+  console.log("Building Ringpost. The first build takes a few minutes.");
   try {
     const flags = ["build", "--release", "--locked", "--message-format=json-render-diagnostics"];
     const output = execFileSync("cargo", flags, { stdio: ["ignore", "pipe", "inherit"], maxBuffer: Infinity });
     return String(output).trim().split("\n").map((line) => JSON.parse(line).executable).find(Boolean);
   } catch {
-    throw new Error("The build has failed. You need Rust 1.88 or later, or the path of the program in RINGPOST_BIN.");
+    throw new Error("The build failed. Install Rust 1.88 or later, or set RINGPOST_BIN to a prebuilt binary.");
   }
 }
 
-/** Starts the nodes with these further flags, and returns their addresses and secrets. */
+/** Starts the nodes with the given extra flags, and returns their URLs and secrets. */
 export async function startCluster(flags: string[]) {
-  const program = findProgram();
+  const binary = findBinary();
   const directory = mkdtempSync(join(tmpdir(), "ringpost-assistant-"));
   const free = "127.0.0.1:0";
   const nodes: Node[] = ["n1", "n2", "n3"].map((id) => ({ id, listen: free, peer: free, admin: free }));
   process.on("exit", () => {
-    // The data is thrown away, so there is nothing to drain.
+    // The data is temporary, so there is no need to drain.
     for (const node of nodes) node.process?.kill("SIGKILL");
     rmSync(directory, { recursive: true, force: true, maxRetries: 10 });
   });
 
-  function makeSecret(file: string) {
+  function createSecret(file: string) {
     const secret = randomBytes(32).toString("base64");
     writeFileSync(join(directory, file), secret, { mode: 0o600 });
     return secret;
@@ -50,12 +52,12 @@ export async function startCluster(flags: string[]) {
 
   async function start(node: Node) {
     const seeds = nodes.filter((other) => other.process).map((other) => other.peer);
-    const own = [`--id=${node.id}`, `--data-dir=${node.id}`, `--config=${import.meta.dirname}/node.toml`];
+    const nodeFlags = [`--id=${node.id}`, `--data-dir=${node.id}`, `--config=${import.meta.dirname}/node.toml`];
     const addresses = [`--listen=${node.listen}`, `--peer-listen=${node.peer}`, `--admin-listen=${node.admin}`];
     if (seeds.length > 0) addresses.push(`--seeds=${seeds}`);
-    // Variables named RINGPOST_… would beat node.toml.
+    // Pass only PATH, because RINGPOST_* variables would override node.toml.
     const env = { PATH: process.env.PATH };
-    const child = spawn(program, ["serve", ...own, ...addresses, ...flags], { cwd: directory, env });
+    const child = spawn(binary, ["serve", ...nodeFlags, ...addresses, ...flags], { cwd: directory, env });
     await once(child, "spawn");
     node.process = child;
     const log = join(directory, `${node.id}.log`);
@@ -67,13 +69,13 @@ export async function startCluster(flags: string[]) {
     Object.assign(node, { listen: new URL(url).host, peer, admin });
     console.log(`${node.id} is up: dashboard http://${admin}  to crash it: kill -9 ${child.pid}`);
     child.on("exit", () => {
-      console.log(`${node.id} is down, and starts again in ${RESTART_AFTER_S} s`);
+      console.log(`${node.id} is down; restarting in ${RESTART_AFTER_S} s`);
       setTimeout(start, RESTART_AFTER_S * 1000, node);
     });
   }
 
   const files = ["api-key", "jwt-secret", "webhook-secret", "cluster-secret"];
-  const [apiKey, jwtSecret, webhookSecret] = files.map(makeSecret);
+  const [apiKey, jwtSecret, webhookSecret] = files.map(createSecret);
   for (const node of nodes) await start(node);
   console.log(`Logs, data and the dashboard's api-key are in ${directory}`);
   return {

@@ -1,4 +1,4 @@
-// Starts everything on this machine: three nodes, the backend, and Vite for the page. Ctrl-C ends all of it.
+// Runs the example locally: three nodes, the backend, and Vite for the frontend.
 
 import { once } from "node:events";
 import { createServer } from "node:http";
@@ -18,7 +18,8 @@ async function start() {
   const server = createServer().listen(Number(process.env.PORT ?? 8091), "127.0.0.1");
   await once(server, "listening");
   const { port } = server.address() as AddressInfo;
-  // A browser keeps the cookies of these two names apart, so it can be a customer and an agent at once.
+  // Browsers keep separate cookies for these two hosts, so one browser can be logged in as both a
+  // customer and an agent.
   const origins = { customer: `http://127.0.0.1:${port}`, agent: `http://localhost:${port}` };
 
   const { adminUrls, apiKey, ...settings } = await startCluster([
@@ -39,11 +40,11 @@ async function start() {
   for (const [key, { user, role }] of accounts) {
     console.log(`  ${user.padEnd(6)} ${role.padEnd(9)} ${origins[role]}/api/login/${key}`);
   }
-  console.log("\nReady. Push notifications appear below. Ctrl-C ends everything.");
+  console.log("\nReady. Push notifications appear below. Press Ctrl-C to stop.");
 }
 
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit());
 await start().catch((error) => {
-  console.error(error.code === "EADDRINUSE" ? `${error.message}. Choose another with PORT.` : error.message);
+  console.error(error.code === "EADDRINUSE" ? `${error.message}. Set PORT to use another port.` : error.message);
   process.exit(1);
 });

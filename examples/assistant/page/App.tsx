@@ -7,7 +7,10 @@ import { ChatList } from "./ChatList.tsx";
 import { Header } from "./Header.tsx";
 import { Welcome } from "./Welcome.tsx";
 
-/** Returns the room in the address, which a reload keeps. Without one, a customer gets the name for a new chat. */
+/**
+ * Returns the room from the URL fragment, which survives a reload. If there is none, generates a
+ * new chat name for a customer.
+ */
 function currentRoom({ user, role }: Account) {
   if (!location.hash && role === "customer") history.replaceState(null, "", `#chat:${generateId()}:${user}`);
   return decodeURIComponent(location.hash.slice(1));
@@ -16,9 +19,9 @@ function currentRoom({ user, role }: Account) {
 export function App({ account }: { account: Account }) {
   const [room, setRoom] = useState(() => currentRoom(account));
   useEffect(() => {
-    const follow = () => setRoom(currentRoom(account));
-    addEventListener("hashchange", follow);
-    return () => removeEventListener("hashchange", follow);
+    const onHashChange = () => setRoom(currentRoom(account));
+    addEventListener("hashchange", onHashChange);
+    return () => removeEventListener("hashchange", onHashChange);
   }, [account]);
 
   return (
@@ -29,7 +32,7 @@ export function App({ account }: { account: Account }) {
         {room ? (
           <Chat key={room} room={room} account={account} />
         ) : (
-          <Welcome title="Your inbox" text="A chat appears in your list when the assistant hands it over." />
+          <Welcome title="Your inbox" text="Chats appear here when the assistant hands them off to you." />
         )}
       </main>
     </>

@@ -17,7 +17,8 @@ export function Chat({ room, account }: { room: string; account: Account }) {
     sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
     throttle: 100,
   });
-  // Brings in what this page has not asked for: the history, the turns of other devices, and a person's replies.
+  // Syncs what this tab did not request itself: history, turns from other devices and agent
+  // replies.
   const conversation = useRoomSync(chat, transport);
 
   const { scrollRef, contentRef, isAtBottom, scrollToBottom } = useStickToBottom({
@@ -34,7 +35,7 @@ export function Chat({ room, account }: { room: string; account: Account }) {
   const canRetry = isCustomer && !isBusy && (chat.error || (lastState && !isHandedOver));
 
   function send(text: string) {
-    // An agent writes straight to the room. Without a connection the reply waits in `unsent`.
+    // Agents write directly to the room. While offline, their replies wait in `unsent`.
     if (isCustomer) chat.sendMessage({ text });
     else conversation.send(text);
     scrollToBottom();
@@ -48,7 +49,7 @@ export function Chat({ room, account }: { room: string; account: Account }) {
         )}
         <div className="column" ref={contentRef}>
           {conversation.hasOlder && <button onClick={conversation.loadOlder}>Show earlier messages</button>}
-          {/* While the log is busy a screen reader waits, and does not read out each token. */}
+          {/* aria-busy stops screen readers from announcing every token. */}
           <div role="log" aria-label="Messages" aria-busy={isBusy}>
             {chat.messages.map((message) => (
               <Message
@@ -75,7 +76,7 @@ export function Chat({ room, account }: { room: string; account: Account }) {
       </div>
       <div className="column bottom">
         {last && !isAtBottom && (
-          <button className="round latest" aria-label="Go to the end" onClick={() => scrollToBottom("instant")}>
+          <button className="round latest" aria-label="Scroll to bottom" onClick={() => scrollToBottom("instant")}>
             <ArrowDown />
           </button>
         )}

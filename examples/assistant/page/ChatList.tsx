@@ -6,7 +6,7 @@ import type { Account } from "../server/login.ts";
 
 const previewOf = (body: unknown) => textOf(body).slice(0, 100).replace(/[#*`|]/g, "");
 
-/** A sidebar. On a phone it is a popover, for which the browser handles Escape and the focus. */
+/** The sidebar. On phones it is a popover, so the browser handles Escape and focus. */
 export function ChatList({ account, current }: { account: Account; current: string }) {
   const { rooms, status } = useConversations();
   return (
@@ -20,7 +20,7 @@ export function ChatList({ account, current }: { account: Account; current: stri
             <a href={`#${room}`} aria-current={room === current && "page"}>
               <strong>{data.title}</strong>
               <small>{last?.state === "open" ? "Answering…" : previewOf(last?.body)}</small>
-              {unread > 0 && <span className="badge">{unread}<span className="spoken"> unread</span></span>}
+              {unread > 0 && <span className="badge">{unread}<span className="sr-only"> unread</span></span>}
             </a>
           </li>
         ))}

@@ -4,7 +4,7 @@ import { type KeyboardEvent, useState } from "react";
 interface Props {
   placeholder: string;
   onSend: (text: string) => void;
-  /** Given while an answer is under way. */
+  /** Set while a response is in progress. */
   onStop?: () => void;
   onTyping?: (isTyping: boolean) => void;
 }
@@ -25,7 +25,7 @@ export function Composer({ placeholder, onSend, onStop, onTyping }: Props) {
   }
 
   function onKeyDown(event: KeyboardEvent) {
-    // In an input method, such as that for Japanese, these keys choose or drop a word.
+    // During IME composition, as for Japanese, Enter and Escape confirm or cancel a word.
     if (event.nativeEvent.isComposing) return;
     if (event.key === "Escape") onStop?.();
     if (event.key === "Enter" && !event.shiftKey) {

@@ -2,7 +2,8 @@ import { Headset, Menu, WifiOff } from "lucide-react";
 import { useConversations } from "ringpost/react";
 
 export function Header({ room }: { room: string }) {
-  // The list changes with each piece of an answer. In a parent of Chat, this hook would redraw the chat as often.
+  // The room list updates on every chunk of a response. Calling this hook in a parent of `Chat`
+  // would re-render the chat just as often.
   const { rooms, unread, status, error } = useConversations();
   const data = rooms.find((conversation) => conversation.room === room)?.data;
   return (

@@ -22,12 +22,12 @@ interface Props {
 }
 
 export const Message = memo(({ message, user, isLast, onApproval }: Props) => {
-  const isAnswer = message.role === "assistant";
-  const { from = isAnswer ? "assistant" : user, state, askedBy } = originOf(message) ?? {};
+  const isAssistant = message.role === "assistant";
+  const { from = isAssistant ? "assistant" : user, state, askedBy } = originOf(message) ?? {};
   const isOwn = from === user;
 
   const parts = message.parts.map((part, index) => {
-    if (part.type === "text" && isAnswer) return <Markdown key={index} text={part.text} />;
+    if (part.type === "text" && isAssistant) return <Markdown key={index} text={part.text} />;
     if (part.type === "text") return <p key={index}>{part.text}</p>;
     if (part.type === "reasoning") return <details key={index}><summary>Reasoning</summary>{part.text}</details>;
     if (!isStaticToolUIPart(part)) return null;
@@ -39,7 +39,7 @@ export const Message = memo(({ message, user, isLast, onApproval }: Props) => {
     <article className={isOwn ? "own" : "other"} aria-label={isOwn ? "You" : from}>
       {!isOwn && (
         <div className="sender name" aria-hidden>
-          {isAnswer ? <span className="logo" /> : <span className="avatar">{from[0]}</span>} {from}
+          {isAssistant ? <span className="logo" /> : <span className="avatar">{from[0]}</span>} {from}
         </div>
       )}
       {parts}

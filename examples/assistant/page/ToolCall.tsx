@@ -5,7 +5,7 @@ import type { Tools } from "../server/tools.ts";
 
 type Part = ToolUIPart<Tools>;
 
-/** The input is incomplete while the model writes it. */
+/** Returns the icon and labels for a tool call. `input` is partial while it is streaming. */
 function describe({ type, input }: Part) {
   switch (type) {
     case "tool-searchTrains":
@@ -34,9 +34,9 @@ function statusOf(part: Part, isOpen: boolean) {
 
 interface Props {
   part: Part;
-  /** Whether the answer is still under way. */
+  /** Whether the response is still in progress. */
   isOpen: boolean;
-  /** `null` if it is not for this user to decide, or the chat has moved on. */
+  /** `null` if this user cannot approve the call, or if the chat has moved on. */
   onApproval: ChatAddToolApproveResponseFunction | null;
 }
 

@@ -1,4 +1,4 @@
-// All routes of the backend. It has no database: Ringpost keeps the chats.
+// The backend's HTTP routes. There is no database, because Ringpost stores the chats.
 
 import type { LanguageModel } from "ai";
 import { Hono } from "hono";
@@ -7,7 +7,7 @@ import { csrf } from "hono/csrf";
 import { HTTPException } from "hono/http-exception";
 import { type Backend, signToken, verifyEvents } from "ringpost/backend";
 
-import { takeTurn } from "./chat.ts";
+import { handleTurn } from "./chat.ts";
 import { type Account, accountOf, logIn } from "./login.ts";
 import { push } from "./push.ts";
 
@@ -16,7 +16,7 @@ export type Session = Account & { clientUrls: string[] };
 interface Settings {
   ringpost: Backend;
   model: LanguageModel;
-  /** Where pages reach the nodes. */
+  /** Node URLs for browsers. */
   clientUrls: string[];
   jwtSecret: string;
   webhookSecret: string;
@@ -29,14 +29,15 @@ export function createApp({ ringpost, model, clientUrls, jwtSecret, webhookSecre
   app.get("/api/login/:key", (context) => logIn(context, context.req.param("key")));
   app.get("/api/session", (context) => context.json({ ...accountOf(context), clientUrls } satisfies Session));
 
-  // The token has no rights: they come from memberships. It cannot be taken back, so it is short-lived.
+  // The token grants no permissions: those come from room memberships. Tokens cannot be revoked, so
+  // keep them short-lived.
   app.post("/api/token", async (context) => {
     return context.text(await signToken({ sub: accountOf(context).user }, jwtSecret, { expiresInS: 300 }));
   });
 
   app.post("/api/chat", async (context) => {
     const { user } = accountOf(context);
-    return takeTurn(ringpost, model, user, await context.req.json().catch(() => undefined));
+    return handleTurn(ringpost, model, user, await context.req.json().catch(() => undefined));
   });
 
   app.post("/hooks/events", async (context) => {

@@ -1,4 +1,5 @@
-// One turn of a chat. The answer goes into a room, not into the response, so it does not depend on the page.
+// Handles one chat turn. The model's output streams into a room instead of the HTTP response, so it
+// continues even if the browser disconnects.
 
 import { convertToModelMessages, isStepCount, type LanguageModel, streamText, toUIMessageStream } from "ai";
 import { respond, textOf } from "ringpost/ai/backend";
@@ -7,31 +8,33 @@ import { z } from "zod";
 
 import { createTools } from "./tools.ts";
 
-const INSTRUCTIONS = `You are the assistant of Wayfare, a travel agency for trains. Be brief, and write Markdown.
+const INSTRUCTIONS = `You are the assistant of Wayfare, a rail travel agency. Be brief, and write Markdown.
 If the customer declines a booking, do not try it again. Hand over to a person if you cannot help.`;
 
-/** The page names a new chat `chat:RANDOM:USER`. `respond` checks the rest of the request. */
+/** The frontend names new chats `chat:RANDOM:USER`. `respond` validates the rest of the body. */
 const Turn = z.object({ id: z.string(), message: z.unknown() });
 const ownerOf = (room: string) => /^chat:\w{1,32}:(.+)$/.exec(room)?.[1];
 
-export async function takeTurn(ringpost: Backend, model: LanguageModel, user: string, body: unknown) {
+export async function handleTurn(ringpost: Backend, model: LanguageModel, user: string, body: unknown) {
   const turn = Turn.safeParse(body).data;
   if (!turn) return new Response("The request is malformed.", { status: 400 });
   const room = turn.id;
   if (ownerOf(room) !== user) return new Response("This is not your chat.", { status: 403 });
 
-  // The first question creates the chat. A membership is the right to read and write, and a repeat changes nothing.
+  // The first message creates the chat. Membership grants read and write permission, and adding an
+  // existing member has no effect.
   await ringpost.addMember(room, user);
   const { data } = await ringpost.getRoomData(room);
   if (!data.title) await ringpost.patchRoomData(room, { title: [...textOf(turn.message)].slice(0, 80).join("") });
 
-  // After the handover, the customer's messages are stored and the model keeps quiet.
+  // After the handoff to an agent, store the customer's messages without calling the model.
   if (data.agent) return respond(ringpost, { user, body });
 
   return respond(ringpost, {
     user,
     body,
-    // The messages come from the room, so a page cannot invent an answer or change what it approves.
+    // `messages` comes from the room, so a client cannot forge a response or alter what it
+    // approves.
     answer: async ({ messages, abortSignal }) => {
       const result = streamText({
         model,

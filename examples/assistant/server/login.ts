@@ -1,4 +1,5 @@
-// Replace this file with your login. Here each account has a secret link, which sets a cookie.
+// Replace this file with your own authentication. Here, each account has a secret login link that
+// sets a cookie.
 
 import { randomBytes } from "node:crypto";
 
@@ -8,13 +9,16 @@ import { HTTPException } from "hono/http-exception";
 
 export type Account = { user: string; role: "customer" | "agent" };
 
-/** The person who takes over from the assistant. */
+/** The human agent who takes over from the assistant. */
 export const AGENT = "sam";
 const COOKIE = "assistant_session";
 
 const newKey = () => randomBytes(16).toString("hex");
 
-/** By the secret of their links. No user may be named `assistant`: the model would take its words for its own. */
+/**
+ * Accounts, keyed by the secret in their login link. No user may be named `assistant`, or the model
+ * would treat that user's messages as its own.
+ */
 export const accounts = new Map<string, Account>([
   [newKey(), { user: "alice", role: "customer" }],
   [newKey(), { user: "carol", role: "customer" }],
@@ -26,7 +30,7 @@ export function logIn(context: Context, key: string) {
   return context.redirect("/");
 }
 
-/** Returns who has made a request, or ends it with 401. */
+/** Returns the account that made the request, or throws a 401 error. */
 export function accountOf(context: Context): Account {
   const account = accounts.get(getCookie(context, COOKIE) ?? "");
   if (!account) throw new HTTPException(401, { message: "To log in, open one of the links in the terminal." });

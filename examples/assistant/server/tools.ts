@@ -1,4 +1,4 @@
-// What the model can do. The trains and hotels are made up; the handover is real.
+// The model's tools. The trains and hotels are fake, but the handoff to an agent is real.
 
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -10,8 +10,11 @@ import { AGENT } from "./login.ts";
 
 export type Tools = InferUITools<ReturnType<typeof createTools>>;
 
-/** Longer than the 60 s after which a node closes a silent answer. The library keeps the answer open meanwhile. */
-const HOTELS_TAKE_MS = 65_000;
+/**
+ * Longer than the 60 s timeout for an idle open message, to show that the library keeps the
+ * response open during a slow tool call.
+ */
+const HOTEL_DELAY_MS = 65_000;
 
 export const TRAINS = [
   { train: "EC 13", leaves: "07:33", arrives: "10:50", euros: 49 },
@@ -19,7 +22,7 @@ export const TRAINS = [
   { train: "EC 21", leaves: "15:33", arrives: "18:50", euros: 58 },
 ];
 
-/** The room and the user come from the checked request, never from the model. */
+/** Creates the tools. `room` and `user` come from the validated request, never from the model. */
 export function createTools(ringpost: Backend, room: string, user: string) {
   return {
     searchTrains: tool({
@@ -28,12 +31,12 @@ export function createTools(ringpost: Backend, room: string, user: string) {
       execute: (_, { abortSignal: signal }) => sleep(900, TRAINS, { signal }),
     }),
     askHotels: tool({
-      description: "Asks the hotels along a route for free rooms. It takes about a minute.",
+      description: "Asks the hotels along a route for available rooms. It takes about a minute.",
       inputSchema: z.object({ route: z.string() }),
       execute: async (_, { abortSignal: signal }) => {
-        const began = Date.now();
-        await sleep(HOTELS_TAKE_MS, null, { signal });
-        return { available: true, tookMs: Date.now() - began };
+        const startedAt = Date.now();
+        await sleep(HOTEL_DELAY_MS, null, { signal });
+        return { available: true, tookMs: Date.now() - startedAt };
       },
     }),
     bookTrain: tool({
@@ -48,7 +51,7 @@ export function createTools(ringpost: Backend, room: string, user: string) {
       description: "Hands this chat over to a person. You get no further messages.",
       inputSchema: z.object({}),
       execute: async () => {
-        // A new member has the chat in its list at once, with all that was said.
+        // A new member immediately sees the chat and its full history.
         await ringpost.addMember(room, AGENT);
         await ringpost.patchRoomData(room, { agent: AGENT });
         return { agent: AGENT };

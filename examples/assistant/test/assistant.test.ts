@@ -12,15 +12,15 @@ const PHONE = { viewport: { width: 390, height: 844 }, isMobile: true, hasTouch:
 
 const button = (page: Page, name: string) => page.getByRole("button", { name });
 const messagesOf = (page: Page, sender: string) => page.locator(`article[aria-label="${sender}"]`);
-const answers = (page: Page) => messagesOf(page, "assistant");
+const responses = (page: Page) => messagesOf(page, "assistant");
 const sees = (page: Page, text: string) => page.locator("main").getByText(text).first().waitFor();
 const roomOf = (page: Page) => new URL(page.url()).hash.slice(1);
 const wordsOf = (texts: string[]) => texts.join(" ").replace(/[#*]/g, "").trim().split(/\s+/);
 
-/** Waits until the page is at rest, and returns the words of an answer. */
-async function wordsIn(page: Page, answer: number) {
+/** Waits for streaming to finish, and returns the words of the response at `index`. */
+async function wordsIn(page: Page, index: number) {
   await page.locator("[aria-busy=true]").first().waitFor({ state: "detached" });
-  return wordsOf(await answers(page).nth(answer).locator(".markdown > *").allTextContents());
+  return wordsOf(await responses(page).nth(index).locator(".markdown > *").allTextContents());
 }
 
 async function write(page: Page, text: string) {
@@ -34,14 +34,14 @@ async function newChat(page: Page, suggestion: string) {
   await button(page, suggestion).click();
 }
 
-test("a customer is served through a reload and a crash, on two devices, and by a person", { skip }, async (t) => {
+test("a chat survives a reload and a crash, syncs across devices, and hands off to an agent", { skip }, async (t) => {
   const example = await startExample();
   t.after(example.stop);
   const ringpost = await example.backend();
   let laptop = await example.device("alice");
   const phone = await example.device("alice", PHONE);
 
-  /** Each step builds on the one before, so the first failure ends the test. */
+  /** Runs a subtest. Each step builds on the previous one, so the first failure ends the test. */
   async function step(name: string, run: () => Promise<void>) {
     let hasPassed = false;
     await t.test(name, async () => {
@@ -52,7 +52,7 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     if (!hasPassed) assert.fail(await example.report());
   }
 
-  await step("an answer goes on when the page is reloaded and the room's owner is killed", async () => {
+  await step("a response continues after a reload and a crash of the room's owner", async () => {
     await button(laptop, "Plan a year").click();
     await sees(laptop, "Day 3:");
     const room = roomOf(laptop);
@@ -82,7 +82,7 @@ test("a customer is served through a reload and a crash, on two devices, and by 
 
   await step("Stop on the second device aborts the model's stream", async () => {
     await write(laptop, "Make it one summer");
-    await answers(phone).nth(1).getByText("Day 1:").waitFor();
+    await responses(phone).nth(1).getByText("Day 1:").waitFor();
     await phone.getByLabel("Stop").click();
     const [written, planned] = (await example.printed(/model: aborted after (\d+) of (\d+) /)).map(Number);
     assert.ok(written < planned);
@@ -107,7 +107,7 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     await phone.close();
   });
 
-  await step("a question that was not sent can be repeated, and a failed answer says so", async () => {
+  await step("an unsent message can be retried, and a failed response is reported", async () => {
     await laptop.route("**/api/chat", (route) => route.abort());
     await write(laptop, "What if the model fails?");
     await sees(laptop, "Not sent");
@@ -119,7 +119,7 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     assert.equal(await messagesOf(laptop, "You").getByText("model fails").count(), 1);
   });
 
-  await step("a customer who leaves gets a push, and finds the answer unread", async () => {
+  await step("a customer who leaves gets a push, and finds the response unread", async () => {
     await newChat(laptop, "What should I pack?");
     await sees(laptop, "Pack light");
     await laptop.close();
@@ -130,7 +130,7 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     await laptop.locator("nav .badge").waitFor({ state: "detached" });
   });
 
-  await step("nobody else can use the chat, or forge a push", async () => {
+  await step("other users cannot access the chat or forge a push", async () => {
     const carol = await example.device("carol");
     const { origin } = new URL(carol.url());
     const message = { id: "m", role: "user", parts: [{ type: "text", text: "Let me in" }] };
@@ -142,13 +142,13 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     await carol.close();
   });
 
-  await step("a person takes over and replies, and the model keeps quiet", async () => {
+  await step("an agent takes over and replies, and the model stops responding", async () => {
     const sam = await example.device("sam");
     await sam.getByText("No chats yet").waitFor();
     await write(laptop, "I want to talk to a person");
     await sam.getByRole("link", { name: "What should I pack?" }).click();
     await sees(sam, "less than they brought.");
-    await sees(sam, "need not repeat anything.");
+    await sees(sam, "have to repeat anything.");
     await write(sam, "Hello Alice, how can I help?");
     await messagesOf(laptop, "sam").getByText("Hello Alice, how can I help?").waitFor();
     await write(laptop, "May my dog come on the train?");
@@ -156,17 +156,17 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     await sam.close();
     await write(laptop, "He is small.");
     await example.printed(/push to sam .*"He is small."/);
-    assert.equal(await answers(laptop).count(), 2);
+    assert.equal(await responses(laptop).count(), 2);
   });
 
-  // Sam's push has come. So a further one for Alice, about any earlier message, has had its time.
-  await step("the customer has had one push for that chat, with the finished text, and one ticket", async () => {
+  // Sam's push has arrived, so any extra push to Alice for an earlier message would have, too.
+  await step("the customer received exactly one push, with the complete text, and one ticket", async () => {
     const push = `push to alice in room:${roomOf(laptop)}: `;
     assert.deepEqual(example.lines(push), [push + JSON.stringify(PACKING)]);
     assert.deepEqual(example.lines("booked"), ['booked for alice: "EC 15"']);
   });
 
-  await step("Ctrl-C ends the nodes and removes their data", async () => {
+  await step("Ctrl-C stops the nodes and removes their data", async () => {
     const [directory] = await example.printed(/api-key are in (.+)\n/);
     await ringpost.healthz();
     await example.stop();

@@ -9,17 +9,17 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { type BrowserContextOptions, chromium } from "playwright-core";
 import { createBackend } from "ringpost/backend";
 
-/** For anything that the test waits for. It includes the slow tool, and a busy machine. */
-const PATIENCE_MS = 120_000;
+/** Timeout for every wait. It allows for the slow tool and a busy machine. */
+const TIMEOUT_MS = 120_000;
 
 const browsers = (process.env.PATH ?? "")
   .split(":")
   .flatMap((folder) => ["chromium", "chromium-browser", "google-chrome"].map((name) => join(folder, name)));
 const executablePath = process.env.RINGPOST_CHROMIUM ?? browsers.find(existsSync);
 
-/** Why the test cannot run here, or `false`. */
+/** The reason to skip the test on this machine, or `false`. */
 export const skip =
-  (!process.env.RINGPOST_BIN && "no program: set RINGPOST_BIN") ||
+  (!process.env.RINGPOST_BIN && "no binary: set RINGPOST_BIN") ||
   (!executablePath && "no Chromium found: install it, or set RINGPOST_CHROMIUM");
 if (skip && process.env.RINGPOST_INSIST === "1") throw new Error(`this test must not be skipped: ${skip}`);
 
@@ -30,12 +30,12 @@ export async function startExample(environment: Record<string, string> = {}) {
   const ended = once(child, "close");
   let output = "";
   for (const stream of [child.stdout, child.stderr]) stream.setEncoding("utf8").on("data", (text) => (output += text));
-  /** The exceptions and the logged errors of all pages. */
+  /** Uncaught exceptions and console errors from all pages. */
   const errors: string[] = [];
 
-  /** Waits until the terminal shows a pattern, and returns its groups. */
+  /** Waits until the output matches `pattern`, and returns its capture groups. */
   async function printed(pattern: RegExp) {
-    const deadline = Date.now() + PATIENCE_MS;
+    const deadline = Date.now() + TIMEOUT_MS;
     while (!pattern.test(output)) {
       if (child.exitCode !== null || Date.now() > deadline) throw new Error(`no ${pattern} in:\n${output}`);
       await sleep(20);
@@ -43,14 +43,14 @@ export async function startExample(environment: Record<string, string> = {}) {
     return pattern.exec(output)!.slice(1);
   }
 
-  /** Returns a page with cookies of its own, on which this user has logged in. */
+  /** Opens a page with its own cookies, logged in as `user`. */
   async function device(user: string, options: BrowserContextOptions = {}) {
     const [link] = await printed(new RegExp(`${user} +\\w+ +(http\\S+)\\n`));
     const page = await browser.newPage({ viewport: { width: 1440, height: 900 }, reducedMotion: "reduce", ...options });
-    page.setDefaultTimeout(PATIENCE_MS);
+    page.setDefaultTimeout(TIMEOUT_MS);
     page.on("pageerror", (error) => errors.push(String(error.stack)));
     page.on("console", (message) => {
-      // Chromium logs each attempt to reach a dead node. A page cannot prevent that.
+      // Chromium logs every failed connection to a dead node, and a page cannot suppress that.
       const isNetwork = /net::ERR_|^WebSocket connection to \S+ failed/.test(message.text());
       if (message.type() === "error" && !isNetwork) errors.push(`${message.text()} ${message.location().url}`);
     });
@@ -70,13 +70,13 @@ export async function startExample(environment: Record<string, string> = {}) {
     await ended;
   }
 
-  /** Returns the terminal, the errors, and the end of each page, to explain a failure. */
+  /** Returns the output, the errors and the tail of each page, for diagnosing a failure. */
   async function report() {
     const pages = browser.contexts().flatMap((context) => context.pages());
     const texts = await Promise.all(pages.map(async (page) => (await page.locator("body").ariaSnapshot()).slice(-900)));
     return [output, ...errors, ...texts].join("\n\n");
   }
 
-  const lines = (beginning: string) => output.split("\n").filter((line) => line.startsWith(beginning));
+  const lines = (prefix: string) => output.split("\n").filter((line) => line.startsWith(prefix));
   return { printed, lines, device, backend, errors, report, stop };
 }

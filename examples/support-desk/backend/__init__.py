@@ -1,1 +1,1 @@
-"""The backend of the support desk. Begin with app.py."""
+"""The support desk backend. Start reading at app.py."""

@@ -1,4 +1,4 @@
-"""The routes of the backend. It holds no WebSocket: browsers connect to the nodes."""
+"""HTTP routes. The backend holds no WebSockets, because browsers connect directly to the nodes."""
 
 import logging
 from dataclasses import dataclass
@@ -18,13 +18,13 @@ TICKET = r"/api/tickets/{room:ticket:[^/]+}"
 
 @dataclass(frozen=True, repr=False)
 class Settings:
-    origins: list[str]  # of the page
-    client_urls: list[str]  # of the nodes, for browsers
-    admin_urls: list[str]  # of the nodes, for this backend
+    origins: list[str]  # origins that serve the web app
+    client_urls: list[str]  # node URLs for browsers
+    admin_urls: list[str]  # node URLs for this backend
     api_key: str
     jwt_secret: str
     webhook_secret: str
-    client_directory: Path  # the files of Ringpost's JavaScript client
+    client_directory: Path  # source directory of the JavaScript client
 
 
 def create_app(settings: Settings, accounts: dict[str, Account]) -> web.Application:
@@ -39,7 +39,7 @@ def create_app(settings: Settings, accounts: dict[str, Account]) -> web.Applicat
             yield
             await assistant.stop()
 
-    app = web.Application(middlewares=[protect_browsers(settings), report_outages])
+    app = web.Application(middlewares=[browser_security(settings), report_outages])
     app.cleanup_ctx.append(lifetime)
     app.router.add_post("/api/login", login.log_in)
     app.router.add_post("/api/logout", login.log_out)
@@ -60,9 +60,9 @@ async def index(_):
     return web.FileResponse(PAGE / "index.html")
 
 
-def protect_browsers(settings: Settings):
-    """Keeps other sites from using the session cookie, and the page from loading anything of other sites."""
-    # The client asks a node over HTTP where its user belongs, and then opens the WebSocket.
+def browser_security(settings: Settings):
+    """Returns middleware that blocks cross-site requests and sets a Content Security Policy."""
+    # Allow both schemes: the client looks up its user's node over HTTP, then opens a WebSocket.
     nodes = " ".join(f"{url} {url.replace('ws', 'http', 1)}" for url in settings.client_urls)
     policy = f"default-src 'self'; connect-src 'self' {nodes}; base-uri 'none'; frame-ancestors 'none'"
     headers = {"Content-Security-Policy": policy, "X-Content-Type-Options": "nosniff", "Cache-Control": "no-cache"}
@@ -70,7 +70,7 @@ def protect_browsers(settings: Settings):
     @web.middleware
     async def middleware(request: web.Request, handler):
         if request.path.startswith("/api/") and request.headers.get("Origin") not in settings.origins:
-            raise web.HTTPForbidden(text="This request comes from another site.")
+            raise web.HTTPForbidden(text="Cross-site requests are not allowed.")
         response = await handler(request)
         response.headers.update(headers)
         return response
@@ -84,4 +84,4 @@ async def report_outages(request: web.Request, handler):
         return await handler(request)
     except RingpostError as error:
         logging.error("%r: %s", request.path, error)
-        raise web.HTTPServiceUnavailable(text="That did not work. Please try again later.") from error
+        raise web.HTTPServiceUnavailable(text="Something went wrong. Please try again later.") from error

@@ -1,4 +1,4 @@
-"""Streams the model's answer into a ticket, as one message that grows."""
+"""Streams the model's response into a ticket as a single open message."""
 
 import asyncio
 import logging
@@ -9,42 +9,46 @@ from ringpost.webhook_types import MessageEvent
 from . import model
 from .tickets import DESK
 
-# No account may have this name.
+# Reserved: no account may use this name.
 ASSISTANT = "assistant"
-# Answers under way for one user. Further questions get none: a model costs money.
-ANSWERS_MAX = 3
+# Maximum concurrent responses per user, to limit model costs. Further messages get no response.
+RESPONSES_MAX = 3
 CONTEXT_MESSAGES = 20
 
 
 class Assistant:
     def __init__(self, ringpost: AsyncBackend):
         self._ringpost = ringpost
-        self._askers: dict[asyncio.Task, str] = {}
+        self._user_by_task: dict[asyncio.Task, str] = {}
 
-    def hear(self, event: MessageEvent):
-        """Gets a `message` event. Returns at once, because the ticket's next events wait for the webhook's answer."""
+    def on_message(self, event: MessageEvent):
+        """Starts a response to a `message` event.
+
+        This returns immediately, because the ticket's next events are not delivered until the
+        webhook responds.
+        """
         user = event["from"]
         if user in (ASSISTANT, DESK) or event.get("state") == "deleted":
             return
-        if list(self._askers.values()).count(user) < ANSWERS_MAX:
-            task = asyncio.create_task(self._answer(event))
-            self._askers[task] = user
-            task.add_done_callback(self._askers.pop)
+        if list(self._user_by_task.values()).count(user) < RESPONSES_MAX:
+            task = asyncio.create_task(self._respond(event))
+            self._user_by_task[task] = user
+            task.add_done_callback(self._user_by_task.pop)
 
     async def stop(self):
-        for task in self._askers:
+        for task in self._user_by_task:
             task.cancel()
-        await asyncio.gather(*self._askers, return_exceptions=True)
+        await asyncio.gather(*self._user_by_task, return_exceptions=True)
 
-    async def _answer(self, event: MessageEvent):
+    async def _respond(self, event: MessageEvent):
         room = event["stream"].removeprefix("room:")
         try:
-            # Once a person has joined the customer, the assistant speaks only if it is called.
+            # Once an agent has joined, the assistant responds only when it is mentioned.
             if f"@{ASSISTANT}" in event["body"] or (await self._ringpost.get_members(room))["count"] == 1:
-                answer = model.generate(await self._context(room))
-                await self._ringpost.pipe(answer, from_=ASSISTANT, to={"room": room}, id=event["id"])
+                deltas = model.generate(await self._context(room))
+                await self._ringpost.pipe(deltas, from_=ASSISTANT, to={"room": room}, id=event["id"])
         except Exception:
-            logging.exception("no complete answer in %s", room)
+            logging.exception("failed to complete a response in %s", room)
 
     async def _context(self, room: str) -> list[dict]:
         return [

@@ -1,4 +1,4 @@
-"""A password gives a session cookie, and the cookie gives short-lived tokens for Ringpost."""
+"""Authentication: exchanges a password for a session cookie, and the cookie for Ringpost tokens."""
 
 import asyncio
 import hashlib
@@ -11,9 +11,9 @@ from aiohttp import web
 from ringpost import sign_token
 
 COOKIE = "desk_session"
-SESSION_S = 8 * 3600
-# A token cannot be taken back, so it is short-lived. The client gets the next one without a reconnect.
-TOKEN_S = 300
+SESSION_TTL_S = 8 * 3600
+# Tokens cannot be revoked, so keep them short-lived. The client renews them without reconnecting.
+TOKEN_TTL_S = 300
 
 
 def hash_password(password: str, salt: bytes) -> bytes:
@@ -40,7 +40,7 @@ class Session:
 
 
 class Login:
-    """If your application has a login already, you need only `token`."""
+    """Login and session routes. If your application already has a login, you need only `token`."""
 
     def __init__(self, accounts: dict[str, Account], jwt_secret: str, client_urls: list[str]):
         self._accounts = accounts
@@ -49,10 +49,11 @@ class Login:
         self._sessions: dict[str, Session] = {}
 
     async def token(self, request: web.Request):
-        # The token has no rights. They come from memberships, which the backend can change at any time.
+        # The token grants no permissions. Those come from room memberships, which the backend can
+        # change at any time.
         account = self.account_of(request)
         claims = {"sub": account.name, "role": account.role, "aud": "ringpost"}
-        return web.json_response({"token": sign_token(claims, self._jwt_secret, expires_in_s=TOKEN_S)})
+        return web.json_response({"token": sign_token(claims, self._jwt_secret, expires_in_s=TOKEN_TTL_S)})
 
     async def me(self, request: web.Request):
         account = self.account_of(request)
@@ -61,17 +62,18 @@ class Login:
     async def log_in(self, request: web.Request):
         form = await request.post()
         account = self._accounts.get(str(form.get("user")))
-        # An unknown name takes as long as a wrong password.
-        given = await asyncio.to_thread(hash_password, str(form.get("password", "")), account.salt if account else b"")
-        if not account or not hmac.compare_digest(given, account.password_hash):
-            raise web.HTTPForbidden(text="The name or the password is wrong.")
+        # Hash even for an unknown user, so that timing does not reveal which accounts exist.
+        salt = account.salt if account else b""
+        digest = await asyncio.to_thread(hash_password, str(form.get("password", "")), salt)
+        if not account or not hmac.compare_digest(digest, account.password_hash):
+            raise web.HTTPForbidden(text="Incorrect username or password.")
 
         self._sessions = {id: session for id, session in self._sessions.items() if session.expires > time.time()}
         id = secrets.token_urlsafe(32)
-        self._sessions[id] = Session(account, time.time() + SESSION_S)
+        self._sessions[id] = Session(account, time.time() + SESSION_TTL_S)
         response = web.json_response({})
         is_https = request.headers["Origin"].startswith("https:")
-        response.set_cookie(COOKIE, id, max_age=SESSION_S, httponly=True, samesite="Strict", secure=is_https)
+        response.set_cookie(COOKIE, id, max_age=SESSION_TTL_S, httponly=True, samesite="Strict", secure=is_https)
         return response
 
     async def log_out(self, request: web.Request):

@@ -1,17 +1,18 @@
-"""Push notifications. Ringpost decides when one is due; this file decides how it reaches the user."""
+"""Push notifications. Ringpost decides when to send one, and this module delivers it."""
 
 from ringpost.webhook_types import UnreadEvent
 
-# Push services take about 4 KB.
+# Push services limit payloads to about 4 KB.
 TEXT_MAX = 500
 
 
 async def notify(event: UnreadEvent, title: str):
-    """Gets an `unread` event: the newest message that a user has not read, or a finished answer.
+    """Handles an `unread` event, which carries the newest unread message or a finished response.
 
-    Call Web Push, FCM, APNs or your mail server here. If this raises, Ringpost sends the event again.
+    Call Web Push, FCM, APNs or your mail server here. If this raises, Ringpost redelivers the
+    event.
     """
-    # A message that was deleted while its event waited has no body.
+    # The body is missing if the message was deleted while the event was queued.
     text = f"{event['from']}: {event['body'][:TEXT_MAX]}" if event["body"] else "New activity"
-    # !r keeps a user's control characters out of the terminal.
+    # `!r` escapes control characters in user text before it reaches the terminal.
     print(f"push to {event['user']} ({event['count']} unread in {title!r}): {text!r}")

@@ -1,4 +1,4 @@
-// The little that the page needs in place of a framework. Text of users goes only into `textContent`.
+// Minimal DOM helpers, in place of a framework. User text is only ever assigned to `textContent`.
 
 /** @param {string} selector @param {ParentNode} [parent] */
 export const $ = (selector, parent = document) => /** @type {HTMLElement} */ (parent.querySelector(selector));
@@ -6,13 +6,20 @@ export const $ = (selector, parent = document) => /** @type {HTMLElement} */ (pa
 /** @param {string} selector */
 export const input = (selector) => /** @type {HTMLInputElement} */ ($(selector));
 
-/** Leaves an unchanged text alone, so that it stays selected. @param {HTMLElement} element @param {string} text */
+/**
+ * Sets an element's text only if it changed, which preserves the user's selection.
+ * @param {HTMLElement} element
+ * @param {string} text
+ */
 export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-/** Returns an event handler that shows the user why its action has failed. @param {() => unknown} action */
-export const attempt = (action) => async (/** @type {Event} */ event) => {
+/**
+ * Wraps an action in an event handler that displays any error to the user.
+ * @param {() => unknown} action
+ */
+export const withErrorBanner = (action) => async (/** @type {Event} */ event) => {
   event.preventDefault();
   setText($("#problem"), "");
   try {
@@ -23,14 +30,17 @@ export const attempt = (action) => async (/** @type {Event} */ event) => {
 };
 
 /**
- * Gives a list a row for each item. It keeps the rows that it has, so a click during an update is not lost.
+ * Renders one row per item. Existing rows are reused, so that a click during an update is not lost.
  * @template T
- * @param {string} list @param {string} template @param {readonly T[]} items @param {(row: HTMLElement, item: T) => void} draw
+ * @param {string} list
+ * @param {string} template
+ * @param {readonly T[]} items
+ * @param {(row: HTMLElement, item: T) => void} render
  */
-export function drawRows(list, template, items, draw) {
+export function renderRows(list, template, items, render) {
   const { children } = $(list);
   const { content } = /** @type {HTMLTemplateElement} */ ($(template));
   while (children.length > items.length) children[items.length].remove();
   while (children.length < items.length) $(list).append($("li", content).cloneNode(true));
-  items.forEach((item, index) => draw(/** @type {HTMLElement} */ (children[index]), item));
+  items.forEach((item, index) => render(/** @type {HTMLElement} */ (children[index]), item));
 }

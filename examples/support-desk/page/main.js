@@ -1,15 +1,15 @@
-// Logs in, connects to Ringpost, and shows the list of tickets.
+// Logs in, connects to Ringpost, and renders the ticket list.
 
 import { connect } from "/ringpost/index.js";
 import { conversations } from "/ringpost/live/index.js";
 
 import { api, LoggedOut } from "./api.js";
-import { $, attempt, drawRows, input, setText } from "./dom.js";
+import { $, input, renderRows, setText, withErrorBanner } from "./dom.js";
 import { showTicket } from "./ticket.js";
 
 /** @typedef {{user: string, role: "customer" | "agent", nodes: string[]}} Me */
 
-/** The client calls this for each connection, and before its token expires. */
+/** Fetches a token. The client calls this on each connection and before the token expires. */
 async function token() {
   try {
     return (await api("token")).token;
@@ -21,47 +21,48 @@ async function token() {
 
 /** @param {Me} me */
 function showDesk(me) {
-  // The client finds the user's node, and another one if that dies. The live lists then load what they have missed.
+  // The client locates the user's node and fails over if it dies. The live lists reload anything
+  // they missed, so `catchUp` is not needed.
   const client = connect({ url: me.nodes, token, catchUp: false });
   const list = conversations(client);
-  let chosen = "";
+  let selected = "";
   let hideTicket = () => {};
 
   /** @param {string} room */
-  function choose(room) {
-    if (room === chosen) return;
+  function select(room) {
+    if (room === selected) return;
     hideTicket();
-    chosen = room;
+    selected = room;
     hideTicket = showTicket(client, list.open(room), room, me);
-    drawList();
+    renderList();
   }
 
-  function drawList() {
+  function renderList() {
     const { unread, rooms } = list.snapshot();
     document.title = unread ? `(${unread}) Support desk` : "Support desk";
-    drawRows("#tickets", "#ticket-row", rooms, (row, { room, data, unread, last }) => {
+    renderRows("#tickets", "#ticket-row", rooms, (row, { room, data, unread, last }) => {
       row.dataset.room = room;
       setText($(".name", row), data.title ?? "");
       setText($(".unread", row), unread ? String(unread) : "");
       setText($(".last", row), last?.body ?? "");
-      $("button", row).ariaCurrent = String(room === chosen);
-      $("button", row).onclick = () => choose(room);
+      $("button", row).ariaCurrent = String(room === selected);
+      $("button", row).onclick = () => select(room);
     });
   }
 
-  list.subscribe(drawList);
+  list.subscribe(renderList);
   client.on("state", ({ state, node, error }) => {
-    const texts = { connected: `Connected to ${node}`, connecting: "Connecting…", closed: error?.message ?? "" };
+    const labels = { connected: `Connected to ${node}`, connecting: "Connecting…", closed: error?.message ?? "" };
     $("#connection").dataset.state = state;
-    setText($("#connection"), texts[state]);
+    setText($("#connection"), labels[state]);
   });
 
   $("#open").hidden = me.role !== "customer";
-  $("#open").onsubmit = attempt(async () => {
-    choose((await api("tickets", { title: input("#subject").value })).room);
+  $("#open").onsubmit = withErrorBanner(async () => {
+    select((await api("tickets", { title: input("#subject").value })).room);
     input("#subject").value = "";
   });
-  $("#logout").onclick = attempt(async () => {
+  $("#logout").onclick = withErrorBanner(async () => {
     await api("logout");
     await client.close();
     location.reload();
@@ -71,7 +72,7 @@ function showDesk(me) {
 }
 
 function showLogin() {
-  $("#login").onsubmit = attempt(async () => {
+  $("#login").onsubmit = withErrorBanner(async () => {
     await api("login", { user: input("#user").value.trim(), password: input("#password").value });
     location.reload();
   });

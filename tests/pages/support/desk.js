@@ -1,4 +1,4 @@
-// A running examples/support-desk, and the browsers of its users.
+// Runs examples/support-desk and drives its users' browsers.
 
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
@@ -17,10 +17,10 @@ const evaluate = (/** @type {string} */ code) => spawnSync(python, ["-c", code],
 export const withoutDesk =
   withoutBrowser || skip(evaluate("import aiohttp, ringpost").status !== 0 && "no Python with aiohttp and ringpost (RINGPOST_PYTHON)");
 
-/** Returns the model's answer about parcels. */
-export const parcelAnswer = () => evaluate("from backend.model import ANSWERS; print([*ANSWERS.values()][0], end='')").stdout;
+/** Returns the fake model's canned response about parcels. */
+export const parcelResponse = () => evaluate("from backend.model import RESPONSES; print([*RESPONSES.values()][0], end='')").stdout;
 
-/** Knows only what `run.py` prints, as its user does. */
+/** A running support desk. Like a real user, it relies only on what `run.py` prints. */
 export class Desk {
   #child = spawn(python, [join(EXAMPLE, "run.py"), "--port", "0", "--ringpost", binary]);
   #closed = once(this.#child, "close");
@@ -38,7 +38,7 @@ export class Desk {
     return / are in (.*)/.exec(this.output)[1];
   }
 
-  /** Each start of a node. */
+  /** One entry per node start, including restarts. */
   get nodes() {
     const lines = this.output.matchAll(/(n\d) is up: dashboard (\S+) .* kill -9 (\d+)\n/g);
     return [...lines].map(([, id, admin, pid]) => ({ id, admin, pid: Number(pid) }));
@@ -60,13 +60,20 @@ export class Desk {
     return readFileSync(join(this.directory, name), "utf8");
   }
 
-  /** Asks the API of n2. @param {string} path */
+  /**
+   * Sends a GET request to the admin API on n2.
+   * @param {string} path
+   */
   async admin(path) {
     const headers = { authorization: `Bearer ${this.secret("api-key")}` };
     return (await fetch(this.nodes[1].admin + path, { headers })).json();
   }
 
-  /** Logs in without a browser. Returns a function that calls the backend with the cookie. @param {string} user */
+  /**
+   * Logs in without a browser, and returns a function that calls the backend with the session
+   * cookie.
+   * @param {string} user
+   */
   async session(user) {
     const { url, password } = this.account(user);
     const body = new URLSearchParams({ user, password });
@@ -83,12 +90,16 @@ export class Desk {
 }
 
 export class Visitor extends Browser {
-  /** Waits until an element is visible and has this in its text. @param {string} selector @param {string} [text] */
+  /**
+   * Waits until a matching element is visible and contains `text`.
+   * @param {string} selector
+   * @param {string} [text]
+   */
   sees(selector, text = "") {
-    const isThere = `[...document.querySelectorAll(${JSON.stringify(selector)})]
+    const isShown = `[...document.querySelectorAll(${JSON.stringify(selector)})]
       .some((it) => it.checkVisibility() && it.textContent.includes(${JSON.stringify(text)}))`;
-    // The expression fails while the page loads.
-    return until(`${selector} shows “${text}”`, () => this.run(isThere).catch(() => false));
+    // Evaluation fails while the page is loading.
+    return until(`${selector} shows “${text}”`, () => this.run(isShown).catch(() => false));
   }
 
   /** Clicks an element as soon as it is visible. @param {string} selector */
@@ -123,7 +134,11 @@ export class Visitor extends Browser {
     await this.press("Enter");
   }
 
-  /** Returns the texts of a sender in the open ticket. @param {string} from @returns {Promise<string[]>} */
+  /**
+   * Returns the text of each message from one sender in the open ticket.
+   * @param {string} from
+   * @returns {Promise<string[]>}
+   */
   textsOf(from) {
     return this.run(`[...document.querySelectorAll("[data-from=${from}] .text")].map((it) => it.textContent)`);
   }

@@ -1,4 +1,4 @@
-// A language model of the AI SDK that plays script.ts, so that the example needs no account and no key.
+// An AI SDK language model that plays back script.ts, so the example needs no account or API key.
 
 import { randomUUID } from "node:crypto";
 import * as web from "node:stream/web";
@@ -8,15 +8,15 @@ import type { LanguageModelV4, LanguageModelV4StreamPart } from "@ai-sdk/provide
 
 import { nextStep, type Step } from "./script.ts";
 
-/** A token is a word with the space behind it. */
+/** Splits text into tokens, each a word plus its trailing whitespace. */
 export const tokensOf = (text: string) => text.match(/\S+\s*/g) ?? [];
 
 async function* play(step: Step, signal?: AbortSignal): AsyncGenerator<LanguageModelV4StreamPart> {
   const tokens = tokensOf(step.text);
-  const began = performance.now();
+  const startedAt = performance.now();
   yield { type: "text-start", id: "text" };
   for (const [index, delta] of tokens.entries()) {
-    const earlyMs = began + (index * 1000) / (step.tokensPerS ?? 40) - performance.now();
+    const earlyMs = startedAt + (index * 1000) / (step.tokensPerS ?? 40) - performance.now();
     if (earlyMs > 10) await sleep(earlyMs);
     if (signal?.aborted) {
       console.log(`model: aborted after ${index} of ${tokens.length} tokens`);

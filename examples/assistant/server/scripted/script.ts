@@ -1,10 +1,11 @@
-// What the scripted model says. It chooses by a word of the question, or by the tool that has just answered.
+// The scripted model's responses, selected by a keyword in the user's message or by the tool that
+// just returned.
 
 import type { LanguageModelV4Prompt } from "@ai-sdk/provider";
 
 import { type Tools, TRAINS } from "../tools.ts";
 
-/** A text, and after it perhaps a tool call or a failure. */
+/** Text to stream, optionally followed by a tool call or an error. */
 export type Step = { text: string; tokensPerS?: number; tool?: keyof Tools; input?: object; error?: string };
 
 const CITIES = ["Lisbon", "Madrid", "Lyon", "Zurich", "Milan", "Ljubljana", "Vienna", "Prague", "Berlin", "Paris"];
@@ -22,7 +23,7 @@ function itinerary(firstDay: number, lastDay: number) {
   return text;
 }
 
-/** The texts before and after the slow tool. Together they have over 20,000 tokens. */
+/** The text before and after the slow tool call, over 20,000 tokens in total. */
 export const YEAR = [itinerary(1, 200), `${itinerary(201, 365)}That is your year. Have a good journey!`];
 
 export const PACKING = `Pack light: you will carry it up the steps of many stations.
@@ -57,18 +58,18 @@ const AFTER_QUESTION: [RegExp, Step][] = [
   [/\b(person|human|agent)/i, { text: "Of course. I will get a colleague.", tool: "handOver" }],
   [/\b(book|yes\b)/i, { text: "There is a window seat left on the lake side.", tool: "bookTrain", input: TICKET }],
   [/\byear/i, { text: YEAR[0], tokensPerS: 600, tool: "askHotels", input: { route: "Lisbon to Paris" } }],
-  // These two take their time, so that you can press Stop, or leave.
+  // These two stream slowly, which leaves time to press Stop or leave the chat.
   [/\bsummer/i, { text: itinerary(1, 92) }],
   [/\bpack/i, { text: PACKING, tokensPerS: 8 }],
   [/\btrain/i, { text: "Let me look at Friday's timetable.", tool: "searchTrains", input: SEARCH }],
-  [/\bfail/i, { text: "This is how it looks when a model fails in the middle of a", error: "a scripted failure" }],
+  [/\bfail/i, { text: "This is what it looks like when a model fails in the middle of a", error: "a scripted failure" }],
 ];
 
 const AFTER_TOOL: Record<string, Step> = {
   searchTrains: { text: TIMETABLE },
   askHotels: { text: YEAR[1], tokensPerS: 600 },
   bookTrain: { text: "You are booked: **coach 4, seat 61**. Have a good journey!" },
-  handOver: { text: "Sam has this chat now and can read all of it, so you need not repeat anything." },
+  handOver: { text: "Sam has this chat now and can read all of it, so you won't have to repeat anything." },
 };
 
 export function nextStep(prompt: LanguageModelV4Prompt): Step {
