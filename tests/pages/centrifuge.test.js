@@ -1,4 +1,4 @@
-// Centrifugo's JavaScript client in a browser, in networks with and without WebSockets.
+// Tests the Centrifugo JavaScript SDK in a browser, on networks that allow or block WebSockets.
 
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
@@ -9,22 +9,22 @@ import { withoutBrowser } from "../../clients/js/test/support/platform.js";
 import { until } from "../../clients/js/test/support/wait.js";
 import { Gateway } from "./support/gateway.js";
 
-/** Connects a user with the first transport that works, and subscribes to a room. Runs in the page. */
-async function open_(user, transports) {
+/** Runs in the browser. Connects using the first transport that works and subscribes to a room. */
+async function connectInPage(user, transports) {
   const client = new globalThis.Centrifuge(transports, { maxReconnectDelay: 1000 });
-  const known = { client, transport: "", heard: [], gaps: 0 };
-  (globalThis.clients ??= {})[user] = known;
-  client.on("connected", ({ transport }) => (known.transport = transport));
-  known.room = client.newSubscription("lobby");
-  known.room.on("publication", ({ data }) => known.heard.push(data));
-  known.room.on("subscribed", ({ wasRecovering, recovered }) => (known.gaps += wasRecovering && !recovered ? 1 : 0));
-  known.room.subscribe();
+  const state = { client, transport: "", received: [], gaps: 0 };
+  (globalThis.clients ??= {})[user] = state;
+  client.on("connected", ({ transport }) => (state.transport = transport));
+  state.room = client.newSubscription("lobby");
+  state.room.on("publication", ({ data }) => state.received.push(data));
+  state.room.on("subscribed", ({ wasRecovering, recovered }) => (state.gaps += wasRecovering && !recovered ? 1 : 0));
+  state.room.subscribe();
   client.connect();
-  await known.room.ready();
-  return known.transport;
+  await state.room.ready();
+  return state.transport;
 }
 
-describe("Centrifugo's client in a browser", { skip: withoutBrowser }, () => {
+describe("the Centrifugo SDK in a browser", { skip: withoutBrowser }, () => {
   /** @type {Cluster} */
   let cluster;
   /** @type {Gateway} */
@@ -33,7 +33,7 @@ describe("Centrifugo's client in a browser", { skip: withoutBrowser }, () => {
   const address = ({ url }) => new URL(url).host;
 
   before(async () => {
-    // Two nodes crash, and a message needs two copies.
+    // The tests kill two nodes, and two must remain to replicate each message.
     cluster = await Cluster.start(4);
     gateway = await Gateway.start(() => cluster.nodes.map(address));
     await page.start(gateway.url);
@@ -45,7 +45,11 @@ describe("Centrifugo's client in a browser", { skip: withoutBrowser }, () => {
     await cluster?.stop();
   });
 
-  /** @param {string} user @param {string} transport @param {string} [origin] */
+  /**
+   * @param {string} user
+   * @param {string} transport
+   * @param {string} [origin]
+   */
   const connect = (user, transport, origin = gateway.url) => {
     const endpoint = (name) => {
       const url = new URL(`/connection/${name}?user=${user}`, origin);
@@ -53,38 +57,38 @@ describe("Centrifugo's client in a browser", { skip: withoutBrowser }, () => {
       return { transport: name, endpoint: url.href };
     };
     const transports = JSON.stringify([...new Set(["websocket", transport])].map(endpoint));
-    return page.run(`(${open_})("${user}", ${transports})`);
+    return page.run(`(${connectInPage})("${user}", ${transports})`);
   };
 
-  it("uses a WebSocket if possible", async () => {
+  it("uses WebSocket when available", async () => {
     assert.equal(await connect("websocket", "websocket", `http://${address(cluster.nodes[0])}`), "websocket");
     await page.run("clients.websocket.client.disconnect()");
     assert.deepEqual(gateway.counts, {});
   });
 
   for (const transport of ["http_stream", "sse"]) {
-    it(`uses ${transport} if WebSockets are blocked, and survives the crash of a node`, async () => {
+    it(`falls back to ${transport} when WebSockets are blocked and survives a node crash`, async () => {
       assert.equal(await connect(transport, transport), transport);
       const { counts } = gateway;
-      assert.ok(counts.refused > 0);
+      assert.ok(counts.blocked > 0);
       const publish = (number) => page.run(`clients.${transport}.room.publish(${number}).then(() => true, () => false)`);
-      const heard = () => page.run(`clients.${transport}.heard`);
+      const received = () => page.run(`clients.${transport}.received`);
       const sent = [];
       const send = async (count) => {
         for (const last = sent.length + count; sent.length < last; ) {
-          // A failed message may arrive or not. The next attempt sends the same number.
+          // A failed publish may still have been delivered. Retry with the same number.
           if (await publish(sent.length)) sent.push(sent.length);
         }
-        await until("all arrive", async () => new Set(await heard()).size === sent.length);
+        await until("all messages arrive", async () => new Set(await received()).size === sent.length);
       };
       await send(20);
-      assert.deepEqual(await heard(), sent);
-      // The gateway has spread the requests over all nodes, but the session is on one.
+      assert.deepEqual(await received(), sent);
+      // The gateway spread these requests across all nodes, although only one hosts the session.
       assert.ok(counts["/emulation"] >= 20);
       await cluster.nodes.find(({ process }) => process.exitCode === null && process.signalCode === null).kill();
       cluster.nodes = cluster.nodes.filter(({ process }) => process.signalCode === null);
       await send(20);
-      const inOrder = [...new Set(await heard())];
+      const inOrder = [...new Set(await received())];
       assert.deepEqual(inOrder, sent);
       assert.equal(await page.run(`clients.${transport}.gaps`), 0);
     });

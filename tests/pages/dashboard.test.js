@@ -1,4 +1,5 @@
-// The dashboard in a browser: with real nodes, and with a fake cluster for exact figures, a hundred nodes and a flood of events.
+// Browser tests for the dashboard. Some use real nodes. Others use a fake cluster, which provides
+// exact metrics, a hundred nodes, or a flood of events.
 
 import assert from "node:assert/strict";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
@@ -12,8 +13,8 @@ import { Browser } from "../../clients/js/test/support/chromium.js";
 import { Cluster } from "../../clients/js/test/support/cluster.js";
 import { WebSocket, withoutBrowser } from "../../clients/js/test/support/platform.js";
 import { until } from "../../clients/js/test/support/wait.js";
-import { alertsOf } from "../../src/server/admin/page/attention.js";
-import { Stats } from "../../src/server/admin/page/stats.js";
+import { collectAlerts } from "../../src/admin/page/attention.js";
+import { Stats } from "../../src/admin/page/stats.js";
 import { artefact } from "./support/demo.js";
 import { FakeNode, NOW, report } from "./support/fake_node.js";
 
@@ -21,35 +22,51 @@ const named = (name) => `[aria-label="${name}"]`;
 const legend = (chart) => `${named(chart)} + .legend .swatch`;
 
 class Dashboard extends Browser {
-  /** Loads a page anew. @param {string} url */
+  /**
+   * Navigates to `url`, forcing a full page load.
+   * @param {string} url
+   */
   async visit(url) {
     await this.call("Page.navigate", { url: "about:blank" });
     await this.call("Page.navigate", { url });
     await this.shows("#status", /live|key/);
   }
 
-  /** Returns the texts of the visible elements that match. @param {string} selector */
+  /**
+   * Returns the text of each visible element that matches `selector`.
+   * @param {string} selector
+   */
   texts(selector) {
     return this.run(`[...document.querySelectorAll(${JSON.stringify(selector)})]
       .filter((it) => it.checkVisibility()).map((it) => it.innerText.replace(/\\s+/g, " ").trim())`);
   }
 
-  /** Waits until one of the elements has a text, or all have exactly these. @param {string | RegExp | string[]} expected */
+  /**
+   * Waits until some element matches `expected`. If `expected` is an array, the texts of all the
+   * elements must equal it.
+   * @param {string | RegExp | string[]} expected
+   */
   async shows(selector, expected) {
     let texts;
     await until(`${selector} shows ${expected}`, async () => {
       texts = await this.texts(selector);
       if (Array.isArray(expected)) return isDeepStrictEqual(texts, expected);
       return texts.some((text) => (expected instanceof RegExp ? expected.test(text) : text === expected));
-    }).catch(({ message }) => assert.fail(`${message}, but ${JSON.stringify(texts)}`));
+    }).catch(({ message }) => assert.fail(`${message}, but found ${JSON.stringify(texts)}`));
   }
 
-  /** Presses Tab until an element has the focus. @param {string} selector */
+  /**
+   * Presses Tab until `selector` is focused.
+   * @param {string} selector
+   */
   tabTo(selector) {
     return until(`Tab reaches ${selector}`, async () => (await this.run(`document.activeElement.matches('${selector}')`)) || void (await this.press("Tab")));
   }
 
-  /** @param {"user" | "room"} kind @param {string} name */
+  /**
+   * @param {"user" | "room"} kind
+   * @param {string} name
+   */
   async find(kind, name) {
     await this.press("/");
     await this.type(name);
@@ -69,40 +86,43 @@ class Dashboard extends Browser {
   }
 }
 
-describe("the figures of the cluster", () => {
-  /** Answers the next request of `stats`, for nodes whose last samples have these times. */
-  function answer(stats, now, ends) {
+describe("cluster stats", () => {
+  /**
+   * Feeds `stats` the response to its next request and returns the sample count at each step.
+   * `ends` maps each node to the time of its last sample.
+   */
+  function respond(stats, now, ends) {
     const nodes = Object.entries(ends).map(([id, end]) => [id, report(stats.since, end)]);
     stats.add({ now, nodes: Object.fromEntries(nodes), missing: [] });
     return stats.steps().map(({ length }) => length);
   }
 
-  it("wait for a late sample, count none twice, and keep the past of a dead node", () => {
+  it("wait for late samples, count each sample once, and retain a dead node's history", () => {
     const stats = new Stats();
-    answer(stats, NOW, { a: NOW, b: NOW });
-    assert.deepEqual(answer(stats, NOW + 5_001, { a: NOW + 5_000, b: NOW }), Array(181).fill(2));
-    assert.deepEqual(answer(stats, NOW + 7_000, { a: NOW + 5_000 }).slice(-3), [2, 2, 1]);
+    respond(stats, NOW, { a: NOW, b: NOW });
+    assert.deepEqual(respond(stats, NOW + 5_001, { a: NOW + 5_000, b: NOW }), Array(181).fill(2));
+    assert.deepEqual(respond(stats, NOW + 7_000, { a: NOW + 5_000 }).slice(-3), [2, 2, 1]);
   });
 
-  it("are fetched again for a node that appears, and after the clock was set back", () => {
+  it("are refetched when a node appears or the clock moves backward", () => {
     const stats = new Stats();
-    answer(stats, NOW, { a: NOW });
+    respond(stats, NOW, { a: NOW });
     for (const now of [NOW, NOW - 3_600_000]) {
-      answer(stats, now, { a: now, b: now });
-      assert.deepEqual(answer(stats, now, { a: now, b: now }), Array(181).fill(2));
+      respond(stats, now, { a: now, b: now });
+      assert.deepEqual(respond(stats, now, { a: now, b: now }), Array(181).fill(2));
     }
   });
 
-  it("raise the alerts that no node can judge alone, in the words of the rules", async () => {
+  it("raise cluster-wide alerts with the same wording as the Prometheus rules", async () => {
     const [stats, other] = [new Stats(), { ...report(0), version: "2.0.0" }];
     for (const sample of other.samples) sample.members_alive = 1;
     stats.add({ now: NOW, nodes: { a: report(0), b: other }, missing: [] });
-    const alerts = alertsOf({ node: "a", members: [] }, stats);
+    const alerts = collectAlerts({ node: "a", members: [] }, stats);
     assert.deepEqual(alerts.map(({ name }) => name), ["RingpostViewsDiffer", "RingpostVersionsDiffer"]);
     const rules = await readFile(new URL("../../contrib/prometheus/alerts.yml", import.meta.url), "utf8");
     for (const { name, severity, summary, description } of alerts) {
       const rule = rules.split("- alert: ").find((it) => it.startsWith(name)).replace("{{ $labels.job }}", "the cluster");
-      for (const words of [severity, summary, description]) assert.ok(rule.includes(words), words);
+      for (const text of [severity, summary, description]) assert.ok(rule.includes(text), text);
     }
   });
 });
@@ -111,17 +131,17 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
   const page = new Dashboard();
   before(async () => {
     await page.start("about:blank");
-    await page.appear({ width: 1400 });
+    await page.emulate({ width: 1400 });
   });
-  // These include every attempt to load something from elsewhere.
+  // Any attempt to load a cross-origin resource also shows up as an error.
   afterEach(() => assert.deepEqual(page.errors.splice(0), []));
   after(() => page.stop());
 
-  describe("of real nodes", () => {
+  describe("with real nodes", () => {
     /** @type {Cluster} */
     let cluster;
     const visit = (hash = "") => page.visit(`http://${cluster.nodes[0].adminAddress}/${hash}`);
-    function clientOf(test, user) {
+    function connectAs(test, user) {
       const client = connect({ url: cluster.nodes[2].url, user, WebSocket });
       test.after(() => client.close());
       return client;
@@ -129,48 +149,48 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     before(async () => (cluster = await Cluster.start(3)));
     after(() => cluster?.stop());
 
-    it("follows a user on another node and sends a message, with the keyboard only", async (test) => {
+    it("tails a user on another node and sends a message using only the keyboard", async (test) => {
       const user = await cluster.userOf(cluster.nodes[2], "reader");
       await visit();
       await page.find("user", user);
       await page.send("no JSON");
-      await page.shows("#receipt", /not JSON/);
+      await page.shows("#receipt", /not valid JSON/);
       await page.send('"private"');
-      await page.shows("#receipt", /^accepted: test-\w+, \d copies$/);
-      await page.shows("#summary", /State offline Waiting in the inbox 1 .* Owner n3/);
+      await page.shows("#receipt", /^accepted: test-\w+, \d replicas$/);
+      await page.shows("#summary", /State offline Pending in inbox 1 .* Owner n3/);
       const bodies = [];
-      clientOf(test, user).on("message", ({ body }) => void bodies.push(body));
+      connectAs(test, user).on("message", ({ body }) => void bodies.push(body));
       for (const event of [/ accepted dashboard reader/, /n3 connected/, /n3 delivered/, /n3 acknowledged/]) await page.shows("#tail tr", event);
       assert.deepEqual(bodies, ["private"]);
       assert.doesNotMatch(String(await page.texts("#main")), /private/);
       await page.shows(`#details ${named("Sessions")} tr`, / n3 .* 127\.0\.0\.1/);
-      await page.picture(artefact("dashboard-user"));
+      await page.screenshot(artefact("dashboard-user"));
     });
 
-    it("shows why a message was refused, and counts what other nodes do", async (test) => {
+    it("shows why a message was rejected and includes other nodes' metrics", async (test) => {
       const user = await cluster.userOf(cluster.nodes[1], "writer");
       await visit(`#user=${user}`);
       await page.shows("#tail-status", "listening");
-      await assert.rejects(clientOf(test, user).send({ user: "nobody" }, 1, { qos: 0, id: "lost" }));
+      await assert.rejects(connectAs(test, user).send({ user: "nobody" }, 1, { qos: 0, id: "lost" }));
       for (const part of ["#tail", "#details"]) await page.shows(`${part} tr`, /refused writer\S+ nobody .*offline.* id lost/);
       await page.click("nav a");
-      await page.shows(legend("Refusals"), /^offline/);
+      await page.shows(legend("Rejections"), /^offline/);
       await page.shows(legend("Sessions"), ["all 1", "n1 0", "n2 1", "n3 0"]);
       await page.shows("#nodes tr", /^n2 alive .* of 1 GiB/);
     });
 
-    it("soon asks again for a list of rooms that has failed", async () => {
+    it("promptly retries a failed room list request", async () => {
       await page.call("Network.enable");
       await page.call("Network.setBlockedURLs", { urls: ["*/v1/rooms*"] });
       await page.run(`location.hash = "rooms"`);
-      await page.shows("#fault", /keeps trying/);
+      await page.shows("#error", /Retrying/);
       await page.call("Network.setBlockedURLs", { urls: [] });
       await page.shows("#status", /live/);
     });
 
-    it("lists and follows a room, and takes hostile names and bodies as text", async (test) => {
+    it("lists and tails a room, rendering malicious names and bodies as text", async (test) => {
       const [user, room] = ["<img src=x onerror=alert(1)>", "<i>a/../b?c=d&e#f+%41 ü"];
-      const client = clientOf(test, user);
+      const client = connectAs(test, user);
       await Promise.all([client.join(room), client.join("quiet")]);
       await cluster.nodes[1].admin(`/v1/rooms/${encodeURIComponent(room)}/members/${encodeURIComponent(user)}`, { method: "PUT" });
       await visit();
@@ -201,16 +221,16 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#attention b", "n2 is down");
       assert.doesNotMatch(String(await page.texts("#attention")), /n4 is down/);
       await page.shows("#totals .card", "Nodes up 2 of 3");
-      await page.picture(artefact("dashboard-crash"));
+      await page.screenshot(artefact("dashboard-crash"));
     });
   });
 
-  it("asks for a key, keeps it for the tab, and cannot send with a read-only one", async (test) => {
+  it("prompts for a key, stores it per tab, and cannot send with a read-only key", async (test) => {
     const [full, readOnly] = ["f", "r"].map((letter) => letter.repeat(32));
     const directory = await mkdtemp(join(tmpdir(), "ringpost-keys-"));
     test.after(() => rm(directory, { recursive: true }));
     await writeFile(join(directory, "keys"), `${full}\n${readOnly} read-only\n`, { mode: 0o600 });
-    // A start with nodes would ask them without a key.
+    // Start empty, because `Cluster.start` would query the nodes without a key.
     const cluster = await Cluster.start(0, ["--api-keys-file", join(directory, "keys")]);
     test.after(() => cluster.stop());
     await cluster.join();
@@ -223,8 +243,8 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     }
     const url = `http://${cluster.nodes[0].adminAddress}/#user=bob`;
     await page.visit(url);
-    await enter("schlüssel-→", "#key-refused", /visible ASCII/);
-    await enter("wrong", "#key-refused", /does not know/);
+    await enter("schlüssel-→", "#key-error", /printable ASCII/);
+    await enter("wrong", "#key-error", /Invalid API key/);
     await enter(readOnly, "#tail-status", "listening");
     await page.visit(url);
     await page.send("1");
@@ -236,7 +256,7 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     assert.equal(await page.run("localStorage.length"), 0);
   });
 
-  describe("of a fake cluster", () => {
+  describe("with a fake cluster", () => {
     /** @type {FakeNode} */
     let fake;
     const userAt = (owner) => ({ owner, successors: [], sessions: [], recent: [] });
@@ -273,49 +293,49 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       assert.ok(!(await page.texts("#attention b")).includes("c at 10.0.0.9 was forced out"));
     });
 
-    it("adds up the nodes, and groups them by zone", async () => {
+    it("aggregates node metrics and groups nodes by zone", async () => {
       await page.visit(fake.url);
       await page.shows("#totals dd", ["10 of 12", "2,000", "100/s", "200/s", "10.8 ms", "12/s", "2.5 GiB", "5"]);
       await page.shows(legend("Latency"), ["p50 1 ms", "p90 9 ms", "p99 10.8 ms"]);
-      await page.shows(legend("Refusals"), ["offline 10/s", "too_large 2/s"]);
-      await page.shows(legend("Memory"), ["cluster 25 %", "fullest node 25 %"]);
+      await page.shows(legend("Rejections"), ["offline 10/s", "too_large 2/s"]);
+      await page.shows(legend("Memory"), ["cluster 25%", "fullest node 25%"]);
       await page.shows(legend("Feed lag"), ["webhook 1.5 s", "archive 0 ms"]);
-      await page.shows("#map tbody tr", "00000000000000c1 node-2 node-1, node-2, node-3 yes node-10 7 of 4,096, 7 wait for node-10 30 to node-2");
-      await page.shows("#nodes tbody th", ["Zone a · 6 of 6 up · 46.2 % of the ring", "Zone b · 4 of 6 up · 53.8 % of the ring"]);
+      await page.shows("#map tbody tr", "00000000000000c1 node-2 node-1, node-2, node-3 yes node-10 7 of 4,096, 7 waiting for node-10 30 to node-2");
+      await page.shows("#nodes tbody th", ["Zone a · 6 of 6 up · 46.2% of the ring", "Zone b · 4 of 6 up · 53.8% of the ring"]);
     });
 
-    it("draws to scale, and reads out the past by keyboard", async () => {
+    it("draws charts to scale and shows past values via the keyboard", async () => {
       await page.tabTo(named("Sessions"));
       for (const [key, sessions] of [["ArrowLeft", "1,990"], ["Home", "200"], ["ArrowLeft", "200"], ["PageUp", "320"]]) {
         await page.press(key);
         await page.shows(legend("Sessions"), [`all ${sessions}`]);
       }
-      // The curve rises from 200 to 2,000, and the cursor is as high as the axis from 0 to 2,000.
+      // The curve rises from 200 to 2,000, and the cursor spans the whole axis, from 0 to 2,000.
       const [curve, axis] = await page.run(`[".curve", ".cursor"].map((it) => document.activeElement.querySelector(it).getBBox().height)`);
       assert.equal(curve / axis, 0.9);
     });
 
-    it("lists each alert once, the most urgent first", async () => {
+    it("lists each alert once, most urgent first", async () => {
       const alert = { name: "RingpostNotReady", severity: "warning", summary: "this node is not ready" };
       fake.alerts = { "node-1": [{ ...alert, firing: false }], "node-2": [{ ...alert, firing: true }] };
-      await page.shows("#attention li > :nth-child(2)", ["node-10 is down", "node-2 is not ready (also node-1)", "node-8 does not answer node-1"]);
+      await page.shows("#attention li > :nth-child(2)", ["node-10 is down", "node-2 is not ready (also node-1)", "node-8 is not responding to node-1"]);
       await page.shows("#attention .state", ["critical", "warning", "pending"]);
     });
 
-    it("drops the requests and the tail of the previous user", async () => {
-      let answerAlice;
-      fake.onUser = (user) => (user === "alice" ? new Promise((resolve) => (answerAlice = resolve)) : userAt("node-2"));
+    it("cancels the previous user's requests and tail on navigation", async () => {
+      let respondToAlice;
+      fake.onUser = (user) => (user === "alice" ? new Promise((resolve) => (respondToAlice = resolve)) : userAt("node-2"));
       await page.find("user", "alice");
-      await until("the request", () => answerAlice);
+      await until("the request", () => respondToAlice);
       await page.find("user", "bob");
       await page.shows("#summary", /Owner node-2/);
-      answerAlice(userAt("node-1"));
+      respondToAlice(userAt("node-1"));
       await new Promise((resolve) => (fake.onUser = () => new Promise(resolve)));
       assert.match(String(await page.texts("#summary")), /Owner node-2/);
       assert.equal(fake.tails.size, 1);
     });
 
-    it("keeps the newest events of a flood, and the focus", async () => {
+    it("keeps the newest events and preserves focus during a flood", async () => {
       const [tail] = fake.tails;
       const event = (number) => `:\n\ndata: ${JSON.stringify({ at: NOW + number, event: "sent", from: `u${number}` })}\n\n`;
       tail.write(Array.from({ length: 5_000 }, (_, number) => event(number)).join("") + event(5_000).slice(0, 20));
@@ -326,20 +346,20 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       assert.equal((await page.texts("#tail a")).length, 200);
     });
 
-    it("holds a paused tail still, and loses nothing", async () => {
+    it("buffers events while the tail is paused", async () => {
       await page.click("#paused");
       const [tail] = fake.tails;
       tail.end(`data: ${JSON.stringify({ at: NOW + 9_000, event: "sent", from: "late" })}\n\n`);
-      await until("the page has read all, and connects again", () => fake.tails.size === 1 && !fake.tails.has(tail));
+      await until("the page has drained the stream and reconnected", () => fake.tails.size === 1 && !fake.tails.has(tail));
       assert.equal((await page.texts("#tail a"))[0], "u5000");
       await page.click("#paused");
       await page.shows("#tail a", "late");
     });
 
-    it("says that its node is gone, and recovers when it is back", async () => {
+    it("reports that its node is unreachable and recovers when the node returns", async () => {
       fake.onUser = () => userAt("node-5");
       await fake.stop();
-      await page.shows("#fault", /does not answer/);
+      await page.shows("#error", /not responding/);
       await page.shows("#summary.stale", /Owner node-2/);
       await fake.resume();
       await page.shows("#summary:not(.stale)", /Owner node-5/);
@@ -347,16 +367,16 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#tail .warning", ["gap", "gap"]);
     });
 
-    it("fits a hundred nodes and a long name on a phone, light and dark", async (test) => {
+    it("fits a hundred nodes and a long name on a phone, in light and dark mode", async (test) => {
       const large = await FakeNode.start(100);
       test.after(() => large.stop());
       const backgrounds = new Set();
       for (const [url, dark] of [[large.url, false], [`${fake.url}#user=${"w".repeat(200)}`, true]]) {
-        await page.appear({ width: 390, height: 844, phone: true, dark });
+        await page.emulate({ width: 390, height: 844, phone: true, dark });
         await page.visit(url);
         assert.equal(await page.run("document.documentElement.scrollWidth"), 390);
         backgrounds.add(await page.run("getComputedStyle(document.body).backgroundColor"));
-        await page.picture(artefact(`dashboard-phone${dark ? "-dark" : ""}`));
+        await page.screenshot(artefact(`dashboard-phone${dark ? "-dark" : ""}`));
       }
       assert.equal(backgrounds.size, 2);
     });

@@ -27,7 +27,7 @@ describe("the support desk", { skip: withoutDesk }, () => {
     await desk.ready();
     for (const [user, page] of Object.entries({ alice, bob })) {
       await page.start(desk.account(user).url);
-      await page.appear({ width: 1100, height: 760, dark: page === bob });
+      await page.emulate({ width: 1100, height: 760, dark: page === bob });
     }
   });
   after(() => Promise.all([alice.stop(), bob.stop(), desk?.stop()]));
@@ -47,7 +47,7 @@ describe("the support desk", { skip: withoutDesk }, () => {
   it("requires the correct password", async () => {
     await alice.logIn("alice", desk.account("bob").password);
     await alice.sees("#problem", "Incorrect username or password.");
-    await alice.picture(artefact("desk-login"));
+    await alice.screenshot(artefact("desk-login"));
     await alice.logIn("alice", desk.account("alice").password);
     await alice.sees("#connection", "Connected to n1");
     assert.equal(await alice.run("document.cookie"), "");
@@ -96,7 +96,7 @@ describe("the support desk", { skip: withoutDesk }, () => {
   it("rejects links and never stores card numbers", async () => {
     await alice.write("See https://evil.example");
     await alice.sees("[data-state=failed] .note", "Not sent: Please do not send links.");
-    await alice.picture(artefact("desk-rejected"));
+    await alice.screenshot(artefact("desk-rejected"));
     await alice.click("[data-state=failed] .discard");
     await alice.write("With my card, 28.12.2026. 4242 4242 4242 4242, or _4242424242424242_.");
     for (const page of [alice, bob]) await page.sees(".text", "With my card, [card number removed], or _[card number removed]_.");
@@ -130,8 +130,8 @@ describe("the support desk", { skip: withoutDesk }, () => {
       assert.equal(shown.at(-1), response);
       shown.forEach((text, index) => assert.ok(text.startsWith(shown[index - 1] ?? ""), `the text was not append-only: ${text}`));
     }
-    await alice.picture(artefact("desk-customer"));
-    await bob.picture(artefact("desk-agent"));
+    await alice.screenshot(artefact("desk-customer"));
+    await bob.screenshot(artefact("desk-agent"));
   });
 
   it("never renders markup or unmoderated text", async (test) => {
@@ -183,9 +183,9 @@ describe("the support desk", { skip: withoutDesk }, () => {
   });
 
   it("fits a phone screen", async () => {
-    await alice.appear({ width: 390, height: 800, phone: true });
+    await alice.emulate({ width: 390, height: 800, phone: true });
     assert.equal(await alice.run("document.documentElement.scrollWidth"), 390);
-    await alice.picture(artefact("desk-phone"));
+    await alice.screenshot(artefact("desk-phone"));
   });
 
   it("sends one push for a response that the customer left midway, then one for the next message", async () => {

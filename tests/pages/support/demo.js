@@ -1,4 +1,4 @@
-// A running `ringpost demo`, and a browser with its page.
+// Runs `ringpost demo` and drives its page in a browser.
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -9,10 +9,16 @@ import { Browser } from "../../../clients/js/test/support/chromium.js";
 import { binary } from "../../../clients/js/test/support/platform.js";
 import { START_MS, until, within } from "../../../clients/js/test/support/wait.js";
 
-/** Returns the path for a screenshot. @param {string} name */
+/**
+ * Returns the path for a screenshot.
+ * @param {string} name
+ */
 export const artefact = (name) => fileURLToPath(new URL(`../../artefacts/${name}.png`, import.meta.url));
 
-/** Returns the selector of a user's window. @param {string} user */
+/**
+ * Returns the selector for a user's pane.
+ * @param {string} user
+ */
 export const pane = (user) => `[data-user=${user}]`;
 const card = (id) => `#nodes li:nth-child(${id.slice(1)})`;
 
@@ -44,17 +50,17 @@ export class Demo extends Browser {
     });
     this.url = await within("the demo", opened);
     await this.start(this.url);
-    await this.appear({ width: 1440 });
-    const onRing = `document.querySelectorAll("#stands .stand:not(.gone)").length`;
+    await this.emulate({ width: 1440 });
+    const onRing = `document.querySelectorAll("#ring-nodes .ring-node:not(.gone)").length`;
     await this.until("all nodes share the ring", `${onRing} === ${nodes}`);
-    // Users who connected earlier may have to move.
-    for (const user of ["alice", "bob"]) await this.isHome(user);
-    // That reaction is the last step.
+    // Users who connected before the ring was complete may still be redirected.
+    for (const user of ["alice", "bob"]) await this.waitForOwner(user);
+    // Adding this reaction is the last step in seeding the demo data.
     await until("the desk is set up", async () => (await this.messages("alice"))[1]?.reactions, START_MS);
     await this.seesOnline("alice", "bob");
   }
 
-  /** Loads the page again, and waits until the old one is gone. */
+  /** Reloads the page and waits for the new document. */
   async reload() {
     await this.run("window.isOld = true");
     await this.call("Page.reload");
@@ -66,20 +72,31 @@ export class Demo extends Browser {
     return this.run(`document.querySelector(${JSON.stringify(selector)})?.textContent ?? ""`);
   }
 
-  /** Returns the texts of all matching elements. @param {string} selector @returns {Promise<string[]>} */
+  /**
+   * Returns the texts of all matching elements.
+   * @param {string} selector
+   * @returns {Promise<string[]>}
+   */
   texts(selector) {
     return this.run(`[...document.querySelectorAll(${JSON.stringify(selector)})].map(({ textContent }) => textContent)`);
   }
 
-  /** Waits until a user sees another member of the open conversation as online, or as offline. @param {string} user @param {string} other */
-  async seesOnline(user, other, is = true) {
-    const expected = `${other} is ${is ? "online" : "offline"}.`;
+  /**
+   * Waits until `user` sees `other` as online (or offline) in the open conversation.
+   * @param {string} user
+   * @param {string} other
+   */
+  async seesOnline(user, other, online = true) {
+    const expected = `${other} is ${online ? "online" : "offline"}.`;
     await until(`${user} sees that ${expected}`, async () => (await this.text(`${pane(user)} .members`)).toLowerCase().includes(expected));
   }
 
-  /** Waits until the page shows that a user is on its owner. @param {string} user */
-  async isHome(user) {
-    await until(`${user} at its owner`, () => this.text(`${pane(user)} .here[data-home=true]`));
+  /**
+   * Waits until the page shows that `user` is connected to its owner node.
+   * @param {string} user
+   */
+  async waitForOwner(user) {
+    await until(`${user} is connected to its owner`, () => this.text(`${pane(user)} .here[data-home=true]`));
   }
 
   /** @param {string} user */
@@ -87,15 +104,23 @@ export class Demo extends Browser {
     return /^served by (n\d)/.exec(await this.text(`${pane(user)} .here`))?.[1];
   }
 
-  /** Writes a message with mouse and keyboard, in the open conversation. @param {string} user @param {string} text */
+  /**
+   * Types and sends a message in the user's open conversation.
+   * @param {string} user
+   * @param {string} text
+   */
   async write(user, text) {
     await this.click(`${pane(user)} [name=text]`);
     await this.type(text);
     await this.press("Enter");
   }
 
-  /** Opens a conversation in the windows of some users. @param {string} room @param {string[]} users */
-  async choose(room, ...users) {
+  /**
+   * Opens a conversation in each user's pane.
+   * @param {string} room
+   * @param {string[]} users
+   */
+  async openRoom(room, ...users) {
     for (const user of users) {
       const row = `${pane(user)} [data-room="${room}"] button`;
       await until(`${user} has ${room}`, () => this.text(row));
@@ -105,7 +130,11 @@ export class Demo extends Browser {
     }
   }
 
-  /** Returns the rooms in a user's list, each with its badge. @param {string} user @returns {Promise<[string, number][]>} */
+  /**
+   * Returns each room in a user's list with its unread count.
+   * @param {string} user
+   * @returns {Promise<[string, number][]>}
+   */
   badges(user) {
     return this.run(`[...document.querySelectorAll("${pane(user)} [data-room]")]
       .map((row) => [row.dataset.room, Number(row.querySelector(".unread:not([hidden]) b")?.textContent ?? 0)])`);
@@ -113,7 +142,10 @@ export class Demo extends Browser {
 
   /**
    * Returns the messages of a user's open conversation.
-   * @param {string} user @returns {Promise<{from: string, state: string, text: string, note: string, receipt: string, reactions: string}[]>}
+   * @param {string} user
+   * @returns {Promise<{
+   *   from: string, state: string, text: string, note: string, receipt: string, reactions: string,
+   * }[]>}
    */
   messages(user) {
     return this.run(`[...document.querySelectorAll("${pane(user)} .bubble")].map((bubble) => ({
@@ -122,7 +154,11 @@ export class Demo extends Browser {
     }))`);
   }
 
-  /** Waits until the last message that a user sees has these fields, and returns it. @param {string} user @param {object} fields */
+  /**
+   * Waits until the user's last message matches `fields`, and returns it.
+   * @param {string} user
+   * @param {object} fields
+   */
   last(user, fields) {
     return until(`the last message of ${user} has ${JSON.stringify(fields)}`, async () => {
       const last = (await this.messages(user)).at(-1);
@@ -130,53 +166,71 @@ export class Demo extends Browser {
     });
   }
 
-  /** Waits for a message and returns the note below it. @param {string} user @param {string} text */
-  way(user, text) {
+  /**
+   * Waits for a message and returns the note below it.
+   * @param {string} user
+   * @param {string} text
+   */
+  noteOf(user, text) {
     return until(`${user} has “${text}”`, async () => (await this.messages(user)).find((it) => it.text === text)?.note);
   }
 
-  /** Waits until the last event of a user's connection matches. @param {string} user @param {RegExp} event */
-  async sees(user, event) {
+  /**
+   * Waits until the user's connection status line matches `event`.
+   * @param {string} user
+   * @param {RegExp} event
+   */
+  async waitForEvent(user, event) {
     await until(`${user} sees ${event}`, async () => event.test(await this.text(`${pane(user)} .event`)));
   }
 
-  /** @param {string} id @param {"stop" | "kill" | "start"} what */
-  order(id, what) {
-    return this.click(`${card(id)} [data-order=${what}]`);
+  /**
+   * @param {string} id
+   * @param {"stop" | "kill" | "start"} command
+   */
+  command(id, command) {
+    return this.click(`${card(id)} [data-command=${command}]`);
   }
 
-  /** Waits until a node has this state. Returns its share. @param {string} id @param {string} state */
-  async isNow(id, state) {
+  /**
+   * Waits until a node is in `state`, and returns its ring share in percent.
+   * @param {string} id
+   * @param {string} state
+   */
+  async waitForState(id, state) {
     await until(`${id} is ${state}`, async () => (await this.text(`${card(id)} .badge`)) === state);
     const share = await this.text(`${card(id)} .node-share`);
-    return Number(share.split(" ")[0]);
+    return parseFloat(share);
   }
 
-  /** Waits until every message has all its copies. */
-  async allCopiesMade() {
-    const areMade = async () => (await this.texts(".node-copies")).every((copies) => ["all made", "–"].includes(copies));
-    await until("all copies are made", areMade);
+  /** Waits until no node is under-replicated. */
+  async waitForReplication() {
+    const areInSync = async () => (await this.texts(".node-replicas")).every((text) => ["in sync", "–"].includes(text));
+    await until("all replicas are in sync", areInSync);
   }
 
   /** @returns {Promise<Record<string, number>>} */
   async counts() {
-    const names = ["sent", "received", "under-way", "refused", "lost", "twice", "disordered"];
+    const names = ["sent", "received", "pending", "rejected", "lost", "duplicated", "reordered"];
     return Object.fromEntries(await Promise.all(names.map(async (name) => [name, Number(await this.text(`#count-${name}`))])));
   }
 
-  /** Waits for `more` further messages. @param {number} more */
-  async traffic(more) {
+  /**
+   * Waits until `count` more messages have been received.
+   * @param {number} count
+   */
+  async waitForTraffic(count) {
     const { received } = await this.counts();
-    await until(`${more} more messages`, async () => (await this.counts()).received >= received + more);
+    await until(`${count} more messages`, async () => (await this.counts()).received >= received + count);
   }
 
   async stop() {
     await super.stop();
     if (!this.#child || (this.#child.exitCode ?? this.#child.signalCode) !== null) return;
-    const ended = new Promise((resolve) => this.#child.once("exit", resolve));
+    const exited = new Promise((resolve) => this.#child.once("exit", resolve));
     this.#child.kill("SIGTERM");
     try {
-      await within("the demo exits", ended);
+      await within("the demo exits", exited);
     } finally {
       this.#child.kill("SIGKILL");
     }

@@ -1,15 +1,16 @@
-// A server with the dashboard's files and a fake cluster of any size.
+// Serves the dashboard's files along with admin API responses for a fake cluster of any size.
 
 import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 
 const PAGE = new URL("../../../src/server/admin/page/", import.meta.url);
 const POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'";
-const KINDS = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
+const CONTENT_TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
 
 /**
- * Returns a node's share of the ring. Each node has a larger one than the node before.
- * @param {number} index @param {number} count
+ * Returns a node's share of the ring. Shares increase with the index and sum to 1.
+ * @param {number} index
+ * @param {number} count
  */
 const shareOf = (index, count) => (2 * (index + 1)) / (count * (count + 1));
 
@@ -26,10 +27,14 @@ function cluster(count) {
   return { node: "node-1", cluster_id: "00000000000000c1", digest: "00112233aabbccdd", sessions: 1002, guests: 2, ...map, members };
 }
 
-/** The time at which the clocks of the fake cluster stand. */
+/** The fake cluster's clock is frozen at this time. */
 export const NOW = 1_732_351_000_000;
 
-/** Returns a node's part of `/v1/stats`. It has got one session at each step, and has 200 now. @param {number} since */
+/**
+ * Returns one node's report in `/v1/stats`. Its session count grows by one per step and reaches 200
+ * at `NOW`.
+ * @param {number} since
+ */
 export function report(since, end = NOW) {
   const samples = Array.from({ length: 181 }, (_, step) => end - 5_000 * (180 - step)).map((at) => ({
     ...{ at, span_ms: 5_000, sessions: 200 + (at - NOW) / 5_000, members_alive: 10, cpu_ms: 100 },
@@ -42,13 +47,25 @@ export function report(since, end = NOW) {
 export class FakeNode {
   #server;
   #port = 0;
-  /** The answer of `/v1/cluster`. @type {ReturnType<typeof cluster>} */
+  /**
+   * The `/v1/cluster` response.
+   * @type {ReturnType<typeof cluster>}
+   */
   cluster;
-  /** The alerts of each node. @type {Record<string, object[]>} */
+  /**
+   * Alerts by node ID.
+   * @type {Record<string, object[]>}
+   */
   alerts = {};
-  /** The open responses of `/v1/tail`. @type {Set<import("node:http").ServerResponse>} */
+  /**
+   * The open `/v1/tail` streams.
+   * @type {Set<import("node:http").ServerResponse>}
+   */
   tails = new Set();
-  /** Returns the answer for a user. @type {(user: string) => object | Promise<object>} */
+  /**
+   * Produces the `/v1/users/{user}` response.
+   * @type {(user: string) => object | Promise<object>}
+   */
   onUser = () => ({});
 
   /** @param {number} count number of nodes */
@@ -63,9 +80,9 @@ export class FakeNode {
     return `http://127.0.0.1:${this.#port}/`;
   }
 
-  /** Starts the server, or starts it again on the same port. */
+  /** Starts the server, reusing the previous port after a `stop`. */
   async resume() {
-    this.#server = createServer((request, response) => this.#answer(request, response));
+    this.#server = createServer((request, response) => this.#handle(request, response));
     await new Promise((resolve) => this.#server.listen(this.#port, "127.0.0.1", resolve));
     this.#port = this.#server.address().port;
   }
@@ -77,11 +94,11 @@ export class FakeNode {
     return { now: NOW, nodes: Object.fromEntries(nodes), missing: ids("suspect") };
   }
 
-  async #answer(request, response) {
+  async #handle(request, response) {
     response.setHeader("Content-Security-Policy", POLICY);
     const name = request.url === "/" ? "index.html" : /^\/dashboard\/([a-z]+\.[a-z]+)$/.exec(request.url)?.[1];
     if (name) {
-      response.setHeader("Content-Type", KINDS[name.split(".")[1]]);
+      response.setHeader("Content-Type", CONTENT_TYPES[name.split(".")[1]]);
       return response.end(await readFile(new URL(name, PAGE)));
     }
     const { pathname, searchParams } = new URL(request.url, this.url);

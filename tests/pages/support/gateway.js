@@ -1,5 +1,6 @@
-// A web server in front of a cluster, like in the networks of some companies and hotels. It blocks WebSockets and sends
-// each request to the next node. It also serves a page with Centrifugo's client.
+// A reverse proxy that mimics restrictive corporate and hotel networks: it blocks WebSockets and
+// distributes requests round-robin across the nodes. It also serves a page that loads the
+// Centrifugo SDK.
 
 import { readFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
@@ -7,7 +8,10 @@ import { createServer, request } from "node:http";
 const LIBRARY = new URL("../../../clients/js/node_modules/centrifuge/dist/centrifuge.js", import.meta.url);
 
 export class Gateway {
-  /** Number of requests by path, and of refused WebSockets. @type {Record<string, number>} */
+  /**
+   * Request counts by path. Blocked WebSocket upgrades are counted under `blocked`.
+   * @type {Record<string, number>}
+   */
   counts = {};
   #server;
   #next = 0;
@@ -16,9 +20,9 @@ export class Gateway {
   /** @param {() => string[]} nodes returns the nodes' addresses, as host:port */
   static async start(nodes) {
     const gateway = new Gateway();
-    gateway.#server = createServer((request, response) => gateway.#answer(request, response, nodes()));
+    gateway.#server = createServer((request, response) => gateway.#handle(request, response, nodes()));
     gateway.#server.on("upgrade", (_, socket) => {
-      gateway.#count("refused");
+      gateway.#count("blocked");
       socket.end("HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     });
     await new Promise((resolve) => gateway.#server.listen(0, "127.0.0.1", resolve));
@@ -26,12 +30,12 @@ export class Gateway {
     return gateway;
   }
 
-  /** @param {string} what */
-  #count(what) {
-    this.counts[what] = (this.counts[what] ?? 0) + 1;
+  /** @param {string} key */
+  #count(key) {
+    this.counts[key] = (this.counts[key] ?? 0) + 1;
   }
 
-  async #answer(incoming, response, nodes) {
+  async #handle(incoming, response, nodes) {
     const { pathname } = new URL(incoming.url, this.url);
     if (pathname === "/") return response.end("<!doctype html><title>chat</title><script src=centrifuge.js></script>");
     if (pathname === "/centrifuge.js") return response.end(await readFile(LIBRARY));
@@ -40,9 +44,9 @@ export class Gateway {
     this.#next += 1;
     const [host, port] = nodes[this.#next % nodes.length].split(":");
     const { method, headers, url: path } = incoming;
-    const outgoing = request({ host, port, method, headers, path }, (answer) => {
-      response.writeHead(answer.statusCode, answer.headers);
-      answer.pipe(response);
+    const outgoing = request({ host, port, method, headers, path }, (upstream) => {
+      response.writeHead(upstream.statusCode, upstream.headers);
+      upstream.pipe(response);
     });
     outgoing.on("error", () => (response.headersSent ? response.destroy() : response.writeHead(502).end()));
     response.on("close", () => outgoing.destroy());

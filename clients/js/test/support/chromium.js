@@ -1,4 +1,4 @@
-// Headless Chromium, driven over its DevTools protocol.
+// Drives headless Chromium over the DevTools protocol.
 
 import { spawn } from "node:child_process";
 import { mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
@@ -12,12 +12,15 @@ import { START_MS, until, within } from "./wait.js";
 const FLAGS = [
   ...["--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-port=0", "--no-first-run"],
   ...["--disable-background-networking", "--disable-component-update", "--disable-sync", "--hide-scrollbars"],
-  // Shared memory in containers is too small for screenshots.
+  // `/dev/shm` is too small for screenshots in containers.
   "--disable-dev-shm-usage",
 ];
 
 /** @typedef {{code?: string, text?: string, windowsVirtualKeyCode: number}} Key */
-/** Keys without a text, or whose text differs from their name. @type {Record<string, Key>} */
+/**
+ * Key event fields that cannot be derived from the key's name.
+ * @type {Record<string, Key>}
+ */
 const KEYS = {
   Enter: { text: "\r", windowsVirtualKeyCode: 13 },
   Tab: { windowsVirtualKeyCode: 9 },
@@ -25,20 +28,29 @@ const KEYS = {
   ArrowDown: { windowsVirtualKeyCode: 40 },
 };
 
-/** A browser with one page. */
+/** A browser with a single page. */
 export class Browser {
   #process;
   #profile;
   #socket;
   #session;
-  #calls = 0;
-  #waiting = new Map();
-  /** Exceptions, logged errors, and violations of the page's Content-Security-Policy. @type {string[]} */
+  #lastId = 0;
+  #pending = new Map();
+  /**
+   * Exceptions, logged errors, and violations of the page's Content-Security-Policy.
+   * @type {string[]}
+   */
   errors = [];
-  /** Failed requests and connections. @type {string[]} */
+  /**
+   * Failed requests and connections.
+   * @type {string[]}
+   */
   failures = [];
 
-  /** Starts the browser and loads a page. Stops the browser if this fails. @param {string} url */
+  /**
+   * Starts the browser and loads a page. Stops the browser if this fails.
+   * @param {string} url
+   */
   async start(url) {
     try {
       await this.#load(url);
@@ -48,37 +60,41 @@ export class Browser {
     }
   }
 
-  /** Starts the browser's process, and returns the URL of its DevTools. An error has all that the process has printed. */
+  /**
+   * Spawns the browser and returns its DevTools URL. On failure, the error includes the browser's
+   * stderr.
+   */
   async #launch() {
     this.#profile = await mkdtemp(join(tmpdir(), "ringpost-browser-"));
     const flags = [...FLAGS, `--user-data-dir=${this.#profile}`, "about:blank"];
     this.#process = spawn(chromium, flags, { stdio: ["ignore", "ignore", "pipe"] });
-    const printed = [];
+    const stderr = [];
     const listening = new Promise((resolve, reject) => {
       createInterface({ input: this.#process.stderr }).on("line", (line) => {
-        printed.push(line);
+        stderr.push(line);
         const url = /DevTools listening on (\S+)/.exec(line)?.[1];
         if (url) resolve(url);
       });
-      this.#process.once("exit", (code, signal) => reject(new Error(`the browser has ended with ${signal ?? code}`)));
+      this.#process.once("exit", (code, signal) => reject(new Error(`the browser exited with ${signal ?? code}`)));
     });
     return within("the browser", listening, START_MS).catch(({ message }) => {
-      throw new Error([message, ...printed].join("\n"));
+      throw new Error([message, ...stderr].join("\n"));
     });
   }
 
   /** @param {string} url */
   async #load(url) {
-    // Very rarely Chromium does not come up. It has loaded nothing of ours by then, so a second start hides no fault of a page.
-    const devTools = await this.#launch().catch(async ({ message }) => {
-      console.error(`the browser is started again: ${message}`);
+    // Chromium occasionally fails to start. None of our code has loaded at that point, so retrying
+    // cannot mask a bug in a page.
+    const devToolsUrl = await this.#launch().catch(async ({ message }) => {
+      console.error(`restarting the browser: ${message}`);
       await this.stop();
       return this.#launch();
     });
-    await this.#attach(devTools, url);
+    await this.#attach(devToolsUrl, url);
   }
 
-  /** Opens another tab of this browser with the same page. Its `close` closes only the tab. */
+  /** Opens the current page in a second tab. The returned object's `close` closes only that tab. */
   async openTab() {
     const tab = new Browser();
     tab.errors = this.errors;
@@ -90,10 +106,14 @@ export class Browser {
     return Object.assign(tab, { close });
   }
 
-  /** Opens a tab, and returns its id. @param {string} devTools @param {string} url */
-  async #attach(devTools, url) {
-    this.#socket = new WebSocket(devTools);
-    this.#socket.onmessage = ({ data }) => this.#hear(JSON.parse(data));
+  /**
+   * Opens a tab and returns its target ID.
+   * @param {string} devToolsUrl
+   * @param {string} url
+   */
+  async #attach(devToolsUrl, url) {
+    this.#socket = new WebSocket(devToolsUrl);
+    this.#socket.onmessage = ({ data }) => this.#onMessage(JSON.parse(data));
     const opened = new Promise((resolve, reject) => {
       this.#socket.onopen = resolve;
       this.#socket.onerror = () => reject(new Error("cannot connect to the browser"));
@@ -106,15 +126,15 @@ export class Browser {
     return targetId;
   }
 
-  #hear({ id, result, error, method, params }) {
-    if (method) return this.#note(method, params);
-    const waiting = this.#waiting.get(id);
-    this.#waiting.delete(id);
-    if (error) waiting?.reject(new Error(error.message));
-    else waiting?.resolve(result);
+  #onMessage({ id, result, error, method, params }) {
+    if (method) return this.#onEvent(method, params);
+    const pending = this.#pending.get(id);
+    this.#pending.delete(id);
+    if (error) pending?.reject(new Error(error.message));
+    else pending?.resolve(result);
   }
 
-  #note(method, params) {
+  #onEvent(method, params) {
     if (method === "Runtime.exceptionThrown") {
       const { text, exception } = params.exceptionDetails;
       this.errors.push(exception?.description ?? text);
@@ -127,15 +147,22 @@ export class Browser {
     }
   }
 
-  /** Sends a command of the DevTools protocol. @param {string} method @param {object} [params] */
+  /**
+   * Sends a DevTools protocol command.
+   * @param {string} method
+   * @param {object} [params]
+   */
   call(method, params = {}) {
-    const id = (this.#calls += 1);
-    const reply = new Promise((resolve, reject) => this.#waiting.set(id, { resolve, reject }));
+    const id = (this.#lastId += 1);
+    const reply = new Promise((resolve, reject) => this.#pending.set(id, { resolve, reject }));
     this.#socket.send(JSON.stringify({ id, method, params, sessionId: this.#session }));
     return within(method, reply);
   }
 
-  /** Returns the value of an expression in the page. @param {string} expression */
+  /**
+   * Evaluates an expression in the page and returns its value.
+   * @param {string} expression
+   */
   async run(expression) {
     const options = { expression, awaitPromise: true, returnByValue: true };
     const { result, exceptionDetails } = await this.call("Runtime.evaluate", options);
@@ -145,13 +172,17 @@ export class Browser {
 
   /**
    * Waits until an expression in the page is truthy, and returns its value.
-   * @param {string} what @param {string} expression
+   * @param {string} what
+   * @param {string} expression
    */
-  until(what, expression, patienceMs = undefined) {
-    return until(what, () => this.run(expression), patienceMs);
+  until(what, expression, timeoutMs = undefined) {
+    return until(what, () => this.run(expression), timeoutMs);
   }
 
-  /** Clicks the middle of an element with the mouse. @param {string} selector */
+  /**
+   * Clicks the center of an element using real mouse events.
+   * @param {string} selector
+   */
   async click(selector) {
     const at = await this.run(`(() => {
       const element = document.querySelector(${JSON.stringify(selector)});
@@ -164,7 +195,10 @@ export class Browser {
     await this.call("Input.dispatchMouseEvent", { type: "mouseReleased", ...button });
   }
 
-  /** Types into the focused element. @param {string} text */
+  /**
+   * Types into the focused element.
+   * @param {string} text
+   */
   type(text) {
     return this.call("Input.insertText", { text });
   }
@@ -177,19 +211,22 @@ export class Browser {
   }
 
   /**
-   * Sets the screen size and colour scheme.
-   * @param {{width: number, height?: number, dark?: boolean, phone?: boolean}} how
+   * Emulates a screen size and color scheme.
+   * @param {{width: number, height?: number, dark?: boolean, phone?: boolean}} options
    */
-  async appear({ width, height = 900, dark = false, phone = false }) {
+  async emulate({ width, height = 900, dark = false, phone = false }) {
     const screen = { width, height, deviceScaleFactor: phone ? 2 : 1, mobile: phone };
     await this.call("Emulation.setDeviceMetricsOverride", screen);
     const scheme = { name: "prefers-color-scheme", value: dark ? "dark" : "light" };
     await this.call("Emulation.setEmulatedMedia", { features: [scheme] });
   }
 
-  /** Writes a screenshot of the whole page, or of its visible part. @param {string} path */
-  async picture(path, { whole = true } = {}) {
-    const { data } = await this.call("Page.captureScreenshot", { format: "png", captureBeyondViewport: whole });
+  /**
+   * Saves a screenshot of the full page, or of just the viewport.
+   * @param {string} path
+   */
+  async screenshot(path, { fullPage = true } = {}) {
+    const { data } = await this.call("Page.captureScreenshot", { format: "png", captureBeyondViewport: fullPage });
     await mkdir(dirname(path), { recursive: true });
     await writeFile(path, Buffer.from(data, "base64"));
   }
@@ -198,9 +235,9 @@ export class Browser {
     this.#socket?.close();
     if (!this.#process) return;
     this.#process.kill("SIGKILL");
-    const hasEnded = (this.#process.exitCode ?? this.#process.signalCode) !== null;
-    if (!hasEnded) await new Promise((resolve) => this.#process.once("exit", resolve));
-    // The browser's other processes may still write to the profile for a moment.
+    const hasExited = (this.#process.exitCode ?? this.#process.signalCode) !== null;
+    if (!hasExited) await new Promise((resolve) => this.#process.once("exit", resolve));
+    // Retry, because the browser's child processes may briefly keep writing to the profile.
     await rm(this.#profile, { recursive: true, force: true, maxRetries: 20 });
   }
 }

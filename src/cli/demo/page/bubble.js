@@ -1,7 +1,7 @@
-// One message of a conversation, with its state, its reactions, its receipts and its buttons.
+// A message bubble: the text, delivery state, reactions, read receipts and action buttons.
 
-import { nameOf, partsOf, piecesOf, REACTIONS, textOf, timeOf, userOf } from "./desk.js";
-import { arrange, copyOf, find, make, write } from "./dom.js";
+import { displayName, mentionedUser, partsOf, REACTIONS, splitMentions, textOf, timeOf } from "./desk.js";
+import { cloneTemplate, find, make, setChildren, write } from "./dom.js";
 
 /** @typedef {import("./desk.js").ChatMessage} ChatMessage */
 /** @typedef {"edit" | "delete" | "cancel" | "react" | "retry" | "discard"} Action */
@@ -10,40 +10,51 @@ import { arrange, copyOf, find, make, write } from "./dom.js";
 const STATES = { edited: "edited", cancelled: "stopped", timed_out: "timed out" };
 
 export class Bubble {
-  root = copyOf("bubble-template");
-  /** As it was drawn last. @type {ChatMessage | undefined} */
+  root = cloneTemplate("bubble-template");
+  /**
+   * The most recently rendered message.
+   * @type {ChatMessage | undefined}
+   */
   #message;
-  /** The buttons of its reactions, by name. @type {Map<string, HTMLButtonElement>} */
+  /**
+   * Reaction buttons, by reaction name.
+   * @type {Map<string, HTMLButtonElement>}
+   */
   #reactions = new Map();
   #user;
   #find = (/** @type {string} */ selector) => find(this.root, selector);
 
   /**
-   * @param {string} user the reader
-   * @param {(action: Action, message: ChatMessage, reaction: string) => void} act called for its buttons
+   * @param {string} user the user viewing the message
+   * @param {(action: Action, message: ChatMessage, reaction: string) => void} onAction called when
+   *   one of the bubble's buttons is clicked
    */
-  constructor(user, act) {
+  constructor(user, onAction) {
     this.#user = user;
     this.#find(".choices").append(...REACTIONS.map(reactionButton));
     this.root.addEventListener("click", ({ target }) => {
       const { action, name = "" } = /** @type {Element} */ (target).closest("button")?.dataset ?? {};
       if (!action || !this.#message) return;
-      this.#offer(action === "choose" && this.#find(".choices").hidden);
-      // The button is hidden or may go, and would take the keyboard's focus with it.
+      this.#showPicker(action === "choose" && this.#find(".choices").hidden);
+      // The clicked button is now hidden or may be removed, so move keyboard focus off it.
       if (action === "react") this.#find("[data-action=choose]").focus({ preventScroll: true });
-      if (action !== "choose") act(/** @type {Action} */ (action), this.#message, name);
+      if (action !== "choose") onAction(/** @type {Action} */ (action), this.#message, name);
     });
   }
 
-  /** Shows or hides the reactions to choose from. @param {boolean} isShown */
-  #offer(isShown) {
+  /**
+   * Shows or hides the reaction picker.
+   * @param {boolean} isShown
+   */
+  #showPicker(isShown) {
     this.#find(".choices").hidden = !isShown;
     this.#find("[data-action=choose]").ariaExpanded = String(isShown);
   }
 
   /**
    * @param {ChatMessage} message
-   * @param {{readers: string[], note: Element | string, isConnected: boolean}} around the others who have read it; its route
+   * @param {{readers: string[], note: Element | string, isConnected: boolean}} context `readers`
+   *   are the other users who have read the message, and `note` is its route or replica count
    */
   draw(message, { readers, note, isConnected }) {
     const { from, state, offset, mentions = [] } = (this.#message = message);
@@ -52,24 +63,24 @@ export class Bubble {
     this.root.className = `bubble ${isMine ? "mine" : "theirs"} ${mentions.includes(this.#user) ? "mentioned" : ""}`;
     Object.assign(this.root.dataset, { from, state: state ?? "complete" });
     write(this.#find(".from"), from);
-    const pieces = piecesOf(textOf(message));
-    write(this.#find(".text"), ...pieces.map((piece, index) => (index % 2 && mentions.includes(userOf(piece)) ? make("b", "mention", piece) : piece)));
+    const segments = splitMentions(textOf(message));
+    write(this.#find(".text"), ...segments.map((segment, index) => (index % 2 && mentions.includes(mentionedUser(segment)) ? make("b", "mention", segment) : segment)));
     this.#drawTool(message);
     this.#drawReactions(message);
     write(this.#find("time"), timeOf(message));
     write(this.#find(".state"), STATES[state ?? ""] ?? "");
     const receipt =
       message.state === "failed" ? `Not sent: ${message.error?.message}`
-      : !offset ? (isConnected ? "sending…" : "waits for a connection")
+      : !offset ? (isConnected ? "sending…" : "waiting for connection")
       : !isMine || !canChange ? ""
-      : readers.length ? `✓✓ read by ${readers.map(nameOf).join(", ")}`
+      : readers.length ? `✓✓ read by ${readers.map(displayName).join(", ")}`
       : "✓ sent";
     write(this.#find(".receipt"), receipt);
     this.#find(".receipt").classList.toggle("read", readers.length > 0);
     write(this.#find(".note"), state === "deleted" ? "" : note);
     this.#find(".actions").hidden = !canChange;
-    const offered = { edit: isMine, delete: isMine, cancel: state === "open", retry: state === "failed", discard: state === "failed" };
-    for (const [action, isOffered] of Object.entries(offered)) this.#find(`[data-action=${action}]`).hidden = !isOffered;
+    const visible = { edit: isMine, delete: isMine, cancel: state === "open", retry: state === "failed", discard: state === "failed" };
+    for (const [action, isVisible] of Object.entries(visible)) this.#find(`[data-action=${action}]`).hidden = !isVisible;
   }
 
   /** @param {ChatMessage} message */
@@ -84,15 +95,15 @@ export class Bubble {
 
   /** @param {ChatMessage} message */
   #drawReactions({ reactions = {} }) {
-    const before = this.#reactions;
+    const previous = this.#reactions;
     this.#reactions = new Map();
     for (const [name, { count, users, mine }] of Object.entries(reactions)) {
-      const button = before.get(name) ?? reactionButton(name);
+      const button = previous.get(name) ?? reactionButton(name);
       write(button, name, " ", make("b", "", String(count)));
-      Object.assign(button, { ariaPressed: String(mine), title: users.map(nameOf).join(", ") });
+      Object.assign(button, { ariaPressed: String(mine), title: users.map(displayName).join(", ") });
       this.#reactions.set(name, button);
     }
-    arrange(this.#find(".reactions"), [...this.#reactions.values()]);
+    setChildren(this.#find(".reactions"), [...this.#reactions.values()]);
   }
 }
 

@@ -1,69 +1,107 @@
-// The cluster's state, polled twice a second for all parts of the page.
+// Shared cluster state, polled from the demo server twice per second.
 
 const POLL_MS = 500;
 
 /**
- * A node, from this page's server.
- * @typedef {{id: string, url: string, admin: string, state: string, sessions: number | null, digest: string | null}} Node
- * A node, from the view of the others.
- * @typedef {{id: string, state: string, draining: boolean, share: number, under_replicated: number}} Member
- * The owners of many equal parts of the circle, as indexes of `nodes`.
+ * A node as reported by the demo server.
+ * @typedef {{
+ *   id: string, url: string, admin: string, state: string, sessions: number | null,
+ *   digest: string | null,
+ * }} Node
+ */
+
+/**
+ * A node as seen by its peers.
+ * @typedef {{
+ *   id: string, state: string, draining: boolean, share: number, under_replicated: number,
+ * }} Member
+ */
+
+/**
+ * The ring, divided into equal segments. `parts` holds the owner of each segment, as an index into
+ * `nodes`.
  * @typedef {{digest: string, nodes: string[], parts: number[]}} Ring
  */
 
 export const cluster = {
   /** @type {Node[]} */
   nodes: [],
-  /** By id; empty while no node runs. @type {Map<string, Member>} */
+  /**
+   * Members by ID. Empty while no node is running.
+   * @type {Map<string, Member>}
+   */
   members: new Map(),
   /** @type {Ring} */
   ring: { digest: "", nodes: [], parts: [] },
-  /** Positions of users and rooms on the circle, 0 to 1, with their owners. @type {Map<string, {at: number, owner: string | null}>} */
+  /**
+   * The ring position (0 to 1) and owner of each user and room.
+   * @type {Map<string, {at: number, owner: string | null}>}
+   */
   places: new Map(),
-  /** URLs of all nodes, including those that can still be added. @type {string[]} */
+  /**
+   * The URLs of all nodes, including those not yet added.
+   * @type {string[]}
+   */
   addresses: [],
-  /** False if a running node says that it has no majority. */
-  hasMajority: true,
-  /** False if the page's server does not answer. */
-  answers: true,
+  /** False if a running node reports that it has lost quorum. */
+  hasQuorum: true,
+  /** False if the demo server did not respond to the last poll. */
+  isReachable: true,
 };
 
-/** URLs for clients, running nodes first. */
+/** Returns the URLs for clients to connect to, running nodes first. */
 export function addresses() {
   const running = cluster.nodes.filter(({ state }) => state === "running").map(({ url }) => url);
   return [...new Set([...running, ...cluster.addresses])];
 }
 
-/** Returns the owner's id, or nothing while no node runs. @param {string} key a user or a room */
+/**
+ * Returns the ID of the node that owns `key`, or undefined while no node is running.
+ * @param {string} key a user or room
+ */
 export const ownerOf = (key) => (cluster.ring.nodes.length && cluster.places.get(key)?.owner) || undefined;
 
-/** Callers that wait for the next poll. @type {(() => void)[]} */
-let waiting = [];
+/**
+ * Resolvers for pending `nextPoll` calls.
+ * @type {(() => void)[]}
+ */
+let waiters = [];
 
-/** Resolves after the next complete poll. @returns {Promise<void>} */
-export const seenAgain = () => new Promise((resolve) => waiting.push(resolve));
+/**
+ * Resolves once a poll that started after this call has finished.
+ * @returns {Promise<void>}
+ */
+export const nextPoll = () => new Promise((resolve) => waiters.push(resolve));
 
-/** Polls for ever. @param {() => string[]} keys whose places are needed @param {() => void} draw */
+/**
+ * Polls forever, calling `draw` after each poll.
+ * @param {() => string[]} keys returns the users and rooms to locate on the ring
+ * @param {() => void} draw
+ */
 export async function watch(keys, draw) {
-  const told = waiting;
-  waiting = [];
+  const resolvers = waiters;
+  waiters = [];
   const query = new URLSearchParams(keys().map((key) => ["key", key]));
   try {
-    const { nodes, addresses, ring, cluster: seen } = await (await fetch(`/api/state?${query}`)).json();
+    const { nodes, addresses, ring, cluster: view } = await (await fetch(`/api/state?${query}`)).json();
     const { places = {}, ...circle } = ring ?? { digest: "", nodes: [], parts: [] };
-    const members = new Map((seen?.members ?? []).map((/** @type {Member} */ member) => [member.id, member]));
-    Object.assign(cluster, { nodes, addresses, members, ring: circle, hasMajority: seen?.majority !== false, answers: true });
+    const members = new Map((view?.members ?? []).map((/** @type {Member} */ member) => [member.id, member]));
+    Object.assign(cluster, { nodes, addresses, members, ring: circle, hasQuorum: view?.majority !== false, isReachable: true });
     cluster.places = new Map([...cluster.places, ...Object.entries(places)]);
   } catch {
-    cluster.answers = false;
+    cluster.isReachable = false;
   }
   draw();
-  for (const tell of told) tell();
+  for (const resolve of resolvers) resolve();
   setTimeout(() => watch(keys, draw), POLL_MS);
 }
 
-/** Sends an order. Resolves with an error message if it fails. @param {string} path @returns {Promise<string | undefined>} */
-export async function order(path) {
-  const answer = await fetch(path, { method: "POST" }).catch(() => undefined);
-  return answer && !answer.ok ? answer.text() : undefined;
+/**
+ * Sends a command to the demo server. Resolves with the error message if the server rejects it.
+ * @param {string} path
+ * @returns {Promise<string | undefined>}
+ */
+export async function sendCommand(path) {
+  const response = await fetch(path, { method: "POST" }).catch(() => undefined);
+  return response && !response.ok ? response.text() : undefined;
 }

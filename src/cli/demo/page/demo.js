@@ -1,12 +1,12 @@
-// The page: some users of a support desk, and the cluster that it runs on.
+// Demo page entry point: a chat pane for each support desk user, next to the cluster serving them.
 
 import { cluster, watch } from "./cluster.js";
 import { NAMES, titles } from "./desk.js";
-import { byId, enable, isEnabled, say } from "./dom.js";
-import { drawNodes, listenForNodes } from "./nodes.js";
+import { announce, byId, isEnabled, setEnabled } from "./dom.js";
+import { bindAddNodeButton, drawNodes } from "./nodes.js";
 import { Pane } from "./pane.js";
 import { drawRing } from "./ring.js";
-import { listenForTraffic } from "./traffic.js";
+import { startTraffic } from "./traffic.js";
 
 /** @type {Pane[]} */
 const panes = [];
@@ -14,7 +14,7 @@ const panes = [];
 function addUser() {
   const pane = new Pane(NAMES[panes.length]);
   panes.push(pane);
-  enable(byId("add-user"), panes.length < NAMES.length);
+  setEnabled(byId("add-user"), panes.length < NAMES.length);
 }
 
 function draw() {
@@ -28,15 +28,15 @@ byId("add-user").addEventListener("click", () => {
   if (!isEnabled(byId("add-user"))) return;
   addUser();
   byId("panes").lastElementChild.scrollIntoView({ block: "nearest" });
-  say(`${panes.at(-1)?.user} is there`);
+  announce(`${panes.at(-1)?.user} joined`);
 });
 addEventListener("pagehide", () => panes.forEach((pane) => pane.client.close()));
 document.addEventListener("visibilitychange", draw);
-listenForNodes();
+bindAddNodeButton();
 await watch(() => [...NAMES, ...titles.keys()], draw);
-if (cluster.answers) {
+if (cluster.isReachable) {
   addUser();
   addUser();
   draw();
-  listenForTraffic(panes);
+  startTraffic(panes);
 }

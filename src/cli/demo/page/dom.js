@@ -1,25 +1,40 @@
-// Helpers for the document.
+// DOM helpers for the demo page.
 
 import { byId, make, tint, write } from "../../../server/admin/page/dom.js";
 
 export { byId, make, percent, point, svg, tint, write } from "../../../server/admin/page/dom.js";
 
-/** @param {Element} root @param {string} selector @returns {any} the element, which must exist */
+/**
+ * @param {Element} root
+ * @param {string} selector
+ * @returns {any} the element, which must exist
+ */
 export const find = (root, selector) => root.querySelector(selector);
 
-/** Copies the element in a template. @param {string} id @returns {HTMLElement} */
-export const copyOf = (id) => byId(id).content.firstElementChild.cloneNode(true);
+/**
+ * Clones the root element of a `<template>`.
+ * @param {string} id
+ * @returns {HTMLElement}
+ */
+export const cloneTemplate = (id) => byId(id).content.firstElementChild.cloneNode(true);
 
-/** Enables or disables a button. The attribute `disabled` would take the keyboard's focus away. @param {Element} button @param {boolean} can */
-export const enable = (button, can) => button.setAttribute("aria-disabled", String(!can));
+/**
+ * Enables or disables a button. Uses `aria-disabled`, because `disabled` would drop keyboard focus.
+ * @param {Element} button
+ * @param {boolean} enabled
+ */
+export const setEnabled = (button, enabled) => button.setAttribute("aria-disabled", String(!enabled));
 
 /** @param {Element} button */
 export const isEnabled = (button) => button.getAttribute("aria-disabled") !== "true";
 
-/** Tells screen readers what has happened. Only the newest text counts. @param {string} text */
-export const say = (text) => write(byId("said"), text);
+/**
+ * Announces `text` to screen readers, replacing any previous announcement.
+ * @param {string} text
+ */
+export const announce = (text) => write(byId("announcement"), text);
 
-/** Milliseconds since the Unix epoch, with a fraction. */
+/** Returns the Unix time in milliseconds, with sub-millisecond precision. */
 export const now = () => performance.timeOrigin + performance.now();
 
 /** @param {number} ms */
@@ -29,18 +44,23 @@ export function duration(ms) {
 }
 
 /**
- * Makes these the children of an element. Those that are in order already are not moved, so they keep the focus.
- * @param {Element} parent @param {Element[]} children
+ * Sets the children of `parent`. Elements that are already in place are not moved, so they keep
+ * focus.
+ * @param {Element} parent
+ * @param {Element[]} children
  */
-export function arrange(parent, children) {
-  const wanted = new Set(children);
-  for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
+export function setChildren(parent, children) {
+  const keep = new Set(children);
+  for (const child of [...parent.children]) if (!keep.has(child)) child.remove();
   children.forEach((child, index) => {
     if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
   });
 }
 
-/** Returns the name of a node in its colour. @param {string} node */
+/**
+ * Renders a node ID as a chip in the node's color.
+ * @param {string} node
+ */
 export function chip(node) {
   const element = make("span", "chip tinted", node);
   tint(element, node);

@@ -1,23 +1,33 @@
-// A user's conversations, each with its last message and its numbers of unread ones.
+// A user's conversation list, showing each conversation's last message and unread count.
 
-import { nameOf, textOf, timeOf } from "./desk.js";
-import { arrange, copyOf, find, write } from "./dom.js";
+import { displayName, textOf, timeOf } from "./desk.js";
+import { cloneTemplate, find, setChildren, write } from "./dom.js";
 
 export class List {
   #root;
   #user;
-  #open;
-  /** By room. @type {Map<string, HTMLElement>} */
+  #onSelect;
+  /**
+   * List items, by room.
+   * @type {Map<string, HTMLElement>}
+   */
   #rows = new Map();
 
-  /** @param {HTMLElement} root @param {string} user @param {(room: string) => void} open called for a click */
-  constructor(root, user, open) {
+  /**
+   * @param {HTMLElement} root
+   * @param {string} user
+   * @param {(room: string) => void} onSelect called when a conversation is clicked
+   */
+  constructor(root, user, onSelect) {
     this.#root = root;
     this.#user = user;
-    this.#open = open;
+    this.#onSelect = onSelect;
   }
 
-  /** @param {import("../../../../clients/js/live.d.ts").ListSnapshot} list @param {string | undefined} current the open room */
+  /**
+   * @param {import("../../../../clients/js/live.d.ts").ListSnapshot} list
+   * @param {string | undefined} current the open room
+   */
   draw({ rooms }, current) {
     this.#rows = new Map(rooms.map(({ room }) => [room, this.#rows.get(room) ?? this.#newRow(room)]));
     for (const { room, data, prefs, unread, mentions, last } of rooms) {
@@ -28,18 +38,18 @@ export class List {
       find(row, ".bell").toggleAttribute("hidden", prefs.alerts === "all");
       find(row, ".mentions").hidden = !mentions;
       write(find(row, "time"), last ? timeOf(last) : "");
-      write(find(row, ".last"), last ? `${last.from === this.#user ? "You" : nameOf(last.from)}: ${textOf(last).slice(0, 60) || "…"}` : "");
+      write(find(row, ".last"), last ? `${last.from === this.#user ? "You" : displayName(last.from)}: ${textOf(last).slice(0, 60) || "…"}` : "");
       write(find(row, ".unread b"), String(unread));
       find(row, ".unread").hidden = !unread;
     }
-    arrange(this.#root, [...this.#rows.values()]);
+    setChildren(this.#root, [...this.#rows.values()]);
   }
 
   /** @param {string} room */
   #newRow(room) {
-    const row = copyOf("conversation-template");
+    const row = cloneTemplate("conversation-template");
     row.dataset.room = room;
-    find(row, "button").addEventListener("click", () => this.#open(room));
+    find(row, "button").addEventListener("click", () => this.#onSelect(room));
     return row;
   }
 }

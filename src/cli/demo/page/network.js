@@ -1,9 +1,13 @@
-// The network of one user's window, which the button “Go offline” cuts. The client sees what it would see in a tunnel.
+// A simulated network for one pane, controlled by its "Go offline" button. To the client, it looks
+// like a phone losing signal.
 
 import { RingpostError } from "/ringpost/index.js";
 
-/** A page cannot break a connection. After this close code the client connects again, as it does after a break. */
-const CUT = 4000;
+/**
+ * Browsers cannot abort a WebSocket, so we close it with this code instead. The client reconnects
+ * just as it would after a dropped connection.
+ */
+const DISCONNECT_CODE = 4000;
 
 export function createNetwork() {
   /** @type {Set<WebSocket>} */
@@ -14,25 +18,32 @@ export function createNetwork() {
 
     toggle() {
       isUp = !isUp;
-      // As when a device finds a network, clients then do not wait for their next attempt.
+      // Fire the event that a device emits when it regains connectivity, so that clients skip their
+      // reconnect backoff.
       if (isUp) dispatchEvent(new Event("online"));
-      else for (const socket of sockets) socket.close(CUT);
+      else for (const socket of sockets) socket.close(DISCONNECT_CODE);
     },
 
-    /** The options that make a client use this network. */
+    /** Client options that route traffic through this network. */
     options: {
       /** @type {typeof fetch} */
       fetch: (...request) => (isUp ? fetch(...request) : Promise.reject(new RingpostError("broken", "offline", { retry: true }))),
       WebSocket: class extends WebSocket {
-        /** @param {string} url @param {string[]} [protocols] */
+        /**
+         * @param {string} url
+         * @param {string[]} [protocols]
+         */
         constructor(url, protocols) {
           super(url, protocols);
           sockets.add(this);
           this.addEventListener("close", () => sockets.delete(this));
-          if (!isUp) this.close(CUT);
+          if (!isUp) this.close(DISCONNECT_CODE);
         }
 
-        /** The client writes on until it learns of the cut. That is lost, as after a break. @param {string} text */
+        /**
+         * Drops frames sent before the client notices the disconnect, as a dead connection would.
+         * @param {string} text
+         */
         send(text) {
           if (this.readyState === this.OPEN) super.send(text);
         }

@@ -1,32 +1,41 @@
-// The window of one user: a connection to the cluster, the user's conversations, and the one that is open.
+// One user's pane: a cluster connection, the conversation list and the open conversation.
 
 import { connect } from "/ringpost/index.js";
 import { conversations } from "/ringpost/live/index.js";
 import { addresses, ownerOf } from "./cluster.js";
 import { AGENT, ASSISTED_ROOM, titleOf, titles } from "./desk.js";
-import { byId, chip, copyOf, find, now, tint, write } from "./dom.js";
+import { byId, chip, cloneTemplate, find, now, tint, write } from "./dom.js";
 import { List } from "./list.js";
 import { createNetwork } from "./network.js";
 import { Thread } from "./thread.js";
-import { countArrivals } from "./traffic.js";
+import { countDeliveries } from "./traffic.js";
 
-/** Reasons for redirects. @type {Record<string, string>} */
-const WHY = { drain: "the node is stopping", moved: "a node has come or gone", not_owner: "that node serves this user" };
+/**
+ * Display text for each redirect reason.
+ * @type {Record<string, string>}
+ */
+const REDIRECT_REASONS = { drain: "the node is stopping", moved: "the ring changed", not_owner: "redirected to the owner" };
 
 export class Pane {
   user;
   client;
-  /** Time of the last welcome, while the user is connected. @type {number | undefined} */
-  since;
+  /**
+   * When the current connection was established, or undefined while disconnected.
+   * @type {number | undefined}
+   */
+  connectedAt;
   #network = createNetwork();
   #conversations;
-  #root = copyOf("pane-template");
+  #root = cloneTemplate("pane-template");
   #list;
   #thread;
-  /** The user's last node. @type {string | undefined} */
+  /**
+   * The node that the user was last connected to.
+   * @type {string | undefined}
+   */
   #lastNode;
-  /** Why the user leaves its node. */
-  #why = "";
+  /** Why the user left that node, for the status line. */
+  #moveReason = "";
   #find = (/** @type {string} */ selector) => find(this.#root, selector);
 
   /** @param {string} user */
@@ -42,22 +51,23 @@ export class Pane {
     this.#find(".network").addEventListener("click", () => this.#toggleNetwork());
     byId("panes").append(this.#root);
 
-    // The waits are shorter than the defaults, so that the demonstration shows a reconnect quickly.
+    // Use a shorter backoff than the default, so that reconnects are quick to watch.
     const client = (this.client = connect({ url: addresses(), user, backoffFirstMs: 250, backoffMaxMs: 3000, ...this.#network.options }));
     const list = (this.#conversations = conversations(client));
     this.#list = new List(this.#find(".conversations"), user, (room) => this.#open(room));
     this.#thread = new Thread(this.#find(".thread"), user, client);
-    const cameAt = Date.now();
+    const createdAt = Date.now();
     client.on("message", (message) => {
-      // The first reconnect may bring unread messages from before this client. They are no news, and nor is a signal of typing.
-      const isNews = message.stream.startsWith("room:") && message.offset && message.ts >= cameAt;
-      if (isNews) this.#thread.arrived(message, message.stream.slice("room:".length));
+      // Ignore typing signals, and unread messages that predate this client, which the first
+      // reconnect may deliver.
+      const isNew = message.stream.startsWith("room:") && message.offset && message.ts >= createdAt;
+      if (isNew) this.#thread.onMessage(message, message.stream.slice("room:".length));
     });
-    client.on("state", (state) => this.#state(state));
-    client.on("redirect", ({ reason }) => (this.#why = WHY[reason] ?? reason));
-    client.on("gap", ({ stream }) => this.#log("bad", `Messages of ${titleOf(stream.replace("room:", ""))} may be missing`));
-    countArrivals(client, user, (name) => list.snapshot().rooms.some(({ room }) => room === name));
-    // A reload keeps the open conversation.
+    client.on("state", (state) => this.#onStateChange(state));
+    client.on("redirect", ({ reason }) => (this.#moveReason = REDIRECT_REASONS[reason] ?? reason));
+    client.on("gap", ({ stream }) => this.#log("bad", `Messages in ${titleOf(stream.replace("room:", ""))} may be missing`));
+    countDeliveries(client, user, (name) => list.snapshot().rooms.some(({ room }) => room === name));
+    // Restore the open conversation after a reload.
     this.#open(sessionStorage.getItem(user) ?? (["alice", AGENT].includes(user) ? ASSISTED_ROOM : "lobby"));
     list.subscribe(() => this.#drawList());
     this.draw();
@@ -67,12 +77,12 @@ export class Pane {
     return this.client.node;
   }
 
-  /** False after “Go offline”. */
+  /** False after the user clicks "Go offline". */
   get isOnline() {
     return this.#network.isUp();
   }
 
-  /** The open conversation. */
+  /** The room of the open conversation. */
   get room() {
     return this.#thread.room;
   }
@@ -94,40 +104,44 @@ export class Pane {
 
   #toggleNetwork() {
     this.#network.toggle();
-    if (!this.isOnline) this.#log("", "Offline. Write on: it is sent when you are back");
+    if (!this.isOnline) this.#log("", "Offline. Messages will be sent when you reconnect");
     this.draw();
   }
 
   draw() {
     const node = this.isOnline ? this.node : undefined;
-    const here = this.#find(".here");
-    write(here, !this.isOnline ? "offline" : node ? `served by ${node}` : "connecting…");
-    // Otherwise the node has the user as a guest, and soon tells it to move.
-    here.dataset.home = String(!!node && node === ownerOf(this.user));
-    tint(here, node);
+    const nodeBadge = this.#find(".here");
+    write(nodeBadge, !this.isOnline ? "offline" : node ? `served by ${node}` : "connecting…");
+    // If this is false, the user has a guest session and will soon be redirected.
+    nodeBadge.dataset.home = String(!!node && node === ownerOf(this.user));
+    tint(nodeBadge, node);
     write(this.#find(".network"), this.isOnline ? "Go offline" : "Go online");
     this.#root.classList.toggle("offline", !this.isOnline);
     this.#thread.draw();
   }
 
   /** @param {import("../../../../clients/js/index.d.ts").State} state */
-  #state({ state, node, error }) {
+  #onStateChange({ state, node, error }) {
     const last = this.#lastNode;
-    this.since = state === "connected" ? now() : undefined;
+    this.connectedAt = state === "connected" ? now() : undefined;
     if (state === "connected" && node) {
-      if (last && last !== node) this.#log("", "Moved ", chip(last), " → ", chip(node), this.#why && `: ${this.#why}`);
-      else this.#log("", last ? "Back on " : "Connected to ", chip(node));
-      [this.#lastNode, this.#why] = [node, ""];
+      if (last && last !== node) this.#log("", "Moved ", chip(last), " → ", chip(node), this.#moveReason && `: ${this.#moveReason}`);
+      else this.#log("", last ? "Reconnected to " : "Connected to ", chip(node));
+      [this.#lastNode, this.#moveReason] = [node, ""];
     } else if (state === "connecting" && error && last && this.isOnline) {
-      this.#why ||= "the connection was lost";
-      this.#log("bad", `Lost ${last}, looking for another node`);
+      this.#moveReason ||= "connection lost";
+      this.#log("bad", `Lost connection to ${last}, trying another node`);
     } else if (state === "closed" && error) {
-      this.#log("bad", `Refused: ${error.message}`);
+      this.#log("bad", `Rejected: ${error.message}`);
     }
     this.draw();
   }
 
-  /** Shows the last event of the connection. @param {"" | "bad"} kind @param {(Element | string)[]} content */
+  /**
+   * Shows a connection event in the status line.
+   * @param {"" | "bad"} kind
+   * @param {(Element | string)[]} content
+   */
   #log(kind, ...content) {
     this.#find(".event").classList.toggle("bad", kind === "bad");
     write(this.#find(".event"), ...content);

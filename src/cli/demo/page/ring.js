@@ -1,4 +1,5 @@
-// The ring, to scale, with the parts that each node owns and the places of this page's users and open conversations.
+// Draws the ring to scale, showing the segments that each node owns and the positions of this
+// page's users and open conversations.
 
 import { cluster, ownerOf } from "./cluster.js";
 import { titleOf } from "./desk.js";
@@ -6,34 +7,40 @@ import { byId, percent, point, svg, tint } from "./dom.js";
 
 /** @typedef {{x: number, y: number}} Point */
 
-/** Radius of the circle with the keys. */
-const RIM = 112;
-/** Radius of the circle with the nodes. */
-const NODES = 56;
-const NODE_SIZE = 20;
-const LABELS = 127;
-/** Half the width and half the height of the drawing, unless its labels need more. */
+/** Radius of the ring itself, on which users and rooms are marked. */
+const RING_RADIUS = 112;
+/** Radius of the inner circle on which the nodes are placed. */
+const NODE_ORBIT_RADIUS = 56;
+const NODE_RADIUS = 20;
+const LABEL_RADIUS = 127;
+/** The minimum extent of the view box from the center. It grows to fit the labels. */
 const [HALF_WIDTH, HALF_HEIGHT] = [180, 140];
 
-/** Digest of the ring that is drawn. */
-let drawn = "";
+/** Digest of the currently rendered ring. */
+let drawnDigest = "";
 
-/** @param {{user: string, node: string | undefined}[]} people @param {string[]} rooms */
-export function drawRing(people, rooms) {
-  if (drawn !== cluster.ring.digest) byId("parts").replaceChildren(...partsOf(cluster.ring));
-  drawn = cluster.ring.digest;
-  byId("stands").replaceChildren(...cluster.nodes.map(({ id }) => standOf(id)));
+/**
+ * @param {{user: string, node: string | undefined}[]} users
+ * @param {string[]} rooms
+ */
+export function drawRing(users, rooms) {
+  if (drawnDigest !== cluster.ring.digest) byId("parts").replaceChildren(...segmentPaths(cluster.ring));
+  drawnDigest = cluster.ring.digest;
+  byId("ring-nodes").replaceChildren(...cluster.nodes.map(({ id }) => drawNode(id)));
   /** @type {Point[]} */
   const labels = [];
-  const marks = people.flatMap(({ user, node }) => markOf(user, "user", node, labels));
-  byId("marks").replaceChildren(...marks, ...rooms.flatMap((room) => markOf(room, "room", undefined, labels)));
+  const marks = users.flatMap(({ user, node }) => drawMarker(user, "user", node, labels));
+  byId("marks").replaceChildren(...marks, ...rooms.flatMap((room) => drawMarker(room, "room", undefined, labels)));
   fitLabels();
   const shares = cluster.ring.nodes.map((id) => `${id} ${percent(cluster.members.get(id)?.share ?? 0)}`);
-  const owned = people.map(({ user }) => `${user} at ${ownerOf(user) ?? "nobody"}`);
-  byId("ring").setAttribute("aria-label", `The ring: ${[...shares, ...owned].join(", ") || "empty"}`);
+  const owned = users.map(({ user }) => `${user} on ${ownerOf(user) ?? "no node"}`);
+  byId("ring").setAttribute("aria-label", `Hash ring: ${[...shares, ...owned].join(", ") || "empty"}`);
 }
 
-/** Enlarges the drawing where long or stacked labels would be cut off. The ring stays in the middle. */
+/**
+ * Expands the view box so that long or stacked labels are not clipped, keeping the ring
+ * horizontally centered.
+ */
 function fitLabels() {
   const { x, y, width, height } = byId("marks").getBBox();
   const side = Math.max(HALF_WIDTH, -x, x + width);
@@ -41,15 +48,18 @@ function fitLabels() {
   byId("ring").setAttribute("viewBox", `${-side} ${top} ${2 * side} ${bottom - top}`);
 }
 
-/** Returns a path for each node, with an arc for each run of its parts. @param {import("./cluster.js").Ring} ring */
-function partsOf({ nodes, parts }) {
+/**
+ * Returns one path per node, with an arc for each contiguous run of its segments.
+ * @param {import("./cluster.js").Ring} ring
+ */
+function segmentPaths({ nodes, parts }) {
   /** @type {string[]} */
   const paths = nodes.map(() => "");
-  for (let begin = 0, end = 0; begin < parts.length; begin = end) {
-    while (end < parts.length && parts[end] === parts[begin]) end += 1;
-    // Two arcs, since an arc cannot be a full circle.
-    const [from, middle, to] = [begin, (begin + end) / 2, end].map((part) => point(RIM, part / parts.length));
-    paths[parts[begin]] += `M${from.x} ${from.y}` + [middle, to].map(({ x, y }) => `A${RIM} ${RIM} 0 0 1 ${x} ${y}`).join("");
+  for (let start = 0, end = 0; start < parts.length; start = end) {
+    while (end < parts.length && parts[end] === parts[start]) end += 1;
+    // Draw two arcs, because a single SVG arc cannot form a full circle.
+    const [from, middle, to] = [start, (start + end) / 2, end].map((part) => point(RING_RADIUS, part / parts.length));
+    paths[parts[start]] += `M${from.x} ${from.y}` + [middle, to].map(({ x, y }) => `A${RING_RADIUS} ${RING_RADIUS} 0 0 1 ${x} ${y}`).join("");
   }
   return nodes.map((id, index) => {
     const path = svg("path", { d: paths[index], class: "part tinted" });
@@ -58,64 +68,80 @@ function partsOf({ nodes, parts }) {
   });
 }
 
-/** Returns the place of a node, which it keeps while it is down. @param {string | undefined} id */
-function placeOf(id) {
+/**
+ * Returns a node's position, which does not change when the node goes down.
+ * @param {string | undefined} id
+ */
+function nodePosition(id) {
   const index = cluster.nodes.findIndex((node) => node.id === id);
-  return index < 0 ? undefined : point(cluster.nodes.length > 1 ? NODES : 0, index / cluster.nodes.length);
+  return index < 0 ? undefined : point(cluster.nodes.length > 1 ? NODE_ORBIT_RADIUS : 0, index / cluster.nodes.length);
 }
 
 /** @param {string} id */
-function standOf(id) {
-  const { x, y } = placeOf(id) ?? point(0, 0);
+function drawNode(id) {
+  const { x, y } = nodePosition(id) ?? point(0, 0);
   const { share = 0, state, draining } = cluster.members.get(id) ?? {};
-  // A node that has crashed again and again gets no users for a while.
-  const why = state === "alive" && !draining ? "aside" : "gone";
-  const stand = svg(
+  // A node that keeps crashing is assigned no users for a while, even though it is alive.
+  const status = state === "alive" && !draining ? "standby" : "gone";
+  const group = svg(
     "g",
-    { class: `stand tinted ${share ? state : "gone"}` },
-    svg("circle", { cx: x, cy: y, r: NODE_SIZE }),
+    { class: `ring-node tinted ${share ? state : "gone"}` },
+    svg("circle", { cx: x, cy: y, r: NODE_RADIUS }),
     svg("text", { x, y: y - 1, class: "name" }, id),
-    svg("text", { x, y: y + 9, class: "part-of" }, share ? percent(share) : why),
+    svg("text", { x, y: y + 9, class: "share" }, share ? percent(share) : status),
   );
-  tint(stand, id);
-  return stand;
+  tint(group, id);
+  return group;
 }
 
 /**
- * Returns the mark of a user or a room on the rim, with a line to the owner. Guests have a second line to their node.
- * @param {string} key @param {"user" | "room"} kind @param {string | undefined} node @param {Point[]} labels those of other marks
+ * Returns the marker for a user or room, with a line to its owner. A user with a guest session gets
+ * a second line to the node it is connected to.
+ * @param {string} key
+ * @param {"user" | "room"} kind
+ * @param {string | undefined} node
+ * @param {Point[]} labels positions of the labels placed so far
  */
-function markOf(key, kind, node, labels) {
+function drawMarker(key, kind, node, labels) {
   const at = cluster.places.get(key)?.at;
   if (at === undefined) return [];
-  const [rim, owner, side] = [point(RIM, at), ownerOf(key), Math.sin(at * 2 * Math.PI)];
+  const [rim, owner, side] = [point(RING_RADIUS, at), ownerOf(key), Math.sin(at * 2 * Math.PI)];
   const mark = svg(
     "g",
     { class: `mark tinted ${kind}` },
     ...lineTo(owner, rim, "to-owner"),
     ...lineTo(node === owner ? undefined : node, rim, "to-node"),
     svg("circle", { cx: rim.x, cy: rim.y, r: 5 }),
-    svg("text", { ...apart(labels, at), class: side > 0.4 ? "right" : side < -0.4 ? "left" : "middle" }, titleOf(key)),
+    svg("text", { ...placeLabel(labels, at), class: side > 0.4 ? "right" : side < -0.4 ? "left" : "middle" }, titleOf(key)),
   );
   tint(mark, owner);
   return [mark];
 }
 
-/** Returns a place for a label that covers no other label. @param {Point[]} labels @param {number} at */
-function apart(labels, at) {
-  const label = point(LABELS, at);
-  const away = label.y < 0 ? -11 : 11;
-  while (labels.some(({ x, y }) => Math.abs(x - label.x) < 42 && Math.abs(y - label.y) < 11)) label.y += away;
+/**
+ * Returns a label position that does not overlap any in `labels`, and adds it to them.
+ * @param {Point[]} labels
+ * @param {number} at
+ */
+function placeLabel(labels, at) {
+  const label = point(LABEL_RADIUS, at);
+  const shift = label.y < 0 ? -11 : 11;
+  while (labels.some(({ x, y }) => Math.abs(x - label.x) < 42 && Math.abs(y - label.y) < 11)) label.y += shift;
   labels.push(label);
-  // The point is the text's baseline.
-  return { x: label.x, y: label.y + (away < 0 ? 2 : 6) };
+  // SVG positions text by its baseline.
+  return { x: label.x, y: label.y + (shift < 0 ? 2 : 6) };
 }
 
-/** Returns a line to the edge of a node, if there is one. @param {string | undefined} node @param {Point} from @param {string} name */
-function lineTo(node, from, name) {
-  const to = placeOf(node);
+/**
+ * Returns a line from `from` to the edge of a node's circle, or nothing if the node is unknown.
+ * @param {string | undefined} node
+ * @param {Point} from
+ * @param {string} className
+ */
+function lineTo(node, from, className) {
+  const to = nodePosition(node);
   if (!to) return [];
-  const part = 1 - NODE_SIZE / Math.hypot(to.x - from.x, to.y - from.y);
-  const [x2, y2] = [from.x + (to.x - from.x) * part, from.y + (to.y - from.y) * part];
-  return [svg("line", { x1: from.x, y1: from.y, x2, y2, class: name })];
+  const fraction = 1 - NODE_RADIUS / Math.hypot(to.x - from.x, to.y - from.y);
+  const [x2, y2] = [from.x + (to.x - from.x) * fraction, from.y + (to.y - from.y) * fraction];
+  return [svg("line", { x1: from.x, y1: from.y, x2, y2, class: className })];
 }

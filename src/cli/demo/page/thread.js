@@ -1,18 +1,18 @@
-// The open conversation of one user: its messages, and the form that writes and edits them.
+// A user's open conversation: the message list and the form for composing and editing messages.
 
 import { keyOf, readersOf } from "/ringpost/live/index.js";
 import { Bubble } from "./bubble.js";
 import { ownerOf } from "./cluster.js";
-import { AGENT, ASSISTANT, ASSISTED_ROOM, nameOf, piecesOf, textOf, userOf } from "./desk.js";
-import { arrange, chip, duration, find, make, now, say, write } from "./dom.js";
+import { AGENT, ASSISTANT, ASSISTED_ROOM, displayName, mentionedUser, splitMentions, textOf } from "./desk.js";
+import { announce, chip, duration, find, make, now, setChildren, write } from "./dom.js";
 import { countChatMessage } from "./traffic.js";
-import { drawWay, startAt } from "./way.js";
+import { drawRoute, originAt } from "./way.js";
 
 /** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
 /** @typedef {import("../../../../clients/js/live.d.ts").Chat} Chat */
 /** @typedef {import("./desk.js").ChatMessage} ChatMessage */
 
-/** Only this many of the latest messages keep their note. */
+/** Maximum number of notes retained. The oldest are evicted first. */
 const NOTES_MAX = 200;
 
 export class Thread {
@@ -22,21 +22,38 @@ export class Thread {
   #chat;
   /** @type {Map<string, Bubble>} */
   #bubbles = new Map();
-  /** The route of a message that has arrived, or the copies of one that was sent. @type {Map<string, Element | string>} */
+  /**
+   * The note shown below each message: the route if it was received, or the replica count if it was
+   * sent.
+   * @type {Map<string, Element | string>}
+   */
   #notes = new Map();
-  /** For each message of the user that has no final receipt yet, by id: takes that receipt. @type {Map<string, (receipt: any) => void>} */
-  #unanswered = new Map();
-  /** The message whose text is in the form. @type {ChatMessage | undefined} */
+  /**
+   * Callbacks for sent messages that are awaiting a final receipt, by message ID.
+   * @type {Map<string, (receipt: any) => void>}
+   */
+  #pendingReceipts = new Map();
+  /**
+   * The message being edited.
+   * @type {ChatMessage | undefined}
+   */
   #editing;
-  /** What the user has typed and not sent, by room. @type {Map<string | undefined, string>} */
+  /**
+   * Unsent input, by room.
+   * @type {Map<string | undefined, string>}
+   */
   #drafts = new Map();
-  /** The number of reactions and other changes that have no receipt yet. */
-  #waiting = 0;
+  /** Number of reactions, edits and other changes that are awaiting a receipt. */
+  #pendingChanges = 0;
   #user;
   #client;
   #find;
 
-  /** @param {HTMLElement} root @param {string} user @param {Client} client */
+  /**
+   * @param {HTMLElement} root
+   * @param {string} user
+   * @param {Client} client
+   */
   constructor(root, user, client) {
     this.#user = user;
     this.#client = client;
@@ -58,26 +75,35 @@ export class Thread {
       this.#send(this.#find(".suggestion").textContent);
       input.focus({ preventScroll: true });
     });
-    // A chat needs no receipts. This page shows and counts them, so it looks at the frames.
-    client.on("frame", (frame) => frame.type === "receipt" && !frame.error?.retry && this.#unanswered.get(frame.id)?.(frame));
+    // A chat app does not normally need receipts. The demo displays and counts them, so it inspects
+    // the raw frames.
+    client.on("frame", (frame) => frame.type === "receipt" && !frame.error?.retry && this.#pendingReceipts.get(frame.id)?.(frame));
   }
 
-  /** Shows a conversation in place of the last one. @param {string} room @param {Chat} chat */
+  /**
+   * Switches to another conversation.
+   * @param {string} room
+   * @param {Chat} chat
+   */
   open(room, chat) {
     this.#chat?.close();
     this.room = room;
     this.#chat = chat;
     this.#edit();
-    this.#complain("");
+    this.#showError("");
     this.#find(".messages").scrollTop = 0;
     chat.subscribe(() => this.draw());
   }
 
-  /** Notes how a message has come, in any room. @param {import("../../../../clients/js/index.d.ts").Message} message @param {string} room */
-  async arrived(message, room) {
+  /**
+   * Announces an incoming message from any room and records its route.
+   * @param {import("../../../../clients/js/index.d.ts").Message} message
+   * @param {string} room
+   */
+  async onMessage(message, room) {
     if (message.from === this.#user) return;
-    say(`${message.from} to ${this.#user}: ${message.state === "open" ? "is answering" : textOf(message)}`);
-    if (typeof message.body?.at === "number") this.#note(keyOf(message), await drawWay(message.body, room, this.#client.node));
+    announce(`${message.from} to ${this.#user}: ${message.state === "open" ? "is responding" : textOf(message)}`);
+    if (typeof message.body?.at === "number") this.#setNote(keyOf(message), await drawRoute(message.body, room, this.#client.node));
   }
 
   draw() {
@@ -91,15 +117,15 @@ export class Thread {
     write(this.#find(".owner"), ...(owner ? ["stored on ", chip(owner)] : []));
     write(this.#find(".mute"), isMuted ? "Unmute" : "Mute");
     const others = members.filter(({ user }) => user !== this.#user);
-    // The user is a member, too. So nobody is online only while the chat does not know who is.
+    // `online` includes the current user, so an empty list means that presence is unknown.
     const isOnline = (/** @type {string} */ user) => (online.length ? user === ASSISTANT || online.includes(user) : undefined);
-    write(this.#find(".members"), ...others.map(({ user }) => memberOf(user, isOnline(user))));
-    write(this.#find(".typing"), typing.length ? `${typing.map(nameOf).join(" and ")} ${typing.length > 1 ? "are" : "is"} typing` : "");
+    write(this.#find(".members"), ...others.map(({ user }) => drawMember(user, isOnline(user))));
+    write(this.#find(".typing"), typing.length ? `${typing.map(displayName).join(" and ")} ${typing.length > 1 ? "are" : "is"} typing` : "");
     this.#find(".older").hidden = !hasOlder;
     const isConnected = this.#client.state === "connected";
     this.#find(".unloaded").hidden = isConnected || status !== "loading";
-    const waiting = isConnected ? 0 : this.#waiting;
-    write(this.#find(".waiting"), waiting ? `${waiting} ${waiting > 1 ? "changes wait" : "change waits"} for a connection` : "");
+    const waiting = isConnected ? 0 : this.#pendingChanges;
+    write(this.#find(".waiting"), waiting ? `${waiting} ${waiting > 1 ? "changes" : "change"} waiting for connection` : "");
     this.#find(".messages").setAttribute("aria-busy", String(status !== "live"));
     const isAssisted = room === ASSISTED_ROOM && this.#user !== AGENT && status === "live";
     this.#find(".suggestion").hidden = !isAssisted || !!this.#editing || messages.some(({ state }) => state === "open");
@@ -109,39 +135,46 @@ export class Thread {
 
   /** @param {ReturnType<Chat["snapshot"]>} snapshot */
   #drawMessages(snapshot) {
-    const [before, isConnected] = [this.#bubbles, this.#client.state === "connected"];
+    const [previous, isConnected] = [this.#bubbles, this.#client.state === "connected"];
     this.#bubbles = new Map();
     for (const message of snapshot.messages) {
-      // The conversations at the start use the same ids.
+      // Include the room, because the seeded conversations reuse message IDs.
       const key = `${this.room} ${keyOf(message)}`;
-      const bubble = before.get(key) ?? new Bubble(this.#user, (...action) => this.#act(...action));
+      const bubble = previous.get(key) ?? new Bubble(this.#user, (...action) => this.#onAction(...action));
       const readers = readersOf(snapshot, message).filter((user) => user !== ASSISTANT);
       bubble.draw(message, { readers, note: this.#notes.get(keyOf(message)) ?? "", isConnected });
       this.#bubbles.set(key, bubble);
     }
-    arrange(this.#find(".messages ol"), [...this.#bubbles.values()].map(({ root }) => root));
+    setChildren(this.#find(".messages ol"), [...this.#bubbles.values()].map(({ root }) => root));
   }
 
-  /** @param {import("./bubble.js").Action} action @param {ChatMessage} message @param {string} reaction */
-  #act(action, message, reaction) {
+  /**
+   * @param {import("./bubble.js").Action} action
+   * @param {ChatMessage} message
+   * @param {string} reaction
+   */
+  #onAction(action, message, reaction) {
     const [chat, client] = [/** @type {Chat} */ (this.#chat), this.#client];
-    if (action === "react") return this.#request("No reaction", chat.react(message, reaction));
-    // The button is about to go, and would take the keyboard's focus with it.
+    if (action === "react") return this.#request("Reaction failed", chat.react(message, reaction));
+    // The clicked button is about to be removed, so move keyboard focus to the input.
     this.#find("[name=text]").focus({ preventScroll: true });
     if (action === "retry" || action === "discard") return chat[action](message.id);
     if (action === "edit") return this.#edit(message);
-    if (action === "cancel") return this.#request("Not stopped", client.cancel(message.to, message.id, { author: message.from }));
+    if (action === "cancel") return this.#request("Stop failed", client.cancel(message.to, message.id, { author: message.from }));
     if (this.#editing?.id === message.id) this.#edit();
-    this.#request("Not deleted", client.delete(message.to, message.id));
+    this.#request("Delete failed", client.delete(message.to, message.id));
   }
 
-  /** In a muted conversation only mentions count for the user's total. */
+  /** In a muted conversation, only mentions count toward the user's unread total. */
   #toggleMute() {
     const { room, prefs } = this.#chat?.snapshot().conversation ?? {};
-    if (room) this.#request("Not changed", this.#client.prefs(room, { alerts: prefs?.alerts === "all" ? "mentions" : "all" }));
+    if (room) this.#request("Update failed", this.#client.prefs(room, { alerts: prefs?.alerts === "all" ? "mentions" : "all" }));
   }
 
-  /** Begins to edit a message, or without one, goes back to the room's draft. @param {ChatMessage} [message] */
+  /**
+   * Starts editing `message`. Without an argument, stops editing and restores the room's draft.
+   * @param {ChatMessage} [message]
+   */
   #edit(message) {
     this.#find("[name=text]").value = message ? textOf(message) : (this.#drafts.get(this.room) ?? "");
     this.#editing = message;
@@ -159,57 +192,67 @@ export class Thread {
       this.#drafts.delete(this.room);
       return this.#send(text);
     }
-    this.#request("Not edited", this.#client.edit(message.to, message.id, { text }, { mentions: this.#mentionsIn(text) }));
+    this.#request("Edit failed", this.#client.edit(message.to, message.id, { text }, { mentions: this.#mentionsIn(text) }));
     this.#edit();
   }
 
-  /** Returns the members that a text names with `@`. @param {string} text */
+  /**
+   * Returns the members that `text` mentions with `@name`.
+   * @param {string} text
+   */
   #mentionsIn(text) {
-    const named = piecesOf(text).filter((_, index) => index % 2).map(userOf);
-    return this.#chat?.snapshot().members.map(({ user }) => user).filter((user) => named.includes(user));
+    const mentioned = splitMentions(text).filter((_, index) => index % 2).map(mentionedUser);
+    return this.#chat?.snapshot().members.map(({ user }) => user).filter((user) => mentioned.includes(user));
   }
 
   /** @param {string} text */
   #send(text) {
     if (!this.#chat || !this.room) return;
-    const [from, start] = [this.#user, startAt(this.#client.node)];
-    const id = this.#chat.send({ text, ...start }, { mentions: this.#mentionsIn(text) });
+    const [from, origin] = [this.#user, originAt(this.#client.node)];
+    const id = this.#chat.send({ text, ...origin }, { mentions: this.#mentionsIn(text) });
     const accepted = new Promise((resolve, reject) => {
-      this.#unanswered.set(id, ({ error, copies }) => {
-        this.#unanswered.delete(id);
+      this.#pendingReceipts.set(id, ({ error, copies }) => {
+        this.#pendingReceipts.delete(id);
         if (error) return reject(error);
         resolve(undefined);
-        if (copies) this.#note(keyOf({ from, id }), `${copies === 1 ? "1 copy" : `${copies} copies`} · ${duration(now() - start.at)}`);
+        if (copies) this.#setNote(keyOf({ from, id }), `${copies === 1 ? "1 replica" : `${copies} replicas`} · ${duration(now() - origin.at)}`);
       });
     });
-    // The bubble shows a refusal.
+    // The bubble already displays the error.
     accepted.catch(() => {});
     countChatMessage({ from, room: this.room, id }, accepted);
-    this.#complain("");
+    this.#showError("");
     // Scroll to the newest message.
     this.#find(".messages").scrollTop = 0;
   }
 
-  /** Shows that a request waits for a connection, and why it fails, if it does. @param {string} what @param {Promise<unknown>} receipt */
-  #request(what, receipt) {
-    this.#complain("");
-    this.#countWaiting(1);
-    receipt.catch((error) => this.#complain(`${what}: ${error.message}`)).finally(() => this.#countWaiting(-1));
+  /**
+   * Tracks a change until its receipt arrives, and displays the error if it fails.
+   * @param {string} label prefix for the error message
+   * @param {Promise<unknown>} receipt
+   */
+  #request(label, receipt) {
+    this.#showError("");
+    this.#addPendingChanges(1);
+    receipt.catch((error) => this.#showError(`${label}: ${error.message}`)).finally(() => this.#addPendingChanges(-1));
   }
 
-  /** @param {number} more */
-  #countWaiting(more) {
-    this.#waiting += more;
+  /** @param {number} delta */
+  #addPendingChanges(delta) {
+    this.#pendingChanges += delta;
     this.draw();
   }
 
   /** @param {string} text */
-  #complain(text) {
-    write(this.#find(".complaint"), text);
+  #showError(text) {
+    write(this.#find(".error"), text);
   }
 
-  /** @param {string} key @param {Element | string} note */
-  #note(key, note) {
+  /**
+   * @param {string} key
+   * @param {Element | string} note
+   */
+  #setNote(key, note) {
     this.#notes.set(key, note);
     const [oldest] = this.#notes.keys();
     if (this.#notes.size > NOTES_MAX) this.#notes.delete(oldest);
@@ -217,8 +260,11 @@ export class Thread {
   }
 }
 
-/** @param {string} user @param {boolean | undefined} isOnline undefined if it is not known */
-function memberOf(user, isOnline) {
-  if (isOnline === undefined) return make("span", "member unknown", nameOf(user), make("span", "unseen", ". "));
-  return make("span", `member ${isOnline ? "online" : ""}`, nameOf(user), make("span", "unseen", isOnline ? " is online. " : " is offline. "));
+/**
+ * @param {string} user
+ * @param {boolean | undefined} isOnline undefined if presence is unknown
+ */
+function drawMember(user, isOnline) {
+  if (isOnline === undefined) return make("span", "member unknown", displayName(user), make("span", "unseen", ". "));
+  return make("span", `member ${isOnline ? "online" : ""}`, displayName(user), make("span", "unseen", isOnline ? " is online. " : " is offline. "));
 }

@@ -1,4 +1,5 @@
-// What needs attention: the alerts of all nodes, and those that take a view of the whole cluster.
+// Builds the "Needs attention" list from the alerts that nodes report and from the rules that can
+// only be evaluated across the whole cluster.
 
 import { LATE_MS, STEP_MS } from "./stats.js";
 
@@ -6,16 +7,19 @@ import { LATE_MS, STEP_MS } from "./stats.js";
  * @typedef {import("./stats.js").Alert} Alert
  * @typedef {import("./stats.js").Stats} Stats
  * @typedef {{
- *   id: string, generation: number, state: string, draining: boolean, url: string, peer: string, weight: number, share: number,
- *   zone?: string, under_replicated: number, disk?: "ok" | "failed",
+ *   id: string, generation: number, state: string, draining: boolean, url: string, peer: string,
+ *   weight: number, share: number, zone?: string, under_replicated: number, disk?: "ok" | "failed",
  * }} Member
- * @typedef {{ total: number, unavailable: number, waiting_for: Record<string, number>, copying: Record<string, number> }} Partitions
+ * @typedef {{
+ *   total: number, unavailable: number, waiting_for: Record<string, number>,
+ *   copying: Record<string, number>,
+ * }} Partitions
  * @typedef {{ node: string, address: string, cluster_id: string, reason: string }} Conflict
  * @typedef {{
  *   node: string, members: Member[], warnings?: string[],
  *   failed_seeds?: { seed: string, reason: string }[],
- *   bootstrap?: { missing_seeds: string[], missing_members: number },
- *   conflicts?: Conflict[], forced_out?: boolean, missing_directories?: string[],
+ *   bootstrap?: { missing_seeds: string[], missing_members: number }, conflicts?: Conflict[],
+ *   forced_out?: boolean, missing_directories?: string[],
  * }} Cluster
  * @typedef {{ node: string, ts: number, partitions: number }} AcceptedLoss
  * @typedef {{
@@ -54,24 +58,34 @@ const SEVERITIES = ["critical", "warning", "info"];
 const VIEWS_DIFFER_STEPS = (RULES.RingpostViewsDiffer.minutes * 60_000) / STEP_MS;
 
 /** @param {Member} member */
-export function stateOf({ state, draining }) {
+export function displayState({ state, draining }) {
   if (!draining || state === "suspect") return state;
   return state === "down" ? "stopped" : "draining";
 }
 
-/** Returns the alerts, the most urgent first. @param {Cluster} cluster @param {Stats} stats */
-export function alertsOf(cluster, stats) {
+/**
+ * Returns all alerts, firing before pending and then by severity.
+ * @param {Cluster} cluster
+ * @param {Stats} stats
+ */
+export function collectAlerts(cluster, stats) {
   const rank = (/** @type {Alert} */ it) => SEVERITIES.indexOf(it.severity) + (it.firing === false ? SEVERITIES.length : 0);
-  const alerts = [...incidentsOf(cluster), ...ofCluster(cluster, stats), ...ofNodes(stats)];
+  const alerts = [...incidents(cluster), ...clusterAlerts(cluster, stats), ...nodeAlerts(stats)];
   return alerts.sort((a, b) => rank(a) - rank(b));
 }
 
 /**
- * Names the nodes that need an operator. Alerts cannot, because metrics have no peer labels.
- * @param {Cluster} cluster @returns {Generator<Alert>}
+ * Reports conditions that require operator action, identifying the nodes involved. Alert rules
+ * cannot do this, because metrics have no peer labels.
+ * @param {Cluster} cluster
+ * @returns {Generator<Alert>}
  */
-function* incidentsOf({ node, bootstrap, forced_out, conflicts = [], missing_directories = [] }) {
-  /** @param {string} summary @param {string} description @returns {Alert} */
+function* incidents({ node, bootstrap, forced_out, conflicts = [], missing_directories = [] }) {
+  /**
+   * @param {string} summary
+   * @param {string} description
+   * @returns {Alert}
+   */
   const critical = (summary, description) => ({ severity: "critical", summary, description });
   const rejoin = "Back up its data, then empty its data directory to let it rejoin.";
   if (forced_out) yield critical(`${node} was forced out`, rejoin);
@@ -99,8 +113,12 @@ function* incidentsOf({ node, bootstrap, forced_out, conflicts = [], missing_dir
   }
 }
 
-/** Returns one line for each alert, however many nodes have it. @param {Stats} stats @returns {Alert[]} */
-function ofNodes({ reports }) {
+/**
+ * Merges the alerts reported by the nodes into one entry per alert name.
+ * @param {Stats} stats
+ * @returns {Alert[]}
+ */
+function nodeAlerts({ reports }) {
   const all = [...reports].flatMap(([id, { alerts }]) => alerts.map((alert) => ({ ...alert, id })));
   all.sort((a, b) => Number(b.firing) - Number(a.firing));
   return [...new Set(all.map(({ name }) => name))].map((name) => {
@@ -111,21 +129,25 @@ function ofNodes({ reports }) {
   });
 }
 
-/** @param {Cluster} cluster @param {Stats} stats @returns {Generator<Alert>} */
-function* ofCluster({ node, members, warnings = [], failed_seeds = [] }, stats) {
+/**
+ * @param {Cluster} cluster
+ * @param {Stats} stats
+ * @returns {Generator<Alert>}
+ */
+function* clusterAlerts({ node, members, warnings = [], failed_seeds = [] }, stats) {
   const down = RULES.RingpostNodeDown;
   for (const member of members) {
     const { id } = member;
-    if (stateOf(member) === "down") {
-      yield { ...down, summary: `${id} is down`, description: "It has ended, or the other nodes cannot reach it." };
+    if (displayState(member) === "down") {
+      yield { ...down, summary: `${id} is down`, description: "It has exited, or the other nodes cannot reach it." };
     } else if (stats.missing.includes(id)) {
-      yield { ...down, firing: false, summary: `${id} does not answer ${node}`, description: "The totals and the charts lack its figures." };
+      yield { ...down, firing: false, summary: `${id} is not responding to ${node}`, description: "Its metrics are missing from the totals and charts." };
     } else if (Math.abs((stats.latestOf(id)?.at ?? stats.now) - stats.now) > LATE_MS) {
-      yield { severity: "warning", summary: `The clocks of ${id} and ${node} differ`, description: "The charts add up samples of different times." };
+      yield { severity: "warning", summary: `Clock skew between ${id} and ${node}`, description: "The charts combine samples taken at different times." };
     }
   }
   const differ = stats.steps().slice(-VIEWS_DIFFER_STEPS).map((samples) => new Set(samples.map((it) => it.members_alive)).size > 1);
-  // Views differ for a moment at each change of members.
+  // Views briefly disagree on every membership change, so require two consecutive samples.
   if (differ.slice(-2).every(Boolean)) {
     yield { ...RULES.RingpostViewsDiffer, firing: differ.every(Boolean) };
   }
@@ -134,6 +156,6 @@ function* ofCluster({ node, members, warnings = [], failed_seeds = [] }, stats) 
   }
   for (const summary of warnings) yield { severity: "warning", summary };
   for (const { seed, reason } of failed_seeds.filter(({ seed }) => !members.some(({ peer }) => peer === seed))) {
-    yield { severity: "info", summary: `The seed ${seed} does not answer ${node}`, description: reason };
+    yield { severity: "info", summary: `Seed ${seed} is not responding to ${node}`, description: reason };
   }
 }

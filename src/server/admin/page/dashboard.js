@@ -1,59 +1,63 @@
-// The dashboard: asks for the key, shows the view that the address names, and keeps it up to date.
+// Dashboard entry point. Prompts for the API key, routes on the URL fragment, and refreshes the
+// current view.
 
-import { call, key, reasonOf, Refusal, repeat } from "./api.js";
+import { ApiError, apiKey, errorMessage, poll, requestJson } from "./api.js";
 import { byId } from "./dom.js";
 import { roomsView, roomView, userView } from "./inspect.js";
 import { drawOverview } from "./overview.js";
-import { offerSending } from "./send.js";
+import { bindSendForm } from "./send.js";
 import { Stats } from "./stats.js";
-import { follow } from "./tail.js";
-import { addressOf, setState, update } from "./widgets.js";
+import { startTail } from "./tail.js";
+import { setState, update, viewHash } from "./widgets.js";
 
 const REFRESH_MS = 2_000;
-/** For the list of rooms, each node goes through all its rooms. */
+/** Listing rooms is expensive, because every node scans all of its rooms. */
 const ROOMS_REFRESH_MS = 60_000;
-const TYPING_MS = 250;
-/** After this time without an answer, the page no longer claims to be live. */
+const DEBOUNCE_MS = 250;
+/** How long a request may be pending before the status stops showing "live". */
 const SLOW_MS = 5_000;
 
 const stats = new Stats();
-/** Ends the requests and the listeners of the present view. */
-let leaving = new AbortController();
-let typing = 0;
+/** Aborts the current view's requests and event listeners on navigation. */
+let viewController = new AbortController();
+let debounceTimer = 0;
 
-/** Shows the view of `#cluster`, `#rooms=PREFIX`, `#user=ID` or `#room=NAME`. */
+/** Shows the view for the URL fragment: `#cluster`, `#rooms=PREFIX`, `#user=ID` or `#room=NAME`. */
 function route() {
-  clearTimeout(typing);
-  leaving.abort();
-  leaving = new AbortController();
-  const { signal } = leaving;
+  clearTimeout(debounceTimer);
+  viewController.abort();
+  viewController = new AbortController();
+  const { signal } = viewController;
   const [[kind, name] = ["", ""]] = new URLSearchParams(location.hash.slice(1));
   if (name && (kind === "user" || kind === "room")) {
-    const [title, viewOf] = kind === "user" ? ["User", userView] : ["Room", roomView];
+    const [title, loadView] = kind === "user" ? ["User", userView] : ["Room", roomView];
     show(kind, `${title} ${name}`);
-    refresh(REFRESH_MS, signal, () => viewOf(name, signal), drawView);
-    follow({ [kind]: name }, signal);
-    offerSending({ [kind]: name }, signal);
+    refresh(REFRESH_MS, signal, () => loadView(name, signal), drawView);
+    startTail({ [kind]: name }, signal);
+    bindSendForm({ [kind]: name }, signal);
   } else if (kind === "rooms") {
     show(kind, "Rooms");
     byId("prefix").value = name;
     refresh(ROOMS_REFRESH_MS, signal, () => roomsView(name, signal), drawView);
   } else {
     show("cluster", "Cluster");
-    const load = () => Promise.all([call("/v1/cluster", signal), call(`/v1/stats?since=${stats.since}`, signal)]);
-    refresh(REFRESH_MS, signal, load, ([cluster, answer]) => {
-      stats.add(answer);
-      update(byId("fault"));
+    const load = () => Promise.all([requestJson("/v1/cluster", signal), requestJson(`/v1/stats?since=${stats.since}`, signal)]);
+    refresh(REFRESH_MS, signal, load, ([cluster, response]) => {
+      stats.add(response);
+      update(byId("error"));
       drawOverview(cluster, stats);
     });
   }
 }
 
-/** @param {string} view @param {string} title */
+/**
+ * @param {string} view
+ * @param {string} title
+ */
 function show(view, title) {
   for (const part of byId("main").querySelectorAll("[data-views]")) part.hidden = !part.dataset.views.split(" ").includes(view);
   for (const tab of document.querySelectorAll("nav a")) tab.ariaCurrent = tab.getAttribute("href") === `#${view}` ? "page" : null;
-  for (const id of ["fault", "summary", "details"]) update(byId(id));
+  for (const id of ["error", "summary", "details"]) update(byId(id));
   update(byId("title"), title);
   byId("title").classList.toggle("unseen", view === "cluster");
   document.title = `${title} · Ringpost`;
@@ -61,52 +65,61 @@ function show(view, title) {
 
 /** @param {import("./inspect.js").View} view */
 function drawView({ summary, details, missing = [] }) {
-  update(byId("fault"), missing.length ? `This is incomplete: no answer from ${missing.join(", ")}.` : "");
+  update(byId("error"), missing.length ? `Partial results: no response from ${missing.join(", ")}.` : "");
   update(byId("summary"), summary);
   update(byId("details"), ...details);
 }
 
-/** @template T @param {number} pauseMs @param {AbortSignal} signal @param {() => Promise<T>} load @param {(loaded: T) => void} draw */
-function refresh(pauseMs, signal, load, draw) {
+/**
+ * @template T
+ * @param {number} delayMs
+ * @param {AbortSignal} signal
+ * @param {() => Promise<T>} load
+ * @param {(loaded: T) => void} draw
+ */
+function refresh(delayMs, signal, load, draw) {
   let hasFailed = false;
-  async function once() {
-    const slow = setTimeout(setStatus, SLOW_MS, "warning", "waiting for the node");
+  async function refreshOnce() {
+    const slowTimer = setTimeout(setStatus, SLOW_MS, "warning", "waiting for node");
     const loaded = await load().catch((error) => void (signal.aborted || showFailure(error)));
-    clearTimeout(slow);
+    clearTimeout(slowTimer);
     hasFailed = !loaded;
     if (!loaded || signal.aborted) return;
     setStatus("good", "live");
     draw(loaded);
   }
-  void repeat(() => (hasFailed ? REFRESH_MS : pauseMs), signal, once, reportError);
+  void poll(() => (hasFailed ? REFRESH_MS : delayMs), signal, refreshOnce, reportError);
 }
 
-/** @param {string} tone @param {string} text */
+/**
+ * @param {string} tone
+ * @param {string} text
+ */
 function setStatus(tone, text) {
   setState(byId("status"), tone, text);
   byId("main").hidden = false;
   byId("key-form").hidden = true;
-  byId("forget").hidden = !key.get();
+  byId("forget").hidden = !apiKey.get();
   for (const part of byId("main").querySelectorAll("[data-views]")) part.classList.toggle("stale", tone !== "good");
 }
 
 /** @param {unknown} error */
 function showFailure(error) {
-  const status = error instanceof Refusal ? error.status : undefined;
-  if (status === 401) return askForKey(key.get() ? "The node does not know this key." : "");
-  if (status === 403 && key.get()) return askForKey(reasonOf(error));
-  setStatus("bad", "not up to date");
-  update(byId("fault"), reasonOf(error), status ? "" : " The page keeps trying. Every other node has the same dashboard.");
+  const status = error instanceof ApiError ? error.status : undefined;
+  if (status === 401) return promptForKey(apiKey.get() ? "Invalid API key." : "");
+  if (status === 403 && apiKey.get()) return promptForKey(errorMessage(error));
+  setStatus("bad", "stale");
+  update(byId("error"), errorMessage(error), status ? "" : " Retrying. You can also open this dashboard on any other node.");
 }
 
-/** @param {string} refusal empty if no key was refused */
-function askForKey(refusal) {
-  leaving.abort();
-  key.forget();
+/** @param {string} reason why the previous key was rejected, or an empty string */
+function promptForKey(reason) {
+  viewController.abort();
+  apiKey.clear();
   byId("main").hidden = byId("forget").hidden = true;
   byId("key-form").hidden = false;
-  update(byId("key-refused"), refusal);
-  setState(byId("status"), "soft", "a key is needed");
+  update(byId("key-error"), reason);
+  setState(byId("status"), "soft", "API key required");
   byId("key").focus();
 }
 
@@ -114,20 +127,20 @@ byId("key-form").addEventListener("submit", (/** @type {Event} */ event) => {
   event.preventDefault();
   const typed = byId("key").value.trim();
   byId("key").value = "";
-  // Headers cannot contain other characters.
-  if (!/^[\x21-\x7e]+$/.test(typed)) return askForKey("A key has only visible ASCII characters.");
-  key.set(typed);
+  // The key is sent in an HTTP header, which restricts the character set.
+  if (!/^[\x21-\x7e]+$/.test(typed)) return promptForKey("API keys contain only printable ASCII characters, without spaces.");
+  apiKey.set(typed);
   route();
 });
-byId("forget").addEventListener("click", () => askForKey(""));
+byId("forget").addEventListener("click", () => promptForKey(""));
 byId("find").addEventListener("submit", (/** @type {SubmitEvent} */ event) => {
   event.preventDefault();
-  location.hash = addressOf(event.submitter?.getAttribute("value") ?? "user", byId("name").value);
+  location.hash = viewHash(event.submitter?.getAttribute("value") ?? "user", byId("name").value);
 });
 byId("prefix").addEventListener("input", () => {
-  history.replaceState(null, "", addressOf("rooms", byId("prefix").value));
-  clearTimeout(typing);
-  typing = setTimeout(route, TYPING_MS);
+  history.replaceState(null, "", viewHash("rooms", byId("prefix").value));
+  clearTimeout(debounceTimer);
+  debounceTimer = setTimeout(route, DEBOUNCE_MS);
 });
 addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.ctrlKey || event.metaKey || document.activeElement?.matches("input:not([type=checkbox]), textarea")) return;

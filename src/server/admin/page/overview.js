@@ -1,10 +1,10 @@
-// The view of the cluster: totals, alerts, charts, and the nodes by zone.
+// The cluster view: totals, alerts, charts, nodes grouped by zone, and the partition map.
 
-import { alertsOf, stateOf } from "./attention.js";
+import { collectAlerts, displayState } from "./attention.js";
 import { Chart } from "./chart.js";
 import { byId, count, make, percent } from "./dom.js";
 import { perSecond, sum } from "./stats.js";
-import { brief, bytes, duration, moment, nodeName, NONE, panel, rate, table, totals, update } from "./widgets.js";
+import { bytes, compact, duration, nodeName, NONE, panel, rate, table, timestamp, totals, update } from "./widgets.js";
 
 /**
  * @typedef {import("./attention.js").AcceptedLoss} AcceptedLoss
@@ -15,29 +15,35 @@ import { brief, bytes, duration, moment, nodeName, NONE, panel, rate, table, tot
  */
 
 const [BLUE, GREEN, AMBER, RED] = [212, 150, 40, 2];
-/** A larger cluster gets no line for each node. */
+/** Per-node lines are omitted from the sessions chart in clusters larger than this. */
 const NODE_LINES_MAX = 6;
 /** @type {Record<string, string>} */
 const TONES = { alive: "good", draining: "warning", suspect: "warning", down: "bad", stopped: "soft" };
 const DISK_TONES = { ok: "", failed: "bad" };
 
 const charts = {
-  sessions: new Chart("Sessions", "connected clients", (it) => (it < 1e5 ? count(it) : brief(it)), 4),
+  sessions: new Chart("Sessions", "connected clients", (it) => (it < 1e5 ? count(it) : compact(it)), 4),
   messages: new Chart("Messages", "per second", rate, 1),
-  latency: new Chart("Latency", "from a message to its receipt", duration, 10, 0.1),
-  refusals: new Chart("Refusals", "by error code", rate, 1),
-  memory: new Chart("Memory", "stored messages, of the budget", (it) => `${Number((100 * it).toFixed(1))} %`, 1),
-  feed: new Chart("Feed lag", "age of the oldest waiting event", duration, 1000),
+  latency: new Chart("Latency", "send to receipt", duration, 10, 0.1),
+  rejections: new Chart("Rejections", "by error code", rate, 1),
+  memory: new Chart("Memory", "stored messages, % of budget", (it) => `${Number((100 * it).toFixed(1))}%`, 1),
+  feed: new Chart("Feed lag", "age of oldest pending event", duration, 1000),
 };
 byId("charts").append(...Object.values(charts).map(({ element }) => element));
 
-/** The error codes in the order of their appearance, so that each keeps its colour. @type {Set<string>} */
+/**
+ * Error codes in order of first appearance, which keeps their colors stable.
+ * @type {Set<string>}
+ */
 const seenCodes = new Set();
 
-/** @param {import("./attention.js").Cluster & PartitionMap} cluster @param {Stats} stats */
+/**
+ * @param {import("./attention.js").Cluster & PartitionMap} cluster
+ * @param {Stats} stats
+ */
 export function drawOverview(cluster, stats) {
   drawTotals(cluster.members, stats);
-  drawAlerts(alertsOf(cluster, stats));
+  drawAlerts(collectAlerts(cluster, stats));
   drawCharts(cluster.members, stats);
   drawNodes(cluster.members, stats);
   drawMap(cluster);
@@ -46,21 +52,24 @@ export function drawOverview(cluster, stats) {
 /** @param {PartitionMap} map */
 function drawMap(map) {
   const { total, unavailable, waiting_for, copying } = map.partitions;
-  /** @param {Record<string, number>} counts @param {string} word */
-  const byNode = (counts, word) => Object.entries(counts).map(([id, number]) => `${count(number)} ${word} ${id}`);
-  const waiting = [`${count(unavailable)} of ${count(total)}`, ...byNode(waiting_for, "wait for")].join(", ");
+  /**
+   * @param {Record<string, number>} counts
+   * @param {string} preposition
+   */
+  const byNode = (counts, preposition) => Object.entries(counts).map(([id, number]) => `${count(number)} ${preposition} ${id}`);
+  const waiting = [`${count(unavailable)} of ${count(total)}`, ...byNode(waiting_for, "waiting for")].join(", ");
   /** @type {import("./widgets.js").Column<PartitionMap>[]} */
   const columns = [
     ["Cluster ID", ({ cluster_id }) => cluster_id ?? NONE],
     ["Coordinator", ({ coordinator }) => coordinator ?? NONE],
     ["Voters", ({ voters }) => voters.join(", ") || NONE],
-    ["Majority", ({ majority }) => make("span", majority ? "good" : "bad", majority ? "yes" : "no")],
+    ["Quorum", ({ majority }) => make("span", majority ? "good" : "bad", majority ? "yes" : "no")],
     ["Absent", ({ absent }) => absent.join(", ") || NONE],
     ["Unavailable partitions", () => make("span", unavailable ? "bad" : "", waiting)],
-    ["Being copied", () => byNode(copying, "to").join(", ") || NONE],
+    ["Replicating", () => byNode(copying, "to").join(", ") || NONE],
   ];
-  const two = map.voters.length === 2 ? " Two nodes accept no writes while either is down." : "";
-  const panels = [panel("Partition map", `As ${map.node} sees it.${two}`, table([map], columns))];
+  const twoNodeWarning = map.voters.length === 2 ? " A two-node cluster cannot accept writes while either node is down." : "";
+  const panels = [panel("Partition map", `As seen by ${map.node}.${twoNodeWarning}`, table([map], columns))];
   if (map.accepted_losses) panels.push(lossesPanel(map.accepted_losses));
   update(byId("map"), ...panels);
 }
@@ -70,33 +79,36 @@ function lossesPanel(losses) {
   /** @type {import("./widgets.js").Column<AcceptedLoss>[]} */
   const columns = [
     ["Node", (it) => it.node],
-    ["Accepted", (it) => moment(it.ts)],
+    ["Accepted", (it) => timestamp(it.ts)],
     ["Partitions", (it) => count(it.partitions), "number"],
   ];
-  const note = "Nodes and data directories that an operator gave up.";
+  const note = "Nodes and data directories that an operator declared lost.";
   return panel("Accepted losses", note, table([...losses].reverse(), columns));
 }
 
 /** @param {Member[]} members */
-function upOf(members) {
-  const expected = members.filter((it) => stateOf(it) !== "stopped");
+function nodesUp(members) {
+  const expected = members.filter((it) => displayState(it) !== "stopped");
   return `${expected.filter(({ state }) => state === "alive").length} of ${expected.length}`;
 }
 
-/** @param {Member[]} members @param {Stats} stats */
+/**
+ * @param {Member[]} members
+ * @param {Stats} stats
+ */
 function drawTotals(members, stats) {
   const { latest } = stats;
-  const lacking = sum(members, (it) => (it.state === "down" ? 0 : it.under_replicated));
+  const underReplicated = sum(members, (it) => (it.state === "down" ? 0 : it.under_replicated));
   const latency = stats.latency(latest, 0.99);
   const content = totals([
-    ["Nodes up", upOf(members), members.some((it) => ["down", "suspect"].includes(stateOf(it))) ? "bad" : ""],
+    ["Nodes up", nodesUp(members), members.some((it) => ["down", "suspect"].includes(displayState(it))) ? "bad" : ""],
     ["Sessions", count(sum(latest, (it) => it.sessions))],
     ["Messages in", rate(perSecond(latest, (it) => it.received))],
     ["Messages out", rate(perSecond(latest, (it) => it.delivered))],
-    ["Latency, p99", latency ? duration(latency) : NONE],
-    ["Refusals", rate(perSecond(latest, (it) => sum(Object.values(it.refusals), Number)))],
-    ["Stored, with copies", bytes(sum(latest, (it) => it.stored_bytes))],
-    ["Under-replicated", count(lacking), lacking ? "bad" : ""],
+    ["p99 latency", latency ? duration(latency) : NONE],
+    ["Rejections", rate(perSecond(latest, (it) => sum(Object.values(it.refusals), Number)))],
+    ["Stored (replicated)", bytes(sum(latest, (it) => it.stored_bytes))],
+    ["Under-replicated", count(underReplicated), underReplicated ? "bad" : ""],
   ]);
   update(byId("totals"), content);
 }
@@ -107,15 +119,22 @@ function drawAlerts(alerts) {
     const state = firing ? make("span", `state ${severity}`, severity) : make("span", "state soft", "pending");
     return make("li", "", state, make(firing ? "b" : "span", "", summary), make("span", "soft", description), make("code", "soft", name));
   });
-  if (lines.length === 0) lines.push(make("li", "", make("span", "state good", "Nothing. All nodes answer, and none has an alert.")));
+  if (lines.length === 0) lines.push(make("li", "", make("span", "state good", "No alerts. All nodes are responding.")));
   update(byId("attention"), ...lines);
 }
 
-/** @param {Member[]} members @param {Stats} stats */
+/**
+ * @param {Member[]} members
+ * @param {Stats} stats
+ */
 function drawCharts(members, stats) {
   const { end } = stats;
   const all = stats.steps();
-  /** @param {string} name @param {number | undefined} hue @param {(samples: Sample[]) => number} valueOf */
+  /**
+   * @param {string} name
+   * @param {number | undefined} hue
+   * @param {(samples: Sample[]) => number} valueOf
+   */
   const line = (name, hue, valueOf, steps = all) => ({ name, hue, values: steps.map((step) => (step.length ? valueOf(step) : NaN)) });
 
   const sessions = (/** @type {Sample[]} */ step) => sum(step, (it) => it.sessions);
@@ -132,10 +151,10 @@ function drawCharts(members, stats) {
     line("p99", AMBER, (step) => stats.latency(step, 0.99)),
   ]);
   for (const code of all.flat().flatMap((it) => Object.keys(it.refusals))) seenCodes.add(code);
-  const refusals = [...seenCodes]
+  const rejections = [...seenCodes]
     .map((code, index) => line(code, RED - 83 * index, (step) => perSecond(step, (it) => it.refusals[code] ?? 0)))
     .filter(({ values }) => values.some(Boolean));
-  charts.refusals.draw(end, refusals.length ? refusals : [line("all", BLUE, () => 0)]);
+  charts.rejections.draw(end, rejections.length ? rejections : [line("all", BLUE, () => 0)]);
   charts.memory.draw(end, [
     line("cluster", BLUE, (step) => sum(step, (it) => it.stored_bytes) / sum(step, (it) => it.limit_bytes)),
     line("fullest node", AMBER, (step) => Math.max(...step.map((it) => it.stored_bytes / it.limit_bytes))),
@@ -146,7 +165,10 @@ function drawCharts(members, stats) {
   ]);
 }
 
-/** @param {Member[]} members @param {Stats} stats */
+/**
+ * @param {Member[]} members
+ * @param {Stats} stats
+ */
 function drawNodes(members, stats) {
   /** @param {(sample: Sample) => string | undefined} textOf */
   const sampled = (textOf) => (/** @type {Member} */ { id }) => {
@@ -156,28 +178,28 @@ function drawNodes(members, stats) {
   /** @type {import("./widgets.js").Column<Member>[]} */
   const columns = [
     ["Node", (it) => nodeName(it.id)],
-    ["State", (it) => make("span", TONES[stateOf(it)], stateOf(it))],
-    ["Share", (it) => percent(it.share), "number"],
+    ["State", (it) => make("span", TONES[displayState(it)], displayState(it))],
+    ["Ring share", (it) => percent(it.share), "number"],
     ["Sessions", sampled((it) => count(it.sessions)), "number"],
     ["In", sampled((it) => rate(perSecond([it], () => it.received))), "number"],
     ["Out", sampled((it) => rate(perSecond([it], () => it.delivered))), "number"],
     ["Stored", sampled((it) => `${bytes(it.stored_bytes)} of ${bytes(it.limit_bytes)}`), "number"],
-    // Only Linux reports these two.
-    ["Resident", sampled((it) => (it.resident_bytes ? bytes(it.resident_bytes) : NONE)), "number"],
+    // Resident memory and CPU time are only reported on Linux.
+    ["RSS", sampled((it) => (it.resident_bytes ? bytes(it.resident_bytes) : NONE)), "number"],
     ["CPU", sampled((it) => (it.resident_bytes ? percent(it.cpu_ms / it.span_ms) : NONE)), "number"],
     ["Under-replicated", (it) => (it.state === "down" ? NONE : count(it.under_replicated)), "number"],
     ["Disk", ({ state, disk }) => (disk && state !== "down" ? make("span", DISK_TONES[disk], disk) : NONE)],
     ["Version", (it) => stats.reports.get(it.id)?.version],
-    ["Started", (it) => moment(it.generation)],
+    ["Started", (it) => timestamp(it.generation)],
     ["Address", (it) => it.url],
   ];
   /** @param {Member} member */
-  const zoneOf = ({ zone }) => {
+  const zoneHeading = ({ zone }) => {
     const peers = members.filter((it) => it.zone === zone);
     if (!zone && peers.length === members.length) return "";
-    return `${zone ? `Zone ${zone}` : "No zone"} · ${upOf(peers)} up · ${percent(sum(peers, (it) => it.share))} of the ring`;
+    return `${zone ? `Zone ${zone}` : "No zone"} · ${nodesUp(peers)} up · ${percent(sum(peers, (it) => it.share))} of the ring`;
   };
   const { compare } = new Intl.Collator("en", { numeric: true });
   const sorted = [...members].sort((a, b) => compare(a.zone ?? "", b.zone ?? "") || compare(a.id, b.id));
-  update(byId("nodes"), panel("Nodes", "", table(sorted, columns, "None.", zoneOf)));
+  update(byId("nodes"), panel("Nodes", "", table(sorted, columns, "None.", zoneHeading)));
 }

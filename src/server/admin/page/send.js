@@ -1,12 +1,19 @@
-// The form that sends a test message.
+// The "Send a test message" form.
 
-import { call, reasonOf } from "./api.js";
+import { errorMessage, requestJson } from "./api.js";
 import { byId, make } from "./dom.js";
 import { update } from "./widgets.js";
 
-/** Lets the form send to a user or a room until `signal` aborts. @param {Record<string, string>} to @param {AbortSignal} signal */
-export function offerSending(to, signal) {
-  /** @param {string} tone @param {string} text */
+/**
+ * Binds the form to a user or room until `signal` aborts.
+ * @param {Record<string, string>} to
+ * @param {AbortSignal} signal
+ */
+export function bindSendForm(to, signal) {
+  /**
+   * @param {string} tone
+   * @param {string} text
+   */
   const report = (tone, text) => signal.aborted || update(byId("receipt"), make("span", tone, text));
   let isSending = false;
 
@@ -18,17 +25,17 @@ export function offerSending(to, signal) {
     try {
       JSON.parse(body);
     } catch {
-      return report("bad", 'The body is not JSON. A text needs quotes: "hello".');
+      return report("bad", 'The body is not valid JSON. Strings must be quoted: "hello".');
     }
-    // `randomUUID` is missing on pages without TLS.
+    // `crypto.randomUUID` is only available in secure contexts.
     const id = `test-${crypto.getRandomValues(new BigUint64Array(1))[0].toString(36)}`;
     const head = JSON.stringify({ from: byId("from").value, to, id, qos: Number(byId("stored").checked) });
     isSending = true;
     report("soft", "sending");
-    // The body goes as it was typed, because parsing would round large numbers.
-    await call("/v1/send", signal, `${head.slice(0, -1)},"body":${body}}`).then(
-      ({ status, copies }) => report("good", `${status}: ${id}${copies ? `, ${copies} ${copies > 1 ? "copies" : "copy"}` : ""}`),
-      (error) => report("bad", reasonOf(error)),
+    // Splice in the body verbatim, because parsing and reserializing it would round large numbers.
+    await requestJson("/v1/send", signal, `${head.slice(0, -1)},"body":${body}}`).then(
+      ({ status, copies }) => report("good", `${status}: ${id}${copies ? `, ${copies} ${copies > 1 ? "replicas" : "replica"}` : ""}`),
+      (error) => report("bad", errorMessage(error)),
     );
     isSending = false;
   }

@@ -1,19 +1,20 @@
-// The live tail: what happens to a user or a room, on all nodes.
+// The live tail, which streams the events for one user or room from all nodes.
 
-import { reasonOf, repeat, request } from "./api.js";
+import { errorMessage, poll, request } from "./api.js";
 import { byId, count, make } from "./dom.js";
-import { link, moment, nodeName, setState, table, update } from "./widgets.js";
+import { link, nodeName, setState, table, timestamp, update } from "./widgets.js";
 
 /**
  * @typedef {{
- *   at: number, node?: string, event: string, user?: string, session?: string, from?: string, to?: { user?: string, room?: string },
- *   id?: string, position?: string, code?: string, close_code?: number, detail?: string, count?: number, body?: string,
+ *   at: number, node?: string, event: string, user?: string, session?: string, from?: string,
+ *   to?: { user?: string, room?: string }, id?: string, position?: string, code?: string,
+ *   close_code?: number, detail?: string, count?: number, body?: string,
  * }} TailEvent
  */
 
-/** Older events are dropped. */
+/** Maximum number of events retained. The oldest are dropped first. */
 const EVENTS_MAX = 200;
-/** A busy room is drawn no more often than this. */
+/** Minimum interval between redraws, which throttles rendering for busy rooms. */
 const DRAW_MS = 250;
 const RETRY_MS = 2_000;
 /** @type {Record<string, string>} */
@@ -21,27 +22,36 @@ const TONES = { delivered: "good", acknowledged: "good", refused: "bad", dropped
 
 /** @type {import("./widgets.js").Column<TailEvent>[]} */
 const COLUMNS = [
-  ["Time", ({ at }) => `${moment(at)}.${String(at % 1000).padStart(3, "0")}`],
+  ["Time", ({ at }) => `${timestamp(at)}.${String(at % 1000).padStart(3, "0")}`],
   ["Node", (it) => nodeName(it.node)],
   ["Event", (it) => make("span", TONES[it.event], it.event, it.count && it.count > 1 ? ` × ${count(it.count)}` : "")],
   ["From", ({ from }) => from && link("user", from)],
   ["To", ({ to }) => (to?.room ? make("span", "", "room ", link("room", to.room)) : to?.user && link("user", to.user))],
-  ["Session of", ({ user }) => user && link("user", user)],
-  ["Details", detailsOf],
+  ["Session user", ({ user }) => user && link("user", user)],
+  ["Details", eventDetails],
 ];
 
 /** @param {TailEvent} event */
-function detailsOf({ code, close_code, detail, id, position, session, body = "" }) {
+function eventDetails({ code, close_code, detail, id, position, session, body = "" }) {
   const reason = [code, close_code, detail].filter(Boolean).join(": ");
-  const facts = [id && `id ${id}`, position && `offset ${position.split(":").at(-1)}`, session && `session ${session}`];
-  return make("div", "", `${reason} `, make("span", "soft", facts.filter(Boolean).join(" · ")), make("code", "", body));
+  const fields = [id && `id ${id}`, position && `offset ${position.split(":").at(-1)}`, session && `session ${session}`];
+  return make("div", "", `${reason} `, make("span", "soft", fields.filter(Boolean).join(" · ")), make("code", "", body));
 }
 
-/** Returns a table with the newest event on top. @param {TailEvent[]} events @param {string} [ifEmpty] */
-export const eventTable = (events, ifEmpty) => table([...events].sort((a, b) => a.at - b.at).reverse(), COLUMNS, ifEmpty);
+/**
+ * Renders events as a table, newest first.
+ * @param {TailEvent[]} events
+ * @param {string} [emptyText]
+ */
+export const eventTable = (events, emptyText) => table([...events].sort((a, b) => a.at - b.at).reverse(), COLUMNS, emptyText);
 
-/** Yields the events of a response. `EventSource` could not send the key. @param {Response} response @returns {AsyncGenerator<TailEvent>} */
-async function* eventsOf({ body }) {
+/**
+ * Parses a server-sent event stream. `EventSource` is not an option, because it cannot send the
+ * `Authorization` header.
+ * @param {Response} response
+ * @returns {AsyncGenerator<TailEvent>}
+ */
+async function* readEvents({ body }) {
   const reader = /** @type {ReadableStream} */ (body).pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
@@ -51,8 +61,12 @@ async function* eventsOf({ body }) {
   }
 }
 
-/** Shows the events of a user or a room until `signal` aborts. @param {Record<string, string>} target @param {AbortSignal} signal */
-export function follow(target, signal) {
+/**
+ * Tails a user or room until `signal` aborts.
+ * @param {Record<string, string>} target
+ * @param {AbortSignal} signal
+ */
+export function startTail(target, signal) {
   const [status, bodies, paused] = ["tail-status", "bodies", "paused"].map(byId);
   /** @type {TailEvent[]} */
   const events = [];
@@ -61,7 +75,7 @@ export function follow(target, signal) {
 
   function draw() {
     timer = 0;
-    if (!signal.aborted && !paused.checked) update(byId("tail"), eventTable(events, "Nothing has happened yet."));
+    if (!signal.aborted && !paused.checked) update(byId("tail"), eventTable(events, "No events yet."));
   }
 
   /** @param {TailEvent} event */
@@ -76,7 +90,7 @@ export function follow(target, signal) {
     const response = await request(`/v1/tail?${query}`, signal);
     setState(status, "good", "listening");
     try {
-      for await (const event of eventsOf(response)) add(event);
+      for await (const event of readEvents(response)) add(event);
       setState(status, "soft", "connecting");
     } finally {
       if (!signal.aborted || events.length > 0) add({ at: Date.now(), event: "gap", detail: "The tail was interrupted. Events may be missing." });
@@ -86,12 +100,12 @@ export function follow(target, signal) {
   function connect() {
     connection.abort();
     connection = new AbortController();
-    const either = AbortSignal.any([signal, connection.signal]);
+    const combined = AbortSignal.any([signal, connection.signal]);
     setState(status, "soft", "connecting");
-    void repeat(() => RETRY_MS, either, () => listen(either), (error) => setState(status, "bad", reasonOf(error)));
+    void poll(() => RETRY_MS, combined, () => listen(combined), (error) => setState(status, "bad", errorMessage(error)));
   }
 
-  // Bodies are private, so the operator asks for them for each user and room.
+  // Message bodies are private, so the operator has to opt in again for each user or room.
   bodies.checked = paused.checked = false;
   bodies.addEventListener("change", connect, { signal });
   paused.addEventListener("change", draw, { signal });
