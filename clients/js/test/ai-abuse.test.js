@@ -30,7 +30,7 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
   before(async () => (cluster = await Cluster.start(1)));
   after(() => cluster?.stop());
 
-  test("by default the model gets only the files that are in the message itself", async (t) => {
+  test("by default the model only receives files embedded in the message", async (t) => {
     const app = await assistant(t, cluster);
     const urls = ["http://127.0.0.1/huge", "data:broken", "data:image/png;base64,AAAA"];
     for (const url of urls) await app.send("sam", { parts: [file(url)] });
@@ -38,7 +38,7 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     assert.deepEqual(await nextPrompt(app), [NO_FILE, NO_FILE, "user: file", "user: Hi"]);
   });
 
-  test("a prompt has the latest 20 of the files that are allowed", async (t) => {
+  test("a prompt includes the latest 20 allowed files", async (t) => {
     const app = await assistant(t, cluster);
     for (const host of ["own", "own", "other"]) {
       await app.send("sam", { parts: Array(15).fill(file(`http://${host}`)) });
@@ -47,7 +47,7 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     assert.deepEqual(messages.map(({ parts }) => parts.filter(({ url }) => url).length), [5, 15, 0]);
   });
 
-  test("a file that cannot be loaded fails two answers, and no later one", async (t) => {
+  test("a file that fails to load breaks two responses but no later ones", async (t) => {
     const app = await assistant(t, cluster);
     app.options.allowFile = () => true;
     for (const parts of [[file("http://127.0.0.1/gone")], [hi]]) await ask(app, parts).then(app.ended);
@@ -55,20 +55,20 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     assert.equal(app.errors.length, 2);
   });
 
-  test("a prompt has no blank message, and no half of a character", async (t) => {
+  test("a prompt contains no blank messages or lone surrogates", async (t) => {
     const app = await assistant(t, cluster);
     for (const body of [" ", { parts: [{ type: "data-card" }] }, "😀\ud800"]) await app.send("sam", body);
     assert.deepEqual(await nextPrompt(app), ["user: [No text.]", "user: [No text.]", "user: 😀\ufffd", "user: Hi"]);
   });
 
-  test("metadata that is no object is left out", async (t) => {
+  test("non-object metadata is omitted", async (t) => {
     const app = await assistant(t, cluster);
     for (const metadata of ["long", [1, 2], null, { mood: 1 }]) await app.send("sam", { parts: [hi], metadata });
     const fields = (await loadMessages(app.backend, app.room)).map(({ metadata }) => Object.keys(metadata).join());
     assert.deepEqual(fields, ["ringpost", "ringpost", "ringpost", "mood,ringpost"]);
   });
 
-  test("an answer is not copied for each of its chunks", async (t) => {
+  test("a response is not cloned for every chunk", async (t) => {
     const app = await assistant(t, cluster);
     app.options.answer = () => ReadableStream.from(Array(200).fill({ type: "data-row", data: 1 }));
     await ask(app).then(app.ended);
@@ -77,7 +77,7 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     assert.ok(mock.callCount() < 20, `${mock.callCount()} copies`);
   });
 
-  test("an answer keeps what came before a chunk that the AI SDK refuses", async (t) => {
+  test("a response keeps the content preceding a chunk that the AI SDK rejects", async (t) => {
     const app = await assistant(t, cluster);
     const deltas = ["known", "unknown"].map((id) => ({ type: "text-delta", id, delta: id }));
     app.options.answer = () => ReadableStream.from([{ type: "text-start", id: "known" }, ...deltas]);
@@ -85,15 +85,15 @@ describe("an assistant under abuse", { skip: withoutCluster }, () => {
     assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi", "known"]);
   });
 
-  test("a stranger costs one request in a large room, and each member is found", async (t) => {
+  test("rejecting a non-member takes one request in a large room, and every member is found", async (t) => {
     const counted = t.mock.fn(fetch);
     const app = await assistant(t, cluster, { fetch: counted });
     app.options.answer = undefined;
-    const odd = ["z", "z😀", "z z", "$backends", "~anonx", "mz"];
+    const unusualNames = ["z", "z😀", "z z", "$backends", "~anonx", "mz"];
     await app.backend.updateMembers(app.room, { add: Array.from({ length: 1000 }, (_, index) => `m${index}`) });
-    await app.backend.updateMembers(app.room, { add: odd });
+    await app.backend.updateMembers(app.room, { add: unusualNames });
     counted.mock.resetCalls();
     assert.deepEqual([await ask(app, [hi], "eve"), counted.mock.callCount()], [403, 1]);
-    for (const user of ["alice", "m999", ...odd]) assert.equal(await ask(app, [hi], user), 200, user);
+    for (const user of ["alice", "m999", ...unusualNames]) assert.equal(await ask(app, [hi], user), 200, user);
   });
 });

@@ -36,7 +36,7 @@ const round = (delta, more) => [
   { type: "tool-input-delta", toolCallId: "0", inputTextDelta: delta },
 ];
 
-test("the AI SDK makes the same message of interleaved chunks, read as they come or afterwards", async () => {
+test("the AI SDK builds the same message from interleaved chunks, read live or afterward", async () => {
   const signed = { providerMetadata: { maker: { signature: "s" } } };
   const data = { type: "data-note", data: "x".repeat(9000) };
   const chunks = [...starts, ...round("a"), ...round("b", signed), ...round("c"), data, ...round(""), ...round("d")];
@@ -46,7 +46,7 @@ test("the AI SDK makes the same message of interleaved chunks, read as they come
   assert.equal(textOf(body), "abcd\n\nABCD");
 });
 
-test("20,000 interleaved tokens at 200 a second take less than half of an open message", async (t) => {
+test("20,000 interleaved tokens at 200 per second use less than half of the open message limit", async (t) => {
   let now = 0;
   t.mock.method(performance, "now", () => now);
   function* chunks() {
@@ -55,15 +55,15 @@ test("20,000 interleaved tokens at 200 a second take less than half of an open m
   }
   const { body } = await store(chunks());
   assert.ok(JSON.stringify(body).length < 256 * 1024);
-  assert.ok(body.length > 1000, "they are not held until the end");
+  assert.ok(body.length > 1000, "tokens must not be buffered until the end");
 });
 
-test("a chunk of a later version is carried as it is, even with a field text", async () => {
+test("an unknown chunk type passes through unchanged, even with a `text` field", async () => {
   const chunks = [starts[0], round("a")[0], { type: "hologram", text: "x" }, round("b")[0]];
   assert.deepEqual((await store(chunks)).read, chunks);
 });
 
-test("the text of a body leaves out a step that was reset, and is empty for a strange body", async () => {
+test("textOf omits reset steps and returns an empty string for a malformed body", async () => {
   const step = (text) => [{ type: "start-step" }, starts[0], round(text)[0]];
   const { body } = await store([...step("a"), ...step("b"), { type: "reset-step" }, ...step("c")]);
   assert.equal(textOf(body), "a\n\nc");

@@ -22,7 +22,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
   before(async () => (cluster = await Cluster.start(1)));
   after(() => cluster?.stop());
 
-  async function refundThatWaits(t, backendOptions, nodes = cluster) {
+  async function pendingRefund(t, backendOptions, nodes = cluster) {
     const app = await assistant(t, nodes, backendOptions);
     const page = await app.open();
     (await page.ask("Refund")).use("refund", { euros: 5 }).end("tool-calls");
@@ -31,7 +31,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
   }
 
   test("an approval after a reload continues the same message on each device", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+    const { app, page } = await pendingRefund(t);
     const reloaded = await app.open();
     await reloaded.showsCalls("approval-requested");
     decide(reloaded, true);
@@ -45,7 +45,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual([app.refunds, app.requests.length, app.errors], [[5], 2, []]);
   });
 
-  test("a denied tool does not run, and one decision is kept while another is missing", async (t) => {
+  test("a denied tool does not run, and a decision is kept while another is pending", async (t) => {
     const app = await assistant(t, cluster);
     const page = await app.open();
     (await page.ask("Refund")).use("refund", { euros: 1 }, "a").use("refund", { euros: 2 }, "b").use("search").end();
@@ -61,8 +61,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual(app.refunds, [2]);
   });
 
-  test("a tool runs once when two devices approve at once, and their requests are repeated", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+  test("a tool runs once when two devices approve concurrently and retry their requests", async (t) => {
+    const { app, page } = await pendingRefund(t);
     const [phone, { post }] = [await app.open(), app];
     await phone.showsCalls("approval-requested");
     app.post = async (...args) => (await Promise.all([post(...args), post(...args), post(...args)]))[2];
@@ -73,8 +73,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual([app.requests.length, app.refunds, app.calls.length], [3, [5], 2]);
   });
 
-  test("an approval cannot be used again after the answer to it is deleted", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+  test("an approval cannot be reused after its response is deleted", async (t) => {
+    const { app, page } = await pendingRefund(t);
     const approve = app.post.bind(app, "alice", request(app, changed(page, approval(page))));
     const { answer } = await (await approve()).json();
     (await app.nextCall()).end();
@@ -85,16 +85,16 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual(app.refunds, [5]);
   });
 
-  test("a tool runs once when the room's owner dies just as two requests open the answer", async (t) => {
+  test("a tool runs once when the room's owner dies just as two requests open the response", async (t) => {
     const three = await Cluster.start(3);
     let owner, killed;
-    async function killing(url, init) {
+    async function killingFetch(url, init) {
       const response = await fetch(url, init);
       if (!owner || killed || !String(init.body).includes('"open":true')) return response;
       await (killed = three.node(owner).kill());
       throw new TypeError("fetch failed");
     }
-    const { app, page } = await refundThatWaits(t, { fetch: killing }, three).finally(() => {
+    const { app, page } = await pendingRefund(t, { fetch: killingFetch }, three).finally(() => {
       t.after(() => three.stop());
     });
     [{ owner }] = (await app.backend.listRooms()).rooms;
@@ -105,8 +105,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual([Boolean(killed), app.refunds, app.errors], [true, [5], []]);
   });
 
-  test("a device whose denial comes second shows that the tool has run", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+  test("a device whose denial loses the race shows that the tool ran", async (t) => {
+    const { app, page } = await pendingRefund(t);
     const [{ post }, approving] = [app, request(app, changed(page, approval(page)))];
     app.post = (...args) => post("alice", approving).then(() => post(...args));
     decide(page, false);
@@ -115,16 +115,16 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.equal(page.calls()[0].approval.approved, true);
   });
 
-  test("a question is answered once when it is repeated, and the receipt of the answer is lost", async (t) => {
+  test("a retried question gets one response, even if that response's receipt is lost", async (t) => {
     let lost = 0;
-    async function losing(url, init) {
+    async function lossyFetch(url, init) {
       const response = await fetch(url, init);
       const opens = String(init.body).includes('"open":true');
       const isFirst = !(await response.clone().text()).includes("duplicate");
       if (opens && isFirst && ++lost) throw new TypeError("fetch failed");
       return response;
     }
-    const app = await assistant(t, cluster, { fetch: losing });
+    const app = await assistant(t, cluster, { fetch: lossyFetch });
     const body = request(app, question("Hi"));
     const responses = await Promise.all([1, 2, 3].map(() => app.post("alice", body)));
     (await app.nextCall()).say("a").end();
@@ -132,7 +132,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual([lost, app.calls.length, responses.map(({ status }) => status)], [1, 1, [200, 200, 200]]);
   });
 
-  test("a page's tool runs only on the device that has asked, and all get its output", async (t) => {
+  test("a client-side tool runs only on the requesting device, and all devices receive its output", async (t) => {
     const app = await assistant(t, cluster);
     const runs = [];
     async function open(name) {
@@ -157,7 +157,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual([runs, second.prompt.at(-1).content[0].output.value], [["laptop"], "laptop"]);
   });
 
-  test("a tool's output may be larger than a message", async (t) => {
+  test("a tool's output may exceed the message size limit", async (t) => {
     const app = await assistant(t, cluster);
     app.found = { page: '"😀" '.repeat(20_000) };
     const page = await app.open();
@@ -168,11 +168,11 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     call.end();
   });
 
-  for (const ending of ["Stop", "the death of the backend"]) {
-    test(`an approved tool that ${ending} interrupts does not run again, and the next turn works`, async (t) => {
+  for (const ending of ["Stop", "a backend crash"]) {
+    test(`an approved tool interrupted by ${ending} is not rerun, and the next turn works`, async (t) => {
       let isDead = false;
-      const mortal = (url, init) => (isDead ? new Response("", { status: 400 }) : fetch(url, init));
-      const { app, page } = await refundThatWaits(t, { fetch: mortal });
+      const crashableFetch = (url, init) => (isDead ? new Response("", { status: 400 }) : fetch(url, init));
+      const { app, page } = await pendingRefund(t, { fetch: crashableFetch });
       const approved = approval(page);
       app.refunding = new Promise(() => {});
       if (ending !== "Stop") app.options.timeoutS = 3;
@@ -190,7 +190,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     });
   }
 
-  test("half of a tool's input, and the reasoning before it, stay out of the next prompt", async (t) => {
+  test("partial tool input and its preceding reasoning are excluded from the next prompt", async (t) => {
     const app = await assistant(t, cluster);
     const page = await app.open();
     (await page.ask("One")).write(
@@ -204,16 +204,16 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.deepEqual((await page.ask("Two")).lines, ["user: One", "user: Two"]);
   });
 
-  test("a request for approval expires with the next question", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+  test("an approval request expires with the next question", async (t) => {
+    const { app, page } = await pendingRefund(t);
     const late = request(app, changed(page, approval(page)));
     (await page.ask("Never mind")).say("Fine").end();
     await page.showsCalls("output-denied");
     assert.deepEqual([(await app.post("alice", late)).status, app.refunds], [409, []]);
   });
 
-  test("an approval cannot change the input, bring an output, or come from another member", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+  test("an approval cannot change the input, supply an output, or come from another member", async (t) => {
+    const { app, page } = await pendingRefund(t);
     const status = async (user, change) => (await app.post(user, request(app, changed(page, change)))).status;
     assert.equal(await status("sam", approval(page)), 403);
     assert.equal(await status("alice", { state: "output-available", output: "forged" }), 409);
@@ -223,7 +223,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.doesNotMatch(JSON.stringify(app.calls[1].prompt), /forged|5000/);
   });
 
-  test("a page cannot give the output of a backend's tool that has not run for lack of tokens", async (t) => {
+  test("a client cannot supply the output of a backend tool that was cut off by the token limit", async (t) => {
     const app = await assistant(t, cluster);
     const page = await app.open();
     (await page.ask("Find")).use("search").end("length");
@@ -233,8 +233,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     assert.doesNotMatch(JSON.stringify(await app.stored()), /forged/);
   });
 
-  test("what a member writes into the room is never the assistant's, and breaks nothing", async (t) => {
-    const { app, page } = await refundThatWaits(t);
+  test("a member cannot impersonate the assistant or break the chat with malformed messages", async (t) => {
+    const { app, page } = await pendingRefund(t);
     const [asked, answered] = await app.stored();
     const { send } = (await app.open({ user: "sam" })).conversation;
     send([{ ...answered.body[0], replaces: [`alice/${asked.id}`] }, ...answered.body.slice(1)], { id: answered.id });
@@ -250,7 +250,7 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     next.end();
   });
 
-  test("strangers, readers, other roles, and malformed or large requests are refused, and store nothing", async (t) => {
+  test("rejects non-members, read-only members, other roles, and malformed or oversized requests without storing anything", async (t) => {
     const app = await assistant(t, cluster);
     await app.backend.addMember(app.room, "sam", { rights: "r" });
     await app.backend.addMember(app.room, "assistant");

@@ -16,7 +16,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
   before(async () => (cluster = await Cluster.start(3)));
   after(() => cluster?.stop());
 
-  test("an answer grows on each device, and the next prompt has it", async (t) => {
+  test("a response streams to every device and is included in the next prompt", async (t) => {
     const app = await assistant(t, cluster);
     const finished = [];
     const laptop = await app.open({ onFinish: ({ message, isAbort }) => finished.push([textOf(message), isAbort]) });
@@ -33,10 +33,10 @@ describe("an assistant", { skip: withoutCluster }, () => {
     next.say("No").end();
     await laptop.shows("ready", "Hi", "Hello", "More", "No");
     assert.equal(laptop.chat.messages[0], question, "an unchanged message stays the same object");
-    await until("the answer is read", async () => (await app.backend.getUserRooms("alice")).unread === 0);
+    await until("the response is marked read", async () => (await app.backend.getUserRooms("alice")).unread === 0);
   });
 
-  test("the first question may make the user a member, also in a throttled chat", async (t) => {
+  test("the first question can add the user to the room, even in a throttled chat", async (t) => {
     const app = await assistant(t, cluster);
     const [page, { post }] = [await app.open({ user: "newcomer", throttle: 50 }), app];
     await page.has("absent", () => page.conversation.status);
@@ -47,23 +47,23 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await page.shows("ready", "Hi", "ab");
   });
 
-  test("an answer that grows renders no more often than the throttle allows", async (t) => {
+  test("a streaming response renders no more often than the throttle allows", async (t) => {
     const app = await assistant(t, cluster);
     const [page, throttled] = [await app.open(), await app.open({ throttle: 2000 })];
     const call = (await page.ask("Hi")).say("a");
     await throttled.shows("streaming", "Hi", "a");
-    const [renders, began] = [throttled.renders, performance.now()];
+    const [renders, startedAt] = [throttled.renders, performance.now()];
     for (let length = 2; length < 30; length += 1) {
       call.say("a");
       await page.shows("streaming", "Hi", "a".repeat(length));
     }
     // StrictMode renders twice. Presence and read positions cause a few more.
     const count = (throttled.renders - renders) / 2;
-    assert.ok(count < 10 + (performance.now() - began) / 2000, `${count} renders`);
+    assert.ok(count < 10 + (performance.now() - startedAt) / 2000, `${count} renders`);
     call.end();
   });
 
-  test("leaving for another room or route, resuming twice, and a reload do not stop the model", async (t) => {
+  test("navigating away, resuming twice and reloading do not stop the model", async (t) => {
     const app = await assistant(t, cluster);
     const page = await app.open({ resume: true });
     const call = (await page.ask("Hi")).say("a");
@@ -85,7 +85,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
   });
 
   for (const device of ["the same", "another"]) {
-    test(`Stop on ${device} device aborts the model, and keeps the text`, async (t) => {
+    test(`Stop on ${device} device aborts the model and keeps the text`, async (t) => {
       const app = await assistant(t, cluster);
       const pages = [await app.open(), await app.open()];
       const call = (await pages[0].ask("Hi")).say("Hel");
@@ -100,7 +100,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     });
   }
 
-  test("Stop before the backend has responded stops the answer, too", async (t) => {
+  test("Stop also works before the backend has responded", async (t) => {
     const app = await assistant(t, cluster);
     const [page, gate, { post }] = [await app.open(), Promise.withResolvers(), app];
     app.post = (...args) => gate.promise.then(() => post(...args));
@@ -112,7 +112,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await until("it is deleted", async () => (await app.stored())[1]?.state === "deleted");
   });
 
-  test("an answer that is stopped before its first word is not unread, and what it replaced stays so", async (t) => {
+  test("a response stopped before its first word is not unread, and what it replaced stays replaced", async (t) => {
     const app = await assistant(t, cluster);
     const [laptop, phone] = [await app.open(), await app.open()];
     async function stop() {
@@ -133,7 +133,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await (await app.open()).shows("ready", "Hi", "");
   });
 
-  test("a reader who may not stop an answer sees it go on", async (t) => {
+  test("a read-only member cannot stop a response and keeps receiving it", async (t) => {
     const app = await assistant(t, cluster);
     await app.backend.addMember(app.room, "sam", { rights: "r" });
     const [alice, sam] = [await app.open(), await app.open({ user: "sam" })];
@@ -145,7 +145,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     call.end();
   });
 
-  test("a new question stops the answer under way", async (t) => {
+  test("a new question stops the response in progress", async (t) => {
     const app = await assistant(t, cluster);
     const pages = [await app.open(), await app.open()];
     const first = (await pages[0].ask("One")).say("a");
@@ -157,7 +157,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     second.end();
   });
 
-  test("a person's reply and older pages come in during an answer, and a question may get no answer", async (t) => {
+  test("human replies and older pages load during a response, and a question may go unanswered", async (t) => {
     const app = await assistant(t, cluster);
     for (const text of ["1", "2", "3"]) await app.send("assistant", text);
     const [alice, sam] = [await app.open({ pageSize: 2 }), await app.open({ user: "sam" })];
@@ -174,7 +174,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     for (const page of [alice, sam]) await page.shows("ready", "1", "2", "3", "Hi", "ab", "Sam here", "Thanks");
   });
 
-  test("regenerate and an edit replace what follows, on each device and for the model", async (t) => {
+  test("regenerating or editing replaces later messages on every device and in the prompt", async (t) => {
     const app = await assistant(t, cluster);
     const [laptop, phone] = [await app.open(), await app.open()];
     (await laptop.ask("One")).say("a").end();
@@ -193,13 +193,13 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await app.send("sam", "Sam here");
     await laptop.chat.regenerate({ messageId: laptop.chat.messages[1].id });
     await laptop.shows("error", "Uno", "d", "Sam here");
-    assert.match(laptop.chat.error.message, /Somebody else/);
+    assert.match(laptop.chat.error.message, /Another user/);
     app.options.messagesMax = 1;
     await laptop.chat.sendMessage({ text: "Eins", messageId: laptop.chat.messages[0].id });
     await laptop.has("The chat has moved on.", () => laptop.chat.error?.message);
   });
 
-  test("a question stays after a failed request, and regenerate sends it again", async (t) => {
+  test("a question survives a failed request, and regenerate resends it", async (t) => {
     const app = await assistant(t, cluster);
     const [page, { post }] = [await app.open(), app];
     app.post = () => Promise.reject(new TypeError("fetch failed"));
@@ -212,7 +212,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await page.shows("ready", "Hello?", "Hi", "a");
   });
 
-  test("an answer shows although the response to its request is lost", async (t) => {
+  test("a response is shown even if the HTTP response is lost", async (t) => {
     const app = await assistant(t, cluster);
     const [page, { post }] = [await app.open(), app];
     app.post = (...args) => post(...args).then(() => Promise.reject(new TypeError("fetch failed")));
@@ -222,7 +222,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await page.shows("ready", "Hi", "a");
   });
 
-  test("a failure of the model shows without its details, also after a reload", async (t) => {
+  test("a model failure is shown without its details, even after a reload", async (t) => {
     const app = await assistant(t, cluster);
     app.options.answer = () => Promise.reject(new Error("the key sk-1 is wrong"));
     const page = await app.open();
@@ -237,7 +237,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi"]);
   });
 
-  test("a user who is removed during an answer keeps nothing of the chat", async (t) => {
+  test("removing a user during a response clears their chat", async (t) => {
     const app = await assistant(t, cluster);
     const page = await app.open();
     const call = (await page.ask("Hi")).say("a");
@@ -247,7 +247,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     call.end();
   });
 
-  test("the text after long reasoning is in the preview, and is loaded for a push that lacks it", async (t) => {
+  test("text that follows long reasoning appears in the preview and can be loaded for a push notification", async (t) => {
     const app = await assistant(t, cluster);
     const call = await (await app.open()).ask("Hi");
     call.write({ type: "reasoning-start", id: "r" }, { type: "reasoning-delta", id: "r", delta: "hm ".repeat(30_000) });
@@ -259,7 +259,7 @@ describe("an assistant", { skip: withoutCluster }, () => {
     assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi", "Yes."]);
   });
 
-  test("20,000 tokens arrive once through a broken connection and the death of the room's owner", async (t) => {
+  test("20,000 tokens arrive exactly once despite a disconnect and a crash of the room's owner", async (t) => {
     const app = await assistant(t, cluster);
     const sockets = [];
     let bytes = 0;

@@ -1,11 +1,11 @@
-// The calls of ringpost/backend and their repeats, at a real node.
+// Tests the requests and retry behavior of `ringpost/backend` against a real node.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { after, before, describe, it } from "node:test";
 
 import { RingpostError, createBackend } from "ringpost/backend";
-import { backendOf, bodiesIn, folderWith, loseAnswer, serve } from "./support/backend.js";
+import { backendOf, bodiesIn, folderWith, loseResponse, serve } from "./support/backend.js";
 import { numbers } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
 import { withoutCluster } from "./support/platform.js";
@@ -15,19 +15,22 @@ const apiKey = "a-key-for-the-tests\n";
 const message = (room, body, more) => ({ from: "shop", to: { room }, body, ...more });
 const failed = (code, more) => ({ status: "failed", error: { code, message: "no", retry: true, ...more } });
 
-/** Returns an `intercept` that rejects the first message with this body, and passes on all others. */
+/**
+ * Returns an `intercept` hook that rejects the first message with `body` and forwards everything
+ * else.
+ */
 function rejectOnce(body, code) {
   let isArmed = true;
-  return async ({ json }, pass) => {
+  return async ({ json }, forward) => {
     const index = isArmed ? json.findIndex((message) => message.body === body) : -1;
-    if (index < 0) return pass();
+    if (index < 0) return forward();
     isArmed = false;
-    const receipts = await (await pass({ body: JSON.stringify(json.toSpliced(index, 1)) })).json();
+    const receipts = await (await forward({ body: JSON.stringify(json.toSpliced(index, 1)) })).json();
     return Response.json(receipts.toSpliced(index, 0, failed(code, { retry: code !== "too_large" })));
   };
 }
 
-describe("a backend", { skip: withoutCluster }, () => {
+describe("the backend client", { skip: withoutCluster }, () => {
   let cluster, plain;
   const backendWith = (options) => backendOf(cluster.nodes, { apiKey, ...options });
   before(async () => {
@@ -36,7 +39,7 @@ describe("a backend", { skip: withoutCluster }, () => {
   });
   after(() => cluster?.stop());
 
-  it("has each operation of the OpenAPI document, with its method, path and Idempotency-Key", async () => {
+  it("implements every OpenAPI operation with the right method, path and Idempotency-Key", async () => {
     const { paths } = JSON.parse(readFileSync(new URL("../../../api/openapi.json", import.meta.url)));
     const bodies = {
       send: message("room", 1),
@@ -45,7 +48,7 @@ describe("a backend", { skip: withoutCluster }, () => {
       patchPrefs: { alerts: "none" },
       patchRoomData: { title: "T" },
       setLogFilter: { filter: "info" },
-      // The step `begin` of the backup 1.
+      // The encoded `begin` step of backup 1.
       restore: Uint8Array.of(9, 1, 0, 0, 0, 0, 0, 0, 0, 18, 0),
     };
     const queries = { tail: { room: "room" }, removeNode: { dry_run: true } };
@@ -54,14 +57,14 @@ describe("a backend", { skip: withoutCluster }, () => {
       for (const [method, { operationId: id, parameters = [], requestBody, responses }] of Object.entries(methods)) {
         assert.ok(uncovered.delete(id), `${id} is missing`);
         await plain.addMember("room", "user");
-        const [backend, end] = [backendWith(), new AbortController()];
+        const [backend, controller] = [backendWith(), new AbortController()];
         const names = parameters.filter((parameter) => parameter.in === "path").map(({ name }) => name);
         const body = requestBody ? [bodies[id]] : [];
-        const call = backend[id](...names, ...body, { ...queries[id], signal: end.signal });
+        const call = backend[id](...names, ...body, { ...queries[id], signal: controller.signal });
         if (id === "restore") await assert.rejects(call, { code: "not_allowed" }, "the cluster is not empty");
         else if (id === "backup") assert.ok((await call) instanceof Uint8Array);
         else assert.equal(typeof (await call), "text/plain" in responses[200].content ? "string" : "object", id);
-        end.abort();
+        controller.abort();
         const [sent] = backend.requests;
         assert.equal(`${sent.method.toLowerCase()} ${sent.url.pathname}`, `${method} ${path.replace(/[{}]/g, "")}`);
         const isKeyed = parameters.some(({ name }) => name === "Idempotency-Key");
@@ -71,7 +74,7 @@ describe("a backend", { skip: withoutCluster }, () => {
     assert.deepEqual([...uncovered], ["pipe"]);
   });
 
-  it("carries odd names in paths and queries", async () => {
+  it("escapes unusual names in paths and queries", async () => {
     for (const name of ["a/b", "../x", "a b+c", "?x=1&y#z", "%2e", "...", "\\", "ü😀", "$&{user}"]) {
       assert.deepEqual(await plain.addMember(name, name), { room: name, user: name, member: true });
       await plain.send(message(name, 1, { from: name, id: "m" }));
@@ -80,7 +83,7 @@ describe("a backend", { skip: withoutCluster }, () => {
     }
   });
 
-  it("makes no request with a name that would change the path", async () => {
+  it("rejects names that would alter the path without sending a request", async () => {
     const backend = backendWith();
     for (const name of [".", "..", "", undefined, "\ud800"]) {
       await assert.rejects(backend.clearInbox(name), { code: "bad_request" });
@@ -88,7 +91,7 @@ describe("a backend", { skip: withoutCluster }, () => {
     assert.deepEqual(backend.requests, []);
   });
 
-  it("reports a lasting error at once", async () => {
+  it("does not retry permanent errors", async () => {
     await plain.send(message("errors", "", { id: "m", open: true }));
     await plain.send(message("errors", undefined, { type: "cancel", target: "m" }));
     const backend = backendWith();
@@ -100,12 +103,12 @@ describe("a backend", { skip: withoutCluster }, () => {
     assert.equal(backend.requests.length, 4);
   });
 
-  it("shows its key", async (test) => {
+  it("sends its API key", async (test) => {
     const folder = folderWith({ keys: apiKey });
-    // A cluster of the tests shows no key while it starts.
-    const pass = fetch;
+    // `Cluster.start` polls the node without an API key, so inject one during startup.
+    const forward = fetch;
     const headers = { authorization: `Bearer ${apiKey.trim()}` };
-    const { mock } = test.mock.method(globalThis, "fetch", (url, init) => pass(url, { ...init, headers }));
+    const { mock } = test.mock.method(globalThis, "fetch", (url, init) => forward(url, { ...init, headers }));
     const locked = await Cluster.start(1, ["--api-keys-file", `${folder}/keys`]);
     test.after(() => locked.stop());
     mock.restore();
@@ -113,27 +116,27 @@ describe("a backend", { skip: withoutCluster }, () => {
     await assert.rejects(backendOf(locked.nodes, { apiKey: "wrong" }).cluster(), { code: "unauthorized" });
   });
 
-  it("repeats a message under its id when the answer is lost, but none with qos 0", async () => {
-    const intercept = ({ number }, pass) => (number === 0 ? loseAnswer(pass) : pass());
+  it("retries a message with the same ID when the response is lost, except with QoS 0", async () => {
+    const intercept = ({ number }, forward) => (number === 0 ? loseResponse(forward) : forward());
     assert.equal((await backendWith({ intercept }).send(message("lost", 1))).duplicate, true);
     assert.deepEqual(await bodiesIn(plain, "lost"), [1]);
     const transient = backendWith({ intercept }).send(message("lost", 2, { qos: 0 }));
     await assert.rejects(transient, { code: "unknown", definite: false });
   });
 
-  it("removes nothing newer when it repeats a removal", async () => {
+  it("does not delete newer messages when it retries a deletion", async () => {
     await plain.send(message("cleared", "old"));
-    const intercept = ({ number }, pass) =>
-      number === 0 ? loseAnswer(pass).finally(() => plain.send(message("cleared", "new"))) : pass();
+    const intercept = ({ number }, forward) =>
+      number === 0 ? loseResponse(forward).finally(() => plain.send(message("cleared", "new"))) : forward();
     await backendWith({ intercept }).clearRoom("cleared");
     assert.deepEqual(await bodiesIn(plain, "cleared"), ["new"]);
   });
 
-  it("repeats only the failed message of a list, after its time, and lets none overtake it", async () => {
+  it("retries only the failed message in a batch, honoring its delay and preserving order", async () => {
     const backend = backendWith({
-      async intercept({ number, json }, pass) {
-        if (number > 0) return pass();
-        const others = await (await pass({ body: JSON.stringify(json.slice(1)) })).json();
+      async intercept({ number, json }, forward) {
+        if (number > 0) return forward();
+        const others = await (await forward({ body: JSON.stringify(json.slice(1)) })).json();
         return Response.json([failed("rate_limited", { retry_after_ms: 500 }), ...others]);
       },
     });
@@ -151,7 +154,7 @@ describe("a backend", { skip: withoutCluster }, () => {
   });
 
   for (const rejected of [undefined, 0, 2]) {
-    it(`keeps a list with several senders in order per recipient, retrying ${rejected ?? "nothing"}`, async () => {
+    it(`preserves per-recipient order in a multi-sender batch, retrying ${rejected ?? "nothing"}`, async () => {
       const rooms = ["a", "b"].map((name) => `dialogue-${rejected}-${name}`);
       const senders = ["carol", "carol", "agent", "carol", "agent"];
       const list = rooms.flatMap((room) => senders.map((from, body) => message(room, body, { from })));
@@ -163,7 +166,7 @@ describe("a backend", { skip: withoutCluster }, () => {
   }
 
   for (const [code, later, stored] of [["inbox_full", "inbox_full", [0]], ["too_large", "accepted", [0, 2, 3]]]) {
-    it(`reports ${later} for the messages behind one that fails with ${code}`, async () => {
+    it(`reports ${later} for the messages that follow a ${code} failure`, async () => {
       const list = [...numbers(4).map((body) => message(code, body)), ...[4, 5, 6].map((body) => message("free", body))];
       const receipts = await backendWith({ intercept: rejectOnce(1, code) }).send(list);
       const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
@@ -172,15 +175,15 @@ describe("a backend", { skip: withoutCluster }, () => {
     });
   }
 
-  it("tells what is sent, perhaps sent and not sent when a list runs out of time", async () => {
+  it("reports each message as sent, unknown or unsent when a batch times out", async () => {
     const overloaded = () => Response.json([failed("rate_limited", { retry_after_ms: 600_000 })]);
-    const intercept = ({ number }, pass) => [pass, () => loseAnswer(pass), overloaded][number]();
+    const intercept = ({ number }, forward) => [forward, () => loseResponse(forward), overloaded][number]();
     const receipts = await backendWith({ intercept }).send(numbers(3).map((body) => message("late", body)));
     const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
     assert.deepEqual(outcomes, ["accepted", "unknown", "unreachable"]);
   });
 
-  it("waits for the Retry-After of a proxy, and then stays with the next node", async (test) => {
+  it("honors a proxy's Retry-After and then sticks with the next node", async (test) => {
     const proxy = await serve(test, (_, response) => response.writeHead(503, { "retry-after": "1" }).end("<html>"));
     const backend = backendOf([proxy, ...cluster.nodes]);
     await Promise.all([backend.cluster(), backend.cluster()]);
@@ -190,43 +193,43 @@ describe("a backend", { skip: withoutCluster }, () => {
     assert.ok(backend.requests[2].at - backend.requests[0].at >= 1000);
   });
 
-  it("does not repeat a slow change while its node is alive", async () => {
+  it("does not retry a slow write while the node is alive", async () => {
     const checks = () => backend.requests.filter(({ url }) => url.pathname === "/healthz").length;
-    const intercept = ({ number }, pass) =>
-      number > 0 ? pass() : until("two checks", () => checks() > 1).then(() => pass());
+    const intercept = ({ number }, forward) =>
+      number > 0 ? forward() : until("two checks", () => checks() > 1).then(() => forward());
     const backend = backendWith({ intercept, attemptTimeoutMs: 3000 });
     await backend.addMember("slow", "ann");
     assert.equal(backend.requests.filter(({ method }) => method === "PUT").length, 1);
   });
 
-  it("gives up an answer that stalls, by its own time or by that of a signal, and leaves that node", async (test) => {
+  it("abandons a stalled response on timeout or abort and switches nodes", async (test) => {
     const stalling = await serve(test, (_, response) => response.write("{"));
     const backend = backendOf([stalling, stalling, ...cluster.nodes], { attemptTimeoutMs: 600_000 });
-    await assert.rejects(within("the end", backend.compact({ timeoutMs: 200 })), { code: "unknown", definite: false });
+    await assert.rejects(within("the request fails", backend.compact({ timeoutMs: 200 })), { code: "unknown", definite: false });
     await assert.rejects(backend.cluster({ signal: AbortSignal.timeout(200) }), { name: "TimeoutError" });
-    await within("the third node answers", backend.cluster());
+    await within("the third node responds", backend.cluster());
   });
 
-  it("can be aborted while it waits for a repeat", async () => {
+  it("can be aborted while waiting to retry", async () => {
     const intercept = () => Response.json([failed("rate_limited", { retry_after_ms: 30_000 })]);
     const backend = backendWith({ intercept });
     const sending = backend.send(message("r", 1), { signal: AbortSignal.timeout(100) });
-    await assert.rejects(within("the end", sending), { name: "TimeoutError" });
+    await assert.rejects(within("the request fails", sending), { name: "TimeoutError" });
   });
 
-  it("follows a room until it is aborted", async () => {
-    const end = new AbortController();
-    const tail = await plain.tail({ room: "watched", signal: end.signal });
+  it("tails a room until aborted", async () => {
+    const controller = new AbortController();
+    const tail = await plain.tail({ room: "watched", signal: controller.signal });
     let first;
     tail.next().then(({ value }) => (first = value));
     await until("an event", () => plain.send(message("watched", 1)).then(() => first));
     assert.equal(first.from, "shop");
-    end.abort();
+    controller.abort();
     await assert.rejects(Array.fromAsync(tail), { name: "AbortError" });
   });
 });
 
-it("invalid options are refused at once", () => {
+it("invalid options are rejected immediately", () => {
   for (const nodes of [undefined, [], "localhost:7201", "ws://a", "http://u:secret@a", "http://a?x"]) {
     assert.throws(() => createBackend({ nodes }), { code: "bad_url" });
   }

@@ -1,4 +1,4 @@
-// ringpost/backend while nodes die or stand still.
+// Tests `ringpost/backend` while nodes crash or are paused.
 
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
@@ -15,18 +15,18 @@ async function start(test, count = 3) {
   return cluster;
 }
 
-describe("a backend with several nodes", { skip: withoutCluster }, () => {
-  for (const [signal, whom] of [["SIGKILL", "its node"], ["SIGKILL", "another node"], ["SIGSTOP", "its node"]]) {
-    it(`loses, repeats and reorders nothing when the room's owner, ${whom}, gets ${signal}`, async (test) => {
+describe("the backend client with several nodes", { skip: withoutCluster }, () => {
+  for (const [signal, victim] of [["SIGKILL", "its node"], ["SIGKILL", "another node"], ["SIGSTOP", "its node"]]) {
+    it(`delivers exactly once and in order when the room's owner (${victim}) receives ${signal}`, async (test) => {
       const cluster = await start(test);
       const to = { room: "r" };
       await backendOf(cluster.nodes).addMember("r", "ann");
       const owner = cluster.node((await backendOf(cluster.nodes).getRoom("r", { details: true })).owner);
       const others = cluster.nodes.filter((node) => node !== owner);
-      const backend = backendOf(whom === "its node" ? [owner, ...others] : [...others, owner], {
-        intercept({ json }, pass) {
+      const backend = backendOf(victim === "its node" ? [owner, ...others] : [...others, owner], {
+        intercept({ json }, forward) {
           if (json?.[0].body === 30) setImmediate(() => owner.process.kill(signal));
-          return pass();
+          return forward();
         },
       });
 
@@ -49,24 +49,24 @@ describe("a backend with several nodes", { skip: withoutCluster }, () => {
     });
   }
 
-  it("does not have a change undone by the node that stood still", async (test) => {
+  it("does not let a paused node undo a later change when it resumes", async (test) => {
     const cluster = await start(test);
-    const [frozen] = cluster.nodes;
+    const [paused] = cluster.nodes;
     const backend = backendOf(cluster.nodes, { attemptTimeoutMs: 3000 });
     await backend.addMember("r", "ann");
-    frozen.process.kill("SIGSTOP");
+    paused.process.kill("SIGSTOP");
     await backend.addMember("r", "bob");
     await backend.removeMember("r", "bob");
-    frozen.process.kill("SIGCONT");
-    await backendOf([frozen]).addMember("r", "cy");
+    paused.process.kill("SIGCONT");
+    await backendOf([paused]).addMember("r", "cy");
     assert.deepEqual((await backend.getMembers("r")).members.map(({ user }) => user), ["ann", "cy"]);
   });
 
-  it("aborts the model and gives up when no node is left", async (test) => {
+  it("aborts the model and fails when no node is left", async (test) => {
     const { nodes } = await start(test, 1);
     const backend = backendOf(nodes, { timeoutMs: 3000 });
     let signal;
-    const model = (given) => new Promise(() => (signal = given));
+    const model = (abortSignal) => new Promise(() => (signal = abortSignal));
     const failing = assert.rejects(backend.pipe(model, { from: "bot", to: { room: "r" } }), { retry: true });
     await until("the model runs", () => signal);
     await nodes[0].kill();

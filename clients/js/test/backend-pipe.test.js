@@ -1,10 +1,10 @@
-// `pipe` of ringpost/backend, at a real node with small limits.
+// Tests `pipe` in `ringpost/backend` against a real node with small size limits.
 
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
 import { setImmediate } from "node:timers/promises";
 
-import { backendOf, loseAnswer, messagesIn } from "./support/backend.js";
+import { backendOf, loseResponse, messagesIn } from "./support/backend.js";
 import { numbers } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
 import { withoutCluster } from "./support/platform.js";
@@ -12,7 +12,7 @@ import { until, within } from "./support/wait.js";
 
 const OPEN_BYTES_MAX = 200_000;
 
-/** Returns a stream that has these deltas, and is then silent. */
+/** Returns a fake model whose stream yields `deltas` and then stays open without producing more. */
 function silentAfter(...deltas) {
   const model = { isCancelled: false };
   model.stream = new ReadableStream({
@@ -23,7 +23,7 @@ function silentAfter(...deltas) {
   return model;
 }
 
-describe("a pipe", { skip: withoutCluster }, () => {
+describe("pipe", { skip: withoutCluster }, () => {
   let cluster, plain;
   before(async () => {
     cluster = await Cluster.start(1, ["--max-message-bytes", "4096", "--max-open-message-bytes", `${OPEN_BYTES_MAX}`]);
@@ -31,7 +31,7 @@ describe("a pipe", { skip: withoutCluster }, () => {
   });
   after(() => cluster?.stop());
 
-  /** Starts a pipe into a new room. */
+  /** Starts piping `source` into a new room. */
   function start(source, { intercept, ...options } = {}) {
     const [backend, to] = [backendOf(cluster.nodes, { intercept }), { room: crypto.randomUUID() }];
     const piped = backend.pipe(source, { from: "bot", to, id: "a", ...options });
@@ -45,20 +45,20 @@ describe("a pipe", { skip: withoutCluster }, () => {
     };
   }
 
-  it("sends at most one append in 40 ms", async () => {
+  it("sends at most one append every 40 ms", async () => {
     let text = "";
-    const answer = start(async function* () {
-      while (answer.requests.length < 20) {
+    const response = start(async function* () {
+      while (response.requests.length < 20) {
         text += "x";
         yield new Promise((resolve) => setTimeout(resolve, 1, "x"));
       }
     });
-    assert.equal(await answer.ended, "done");
-    assert.deepEqual(await answer.stored(), { body: text, state: undefined });
-    assert.ok(answer.requests[19].at - answer.requests[0].at > 18 * 35);
+    assert.equal(await response.ended, "done");
+    assert.deepEqual(await response.stored(), { body: text, state: undefined });
+    assert.ok(response.requests[19].at - response.requests[0].at > 18 * 35);
   });
 
-  it("keeps any mix of texts and parts whole, through small messages and lost answers", async (test) => {
+  it("preserves any mix of text and parts despite small size limits and lost responses", async (test) => {
     let seed = Number(process.env.RINGPOST_SEED ?? 1 + Math.floor(Math.random() * 1e9));
     test.diagnostic(`RINGPOST_SEED=${seed}`);
     const random = (count) => (seed = (seed * 48271) % 2147483647) % count;
@@ -74,35 +74,35 @@ describe("a pipe", { skip: withoutCluster }, () => {
         while (at < text?.length) yield setImmediate(text.slice(at, (at += random(40))));
       }
     }
-    const intercept = ({ number }, pass) => (number % 4 === 0 ? loseAnswer(pass) : pass());
-    const answer = start(model, { body: [], joinMs: 0, intercept });
-    assert.equal(await answer.ended, "done");
-    assert.deepEqual((await answer.stored()).body, parts);
+    const intercept = ({ number }, forward) => (number % 4 === 0 ? loseResponse(forward) : forward());
+    const response = start(model, { body: [], joinMs: 0, intercept });
+    assert.equal(await response.ended, "done");
+    assert.deepEqual((await response.stored()).body, parts);
   });
 
-  it("cuts a long text only between characters", async () => {
+  it("splits long text only at character boundaries", async () => {
     const text = `a${"😀".repeat(10_000)}`;
-    const answer = start(ReadableStream.from([text]));
-    assert.equal(await answer.ended, "done");
-    assert.equal((await answer.stored()).body, text);
-    assert.ok(answer.requests.slice(1).every(({ json }) => json[0].text.isWellFormed()));
+    const response = start(ReadableStream.from([text]));
+    assert.equal(await response.ended, "done");
+    assert.equal((await response.stored()).body, text);
+    assert.ok(response.requests.slice(1).every(({ json }) => json[0].text.isWellFormed()));
   });
 
-  it("begins a part for text behind a part without one, and replaces lone surrogates", async () => {
-    const answer = start(ReadableStream.from(["a\ud83d", { tool: "\ude00" }, "", "b", "\ud83d"]), { body: [] });
-    await answer.ended;
+  it("starts a new part for text that follows a non-text part, and replaces lone surrogates", async () => {
+    const response = start(ReadableStream.from(["a\ud83d", { tool: "\ude00" }, "", "b", "\ud83d"]), { body: [] });
+    await response.ended;
     const expected = [{ type: "text", text: "a\ufffd" }, { tool: "\ufffd" }, { type: "text", text: "b\ufffd" }];
-    assert.deepEqual((await answer.stored()).body, expected);
+    assert.deepEqual((await response.stored()).body, expected);
   });
 
   it("keeps its message open while the model is silent for longer than the timeout", async () => {
     const model = silentAfter("a");
-    const answer = start(model.stream, { timeout_s: 4, keepAliveMs: 600_000 });
-    await answer.shows("a");
+    const response = start(model.stream, { timeout_s: 4, keepAliveMs: 600_000 });
+    await response.shows("a");
     await plain.send({ from: "bot", to: { room: "idle" }, body: "", open: true, timeout_s: 5 });
     await until("a later one times out", async () => (await messagesIn(plain, "idle"))[0].state === "timed_out");
     model.controller.close();
-    assert.equal(await answer.ended, "done");
+    assert.equal(await response.ended, "done");
   });
 
   for (const [change, ended] of [
@@ -111,58 +111,58 @@ describe("a pipe", { skip: withoutCluster }, () => {
   ]) {
     it(`aborts a silent model after a ${change.type}`, async () => {
       const model = silentAfter("a");
-      const answer = start((signal) => Object.assign(model, { signal }).stream, { timeout_s: 3600 });
-      await answer.shows("a");
-      await plain.send({ ...change, to: answer.to, target: "a" });
-      assert.equal(await answer.ended, ended);
+      const response = start((signal) => Object.assign(model, { signal }).stream, { timeout_s: 3600 });
+      await response.shows("a");
+      await plain.send({ ...change, to: response.to, target: "a" });
+      assert.equal(await response.ended, ended);
       assert.ok(model.signal.aborted && model.isCancelled);
     });
   }
 
-  it("tells a timeout from Stop, and does not wait for a generator that hangs", async () => {
-    const timedOut = () => until("the timeout", async () => (await answer.stored()).state === "timed_out");
-    const intercept = ({ number }, pass) => (number === 1 ? timedOut().then(() => pass()) : pass());
-    const answer = start(async function* () { await new Promise(() => {}); }, { timeout_s: 1, intercept });
-    assert.equal(await answer.ended, "timed_out");
+  it("distinguishes a timeout from a cancellation and does not wait for a hung generator", async () => {
+    const timedOut = () => until("the timeout", async () => (await response.stored()).state === "timed_out");
+    const intercept = ({ number }, forward) => (number === 1 ? timedOut().then(() => forward()) : forward());
+    const response = start(async function* () { await new Promise(() => {}); }, { timeout_s: 1, intercept });
+    assert.equal(await response.ended, "timed_out");
   });
 
   it("keeps the text, cancels the message and rejects when the source throws", async () => {
-    const answer = start(async function* () {
+    const response = start(async function* () {
       yield* ["a", "b"];
       await plain.getRoomData("nobody's");
     });
-    await assert.rejects(answer.ended, { code: "not_found" });
-    assert.deepEqual(await answer.stored(), { body: "ab", state: "cancelled" });
+    await assert.rejects(response.ended, { code: "not_found" });
+    assert.deepEqual(await response.stored(), { body: "ab", state: "cancelled" });
   });
 
   it("cancels the message and the source when its caller aborts", async () => {
-    const [model, end] = [silentAfter("a"), new AbortController()];
-    const answer = start(model.stream, { signal: end.signal, keepAliveMs: 600_000, timeout_s: 3600 });
-    await answer.shows("a");
-    end.abort();
-    await assert.rejects(answer.ended, { name: "AbortError" });
-    assert.deepEqual([(await answer.stored()).state, model.isCancelled], ["cancelled", true]);
+    const [model, controller] = [silentAfter("a"), new AbortController()];
+    const response = start(model.stream, { signal: controller.signal, keepAliveMs: 600_000, timeout_s: 3600 });
+    await response.shows("a");
+    controller.abort();
+    await assert.rejects(response.ended, { name: "AbortError" });
+    assert.deepEqual([(await response.stored()).state, model.isCancelled], ["cancelled", true]);
   });
 
-  it("reads a flood only as fast as it sends, and ends when the message is full", async () => {
+  it("applies backpressure to a fast source and stops when the message is full", async () => {
     let [count, isClosed] = [0, false];
-    const answer = start(async function* () {
+    const response = start(async function* () {
       try {
         for (; count < 10_000; count += 1) yield "😀".repeat(500);
       } finally {
         isClosed = true;
       }
     });
-    assert.equal(await answer.ended, "too_large");
-    const { body, state } = await answer.stored();
+    assert.equal(await response.ended, "too_large");
+    const { body, state } = await response.stored();
     assert.deepEqual([Buffer.byteLength(body), state, isClosed], [OPEN_BYTES_MAX, "cancelled", true]);
     assert.ok(count < 400, `${count} deltas were read`);
   });
 
-  it("ends before a part that no message can hold", async () => {
-    const answer = start(ReadableStream.from([{ first: 1 }, { blob: "x".repeat(5000) }, "more"]), { body: [] });
-    assert.equal(await answer.ended, "too_large");
-    assert.deepEqual(await answer.stored(), { body: [{ first: 1 }], state: "cancelled" });
+  it("stops at a part that exceeds the message size limit", async () => {
+    const response = start(ReadableStream.from([{ first: 1 }, { blob: "x".repeat(5000) }, "more"]), { body: [] });
+    assert.equal(await response.ended, "too_large");
+    assert.deepEqual(await response.stored(), { body: [{ first: 1 }], state: "cancelled" });
   });
 
   it("cancels a source that it cannot send", async () => {
@@ -173,7 +173,7 @@ describe("a pipe", { skip: withoutCluster }, () => {
     }
   });
 
-  it("goes on in an open message with its id, and starts no model for one that has ended", async () => {
+  it("resumes an open message with the same ID, and does not start the model for a closed one", async () => {
     const message = { from: "bot", to: { user: "ann" }, id: "i".repeat(64), body: "a" };
     await plain.send({ ...message, open: true });
     assert.deepEqual(await plain.pipe(ReadableStream.from(["b"]), message), { id: message.id, ended: "done" });

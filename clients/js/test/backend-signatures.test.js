@@ -1,4 +1,4 @@
-// Tokens, webhooks and questions of ringpost/backend.
+// Tests token signing and the verification of webhooks and callbacks in `ringpost/backend`.
 
 import assert from "node:assert/strict";
 import { createHmac, generateKeyPairSync, randomBytes } from "node:crypto";
@@ -22,17 +22,17 @@ function signed(value, ageS = 0) {
   return { body, headers: { "Webhook-Id": "m", "webhook-timestamp": time, "webhook-signature": `v1,${mac}` } };
 }
 
-it("a node takes the tokens, and its events and questions are verified", { skip: withoutCluster }, async (test) => {
+it("a node accepts signed tokens, and its webhooks and callbacks pass verification", { skip: withoutCluster }, async (test) => {
   const { publicKey, privateKey } = generateKeyPairSync("ec", { namedCurve: "P-256" });
   const files = {
     jwt: `${other} \n`,
     pem: publicKey.export({ type: "spki", format: "pem" }),
     hook: `whsec_${secret.slice(0, 64)}\n${secret.slice(64, -2)}\n`,
   };
-  const heard = [];
+  const received = [];
   const receiver = await serve(test, async (request, response) => {
     if (request.url === "/ask") response.write(JSON.stringify({ result: await verifyQuestion(request, files.hook) }));
-    else heard.push(...(await verifyEvents(request, [other, files.hook])));
+    else received.push(...(await verifyEvents(request, [other, files.hook])));
     response.end();
   });
   const [folder, url] = [folderWith(files), adminUrl(receiver)];
@@ -57,10 +57,10 @@ it("a node takes the tokens, and its events and questions are verified", { skip:
 
   const body = "😀".repeat(16_000);
   await backendOf(cluster.nodes).send({ from: "shop", to: { room: "r" }, body });
-  assert.equal((await until("the event", () => heard[0])).body, body);
+  assert.equal((await until("the event", () => received[0])).body, body);
 });
 
-it("a request is verified in each of its forms", async () => {
+it("every supported request representation can be verified", async () => {
   const { headers, body } = signed({ events });
   const bytewise = ReadableStream.from([...Buffer.from(body)].map((byte) => Uint8Array.of(byte)));
   const request = new Request("http://a", { method: "POST", headers, body: bytewise, duplex: "half" });
@@ -70,7 +70,7 @@ it("a request is verified in each of its forms", async () => {
   }
 });
 
-it("a request is refused if it is forged, old, endless, broken off, or of the other kind", async () => {
+it("forged, expired, unbounded, truncated and wrong-kind requests are rejected", async () => {
   const good = signed({ events });
   const endless = new ReadableStream({ pull: (controller) => controller.enqueue(new Uint8Array(1 << 20)) });
   const broken = new ReadableStream({ pull: (controller) => controller.error(new Error("aborted")) });
@@ -82,14 +82,14 @@ it("a request is refused if it is forged, old, endless, broken off, or of the ot
   await assert.rejects(verifyQuestion(good, secret), { code: "unauthorized" });
 });
 
-it("a missing secret and a parsed body are told apart from a forgery", async () => {
+it("a missing secret and an already parsed body are distinguished from a forgery", async () => {
   for (const secrets of [undefined, "", "whsec_", [], "not base64!"]) {
     await assert.rejects(verifyEvents(signed({ events }), secrets), { code: "bad_request" });
   }
   await assert.rejects(verifyEvents({ ...signed({ events }), body: { events } }, secret), /JSON parser/);
 });
 
-it("without its optional packages the library loads, bundles, and says what to install", async () => {
+it("without its optional dependencies, the library loads, bundles and says what to install", async () => {
   const folder = folderWith({ "package.json": '{"type":"module"}' });
   cpSync(new URL("../src", import.meta.url), folder, { recursive: true });
   const [entry, outfile] = [`${folder}/backend/index.js`, `${folder}/bundle.js`];
@@ -100,7 +100,7 @@ it("without its optional packages the library loads, bundles, and says what to i
   }
 });
 
-it("the examples of the reference work", { skip: withoutCluster }, async (test) => {
+it("the examples in the reference docs work", { skip: withoutCluster }, async (test) => {
   const cluster = await Cluster.start(1);
   test.after(() => cluster.stop());
   const page = readFileSync(new URL("../../../docs/reference/backend-libraries.md", import.meta.url), "utf8")

@@ -1,4 +1,4 @@
-// Compiled, not run: what the types of ringpost/backend accept and refuse.
+// Type-level tests for `ringpost/backend`. This file is compiled but never run.
 
 import { type Answer, type Backend, verifyEvents, verifyQuestion } from "../backend.js";
 
@@ -10,7 +10,7 @@ export async function calls(backend: Backend) {
   await backend.pipe(async () => new ReadableStream<string>(), { from: "a", to: { room: "r" } });
   // @ts-expect-error: no such parameter
   await backend.getUser("a", { limit: 1 });
-  // @ts-expect-error: no such right
+  // @ts-expect-error: no such permission
   await backend.addMember("r", "a", { rights: "w" });
   // @ts-expect-error: a message needs a sender
   await backend.send({ to: "everyone" });
@@ -23,6 +23,6 @@ export async function posts(request: Request): Promise<Answer<"call">> {
   event.user;
   const question = await verifyQuestion(request, ["new", "old"]);
   if (question.action === "call") return { result: question.method };
-  // @ts-expect-error: the answer to another action
+  // @ts-expect-error: this is the response to a different action
   return { allow: true };
 }

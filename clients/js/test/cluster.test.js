@@ -1,4 +1,4 @@
-// The client in a healthy cluster of three nodes.
+// Tests the client against a healthy three-node cluster.
 
 import assert from "node:assert/strict";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
@@ -21,7 +21,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
   let cluster;
   const clients = [];
   let users = 0;
-  /** Doubles numbers and refuses everything else. */
+  /** A backend that handles `call` by doubling numbers and rejecting anything else. */
   const backend = createServer(async (request, response) => {
     const { body } = JSON.parse((await request.toArray()).join(""));
     response.end(JSON.stringify(typeof body === "number" ? { result: 2 * body } : { error: "no number" }));
@@ -35,7 +35,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     await writeFile(secret, "whsec_SecretOfTheTestedBackend");
     const flags = ["--max-sessions-per-user", "3", "--clients-may-broadcast", "--webhook-secret-file", secret];
     flags.push("--access-url", `http://127.0.0.1:${backend.address().port}/`);
-    // Under load a node may be slow. The other nodes must not declare it dead.
+    // The long suspicion timeout keeps a slow node from being declared dead on a busy machine.
     cluster = await Cluster.start(3, [...flags, "--suspicion-timeout", "20s"]);
   });
   after(async () => {
@@ -47,7 +47,9 @@ describe("in a cluster", { skip: withoutCluster }, () => {
 
   const newUser = (name) => `${name}-${(users += 1)}`;
 
-  /** Waits until the inbox is empty. The last ack may arrive after the client has closed. */
+  /**
+   * Waits until the inbox is empty. The node may process the last ack after the client has closed.
+   */
   async function allAcked(user) {
     await until("all messages are acked", async () => {
       const { owner, inbox } = await cluster.nodes[0].admin(`/v1/users/${user}`);
@@ -68,7 +70,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
       const client = await connected({ user });
       assert.equal(client.node, owner.id);
       assert.equal(client.stats.redirects, 0);
-      assert.deepEqual(client.heard.states, [{ state: "connected", node: owner.id, recovered: undefined }]);
+      assert.deepEqual(client.recorded.states, [{ state: "connected", node: owner.id, recovered: undefined }]);
     }
   });
 
@@ -77,7 +79,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     const user = await cluster.userOf(third, newUser("frame"));
     const client = await connected({ url: first.url, user, fetch: noFetch });
     assert.equal(client.node, third.id);
-    assert.deepEqual(client.heard.events, [["redirect", { to: new URL(third.url).host, reason: "not_owner" }]]);
+    assert.deepEqual(client.recorded.events, [["redirect", { to: new URL(third.url).host, reason: "not_owner" }]]);
   });
 
   it("a client that does not follow redirects stays on the first node", async () => {
@@ -90,9 +92,9 @@ describe("in a cluster", { skip: withoutCluster }, () => {
   });
 
   it("the client skips an unreachable node", async () => {
-    const nobody = await Proxy.start();
-    const { url } = nobody;
-    await nobody.stop();
+    const deadNode = await Proxy.start();
+    const { url } = deadNode;
+    await deadNode.stop();
     const client = await connected({ url: [url, cluster.nodes[1].url], user: newUser("second") });
     assert.equal(client.state, "connected");
   });
@@ -103,9 +105,9 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     const from = await connected({ user: alice, url: cluster.nodes[2].url });
     const receipts = await Promise.all(numbers(300).map((number) => from.send({ user: bob }, { number })));
     for (const { status, copies } of receipts) assert.deepEqual([status, copies], ["accepted", 2]);
-    await until("all arrive", () => to.heard.messages.length >= 300);
+    await until("all arrive", () => to.recorded.messages.length >= 300);
     assert.deepEqual(bodies(to), numbers(300).map((number) => ({ number })));
-    assert.equal(to.heard.messages[0].from, alice);
+    assert.equal(to.recorded.messages[0].from, alice);
     const again = await from.send({ user: bob }, { number: 0 }, { id: receipts[0].id });
     assert.equal(again.duplicate, true);
   });
@@ -121,7 +123,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     await assert.rejects(client.send({ user }, 1n), { code: "bad_request" });
   });
 
-  it("an error has the right code, retry and definite", async () => {
+  it("errors set `code`, `retry` and `definite` correctly", async () => {
     const client = await connected({ user: newUser("fails") });
     const offline = await client.send({ user: newUser("absent") }, 1, { qos: 0 }).catch((error) => error);
     assert.ok(offline instanceof RingpostError);
@@ -129,24 +131,24 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     await assert.rejects(client.send({ user: "x" }, "y".repeat(70_000)), { code: "too_large" });
     await assert.rejects(client.send({ user: "" }, 1), { code: "bad_request" });
     await assert.rejects(client.send({ user: "x" }, 1, { id: "i".repeat(65) }), { code: "bad_request" });
-    // @ts-expect-error Programs without types may give a number from a database.
+    // @ts-expect-error Untyped code might pass a numeric ID from a database.
     await assert.rejects(client.send({ user: "x" }, 1, { id: 5 }), { code: "bad_request" });
-    // @ts-expect-error MQTT has a third guarantee.
+    // @ts-expect-error QoS 2 exists in MQTT, but not in Ringpost.
     await assert.rejects(client.send({ user: "x" }, 1, { qos: 2 }), { code: "bad_request" });
     assert.equal(client.state, "connected");
   });
 
-  it("the sender gets a notice when the recipient has the message", async () => {
+  it("the sender is notified when the message is delivered", async () => {
     const [alice, bob] = [newUser("alice"), newUser("bob")];
     const from = await connected({ user: alice });
     const { id } = await from.send({ user: bob }, "hello", { notify: true });
-    assert.deepEqual(from.heard.events.filter(([name]) => name === "delivered"), []);
+    assert.deepEqual(from.recorded.events.filter(([name]) => name === "delivered"), []);
     await connected({ user: bob });
-    await until("the notice", () => from.heard.events.some(([name]) => name === "delivered"));
-    assert.deepEqual(from.heard.events.at(-1), ["delivered", { id, user: bob }]);
+    await until("the notice", () => from.recorded.events.some(([name]) => name === "delivered"));
+    assert.deepEqual(from.recorded.events.at(-1), ["delivered", { id, user: bob }]);
   });
 
-  it("messages that the program has taken are acked, and others come again", async () => {
+  it("consumed messages are acked, and unacked ones are redelivered", async () => {
     const user = newUser("acks");
     const sender = await connected({ user: newUser("sender") });
     const first = await connected({ user });
@@ -162,7 +164,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     const third = await connected({ user, autoAck: false });
     await until("two again", () => bodies(third).length > 0);
     assert.deepEqual(bodies(third), ["two"]);
-    third.ack(third.heard.messages[0]);
+    third.ack(third.recorded.messages[0]);
     await third.close();
     await allAcked(user);
     await sender.send({ user }, "three");
@@ -171,53 +173,54 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     assert.deepEqual(bodies(last), ["three"]);
   });
 
-  it("a restarted program resumes from its stored position", async () => {
+  it("a restarted application resumes from its stored position", async () => {
     const user = newUser("resume");
     const sender = await connected({ user: newUser("sender") });
     const first = await connected({ user });
     for (const body of ["a", "b", "c"]) await sender.send({ user }, body);
     await until("all messages arrive", () => bodies(first).length === 3);
-    const { epoch, offset } = first.heard.messages[0];
-    assert.deepEqual(first.position, { epoch, offset: first.heard.messages[2].offset });
+    const { epoch, offset } = first.recorded.messages[0];
+    assert.deepEqual(first.position, { epoch, offset: first.recorded.messages[2].offset });
     await first.close();
     const again = await connected({ user, resume: { epoch, offset } });
-    assert.equal(again.heard.states[0].recovered, true);
+    assert.equal(again.recorded.states[0].recovered, true);
     await until("the remaining messages arrive", () => bodies(again).length === 2);
     assert.deepEqual(bodies(again), ["b", "c"]);
     const lost = await connected({ user, resume: { epoch: "unheard-of", offset: 7 } });
-    assert.equal(lost.heard.states[0].recovered, false);
-    assert.deepEqual(lost.heard.events[0], ["gap", { stream: "inbox" }]);
+    assert.equal(lost.recorded.states[0].recovered, false);
+    assert.deepEqual(lost.recorded.events[0], ["gap", { stream: "inbox" }]);
   });
 
-  it("members of a room get its messages, and learn of new and leaving members", async () => {
+  it("room members receive its messages and its join and leave events", async () => {
     const room = newUser("room");
     const [alice, bob] = [await connected({ user: newUser("alice") }), await connected({ user: newUser("bob") })];
     const [a, b] = [alice, bob];
     await alice.join(room);
     await alice.send({ room }, "alone");
     await bob.join(room);
-    await until("alice learns that bob has joined", () => alice.heard.events.some(([name]) => name === "joined"));
+    await until("alice learns that bob has joined", () => alice.recorded.events.some(([name]) => name === "joined"));
     await bob.send({ room }, "hello");
     await bob.send({ room }, "not to me", { echo: false });
-    // A message with qos 0 may overtake stored messages.
+    // Wait first, because a QoS 0 message could overtake the stored ones.
     await until("alice gets the stored messages", () => bodies(a, `room:${room}`).length === 3);
     await bob.send({ room }, "fleeting", { qos: 0 });
     await until("alice gets all messages", () => bodies(a, `room:${room}`).length === 4);
     assert.deepEqual(bodies(a, `room:${room}`), ["alone", "hello", "not to me", "fleeting"]);
-    // Bob also gets "alone" if he joined from the position before it: the message was accepted just before.
-    const heardByBob = () => bodies(b, `room:${room}`).filter((body) => body !== "alone").sort();
-    await until("bob gets the messages", () => heardByBob().length === 2);
-    assert.deepEqual(heardByBob(), ["fleeting", "hello"]);
+    // Bob may also receive "alone". It was accepted just before he joined, so his starting position
+    // may precede it.
+    const receivedByBob = () => bodies(b, `room:${room}`).filter((body) => body !== "alone").sort();
+    await until("bob gets the messages", () => receivedByBob().length === 2);
+    assert.deepEqual(receivedByBob(), ["fleeting", "hello"]);
     const page = await alice.presence({ room });
     assert.equal(page.count, 2);
     await bob.leave(room);
-    await until("alice learns that bob has left", () => alice.heard.events.some(([name]) => name === "left"));
+    await until("alice learns that bob has left", () => alice.recorded.events.some(([name]) => name === "left"));
     await alice.send({ room }, "without bob");
     await until("alice gets the message", () => bodies(a, `room:${room}`).includes("without bob"));
     assert.ok(!bodies(b, `room:${room}`).includes("without bob"));
   });
 
-  it("a member gets all messages after the position in its join", async () => {
+  it("joining with `since` replays all later messages", async () => {
     const room = newUser("history");
     const sender = await connected({ user: newUser("sender") });
     for (const number of numbers(5)) await sender.send({ room }, number);
@@ -226,7 +229,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     assert.equal(joined.recovered, true);
     await until("all messages arrive", () => bodies(late, `room:${room}`).length === 5);
     assert.deepEqual(bodies(late, `room:${room}`), numbers(5));
-    const { epoch, offset } = late.heard.messages[2];
+    const { epoch, offset } = late.recorded.messages[2];
     await late.join(room, { since: { epoch, offset } });
     await until("the last two messages arrive again", () => bodies(late, `room:${room}`).length === 7);
     assert.deepEqual(bodies(late, `room:${room}`), [...numbers(5), 3, 4]);
@@ -235,7 +238,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     assert.deepEqual([page.messages.map(({ body }) => body), page.more], [[0, 1], false]);
   });
 
-  it("a backend answers or refuses a call", async () => {
+  it("the backend can return a result for a call or reject it", async () => {
     const client = await connected({ user: newUser("calls") });
     assert.equal(await client.call("double", 4), 8);
     await assert.rejects(client.call("double"), { code: "not_allowed", message: "no number", definite: true });
@@ -253,7 +256,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     const watcher = await connected({ user: newUser("watcher") });
     assert.deepEqual(await watcher.subscribe([bob]), { [bob]: false });
     assert.equal((await watcher.subscribe({ room })).count, 0);
-    const changes = () => watcher.heard.events.filter(([name]) => name === "presence_change").map(([, change]) => change);
+    const changes = () => watcher.recorded.events.filter(([name]) => name === "presence_change").map(([, change]) => change);
     const client = await connected({ user: bob });
     await until("bob is online", () => changes().some(({ user, online }) => user === bob && online));
     await client.join(room);
@@ -265,50 +268,50 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     assert.equal(changes().filter((change) => change.room === room).length, 1);
   });
 
-  it("a final refusal ends the client with the reason", async () => {
+  it("a permanent rejection closes the client with the reason", async () => {
     const user = newUser("many");
     for (const _ of numbers(3)) await connected({ user });
     const fourth = listen({ url: cluster.nodes[0].url, user });
-    const limit = await within("the client ends", fourth.ready.then(() => undefined, (error) => error));
+    const limit = await within("the client closes", fourth.ready.then(() => undefined, (error) => error));
     assert.deepEqual([limit?.code, limit?.closeCode], ["session_limit", 4509]);
     assert.equal(fourth.state, "closed");
-    const impossible = listen({ url: cluster.nodes[0].url, user: "a\u0007" });
-    await within("the client ends", assert.rejects(impossible.ready, { code: "bad_request" }));
+    const invalid = listen({ url: cluster.nodes[0].url, user: "a\u0007" });
+    await within("the client closes", assert.rejects(invalid.ready, { code: "bad_request" }));
     class Foreign extends WebSocket {
       constructor(url, protocols) {
         super(url, protocols, { origin: "https://elsewhere.example" });
       }
     }
     const page = listen({ url: cluster.nodes[0].url, user: newUser("page"), WebSocket: Foreign, fetch: noFetch });
-    await within("the client ends", assert.rejects(page.ready, { code: "not_allowed", closeCode: 4503 }));
+    await within("the client closes", assert.rejects(page.ready, { code: "not_allowed", closeCode: 4503 }));
     await assert.rejects(page.send({ user }, 1), { code: "not_allowed", definite: true });
   });
 
-  it("a backend can disconnect a client for good", async () => {
+  it("the backend can permanently disconnect a client", async () => {
     const user = newUser("expelled");
     const client = await connected({ user });
     const outcome = new Promise((resolve) => client.on("closed", resolve));
     await cluster.nodes[0].admin(`/v1/users/${user}/sessions`, { method: "DELETE" });
-    const { error } = await within("the client ends", outcome);
+    const { error } = await within("the client closes", outcome);
     assert.deepEqual([error.code, error.closeCode], ["disconnected", 4510]);
   });
 
-  it("a second loop over the messages continues where the first one stopped", async () => {
+  it("a second message iterator resumes where the first one stopped", async () => {
     const user = newUser("iterates");
     const other = await connected({ user: newUser("other") });
     const quiet = connect({ url: cluster.nodes[1].url, user, WebSocket });
     clients.push(quiet);
     await within("a welcome", quiet.ready);
     for (const number of numbers(6)) await other.send({ user }, number);
-    const heard = [];
+    const received = [];
     for await (const { body } of quiet) {
-      heard.push(body);
+      received.push(body);
       if (body === 2) break;
     }
     for await (const { body } of quiet.messages()) {
-      heard.push(body);
+      received.push(body);
       if (body === 5) break;
     }
-    assert.deepEqual(heard, numbers(6));
+    assert.deepEqual(received, numbers(6));
   });
 });

@@ -1,4 +1,4 @@
-// The client while nodes are killed or stopped, and while the network fails.
+// Tests the client under node crashes, drains and network failures.
 
 import assert from "node:assert/strict";
 import { afterEach, describe, it } from "node:test";
@@ -14,7 +14,7 @@ describe("with faults", { skip: withoutCluster }, () => {
   const open = [];
 
   afterEach(async () => {
-    for (const what of open.splice(0).reverse()) await (what.stop?.() ?? what.close());
+    for (const resource of open.splice(0).reverse()) await (resource.stop?.() ?? resource.close());
   });
 
   async function start(count, flags = [], proxies = []) {
@@ -36,7 +36,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     return { proxy, cluster: await start(1, flags, [proxy]) };
   }
 
-  it("no message is lost or repeated when the recipient's node is killed", async () => {
+  it("no message is lost or duplicated when the recipient's node is killed", async () => {
     const cluster = await start(3);
     const [first, second] = cluster.nodes;
     const bob = await cluster.userOf(second, "bob");
@@ -51,12 +51,12 @@ describe("with faults", { skip: withoutCluster }, () => {
     const count = await numbered.stop();
     await until("all arrive", () => bodies(to).length >= count);
     assert.deepEqual(bodies(to), numbers(count));
-    assert.ok(to.heard.states.some(({ state }) => state === "connecting"));
-    assert.deepEqual(to.heard.events.filter(([name]) => name === "gap"), []);
+    assert.ok(to.recorded.states.some(({ state }) => state === "connecting"));
+    assert.deepEqual(to.recorded.events.filter(([name]) => name === "gap"), []);
     assert.notEqual(to.node, second.id);
   });
 
-  it("no message to a room is lost or repeated when the sender's node is killed", async () => {
+  it("no room message is lost or duplicated when the sender's node is killed", async () => {
     const cluster = await start(3);
     const [first, second, third] = cluster.nodes;
     const room = "lobby";
@@ -64,14 +64,14 @@ describe("with faults", { skip: withoutCluster }, () => {
     await to.join(room);
     const from = await connected({ url: [first.url, second.url], user: await cluster.userOf(first, "alice") });
     const numbered = traffic(from, { room });
-    const heard = () => bodies(to, `room:${room}`);
-    await until("traffic", () => heard().length > 50);
+    const received = () => bodies(to, `room:${room}`);
+    await until("traffic", () => received().length > 50);
     await first.kill();
     const sent = numbered.sent();
-    await until("traffic again", () => numbered.sent() > sent + 50 && heard().length > sent);
+    await until("traffic again", () => numbered.sent() > sent + 50 && received().length > sent);
     const count = await numbered.stop();
-    await until("all arrive", () => heard().length >= count);
-    assert.deepEqual(heard(), numbers(count));
+    await until("all arrive", () => received().length >= count);
+    assert.deepEqual(received(), numbers(count));
   });
 
   it("a client stays in its rooms when its node is killed", async () => {
@@ -83,7 +83,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     const from = await connected({ url: third.url, user: await cluster.userOf(third, "sender") });
     await Promise.all(rooms.map((room) => from.send({ room }, "before")));
     await until("the first messages arrive", () => rooms.every((room) => bodies(member, `room:${room}`).length === 1));
-    // Only the killed node knows that these messages must not come back.
+    // Only the node that is about to be killed knows not to echo these messages.
     await Promise.all(rooms.map((room) => member.send({ room }, "my own", { echo: false })));
     await second.kill();
     await within("receipts after the crash", Promise.all(rooms.map((room) => from.send({ room }, "meanwhile"))));
@@ -93,8 +93,9 @@ describe("with faults", { skip: withoutCluster }, () => {
     for (const room of rooms) assert.deepEqual(bodies(member, `room:${room}`), ["before", "meanwhile", "after"]);
   });
 
-  it("a drain moves clients without an interruption", async () => {
-    // In this test and the next one a slow node must not be declared dead.
+  it("a drain moves clients without interruption", async () => {
+    // This test and the next use a long suspicion timeout, so that a slow node is not declared
+    // dead.
     const cluster = await start(3, ["--drain-timeout", "10s", "--suspicion-timeout", "20s"]);
     const [first, second] = cluster.nodes;
     const bob = await cluster.userOf(second, "bob");
@@ -112,15 +113,15 @@ describe("with faults", { skip: withoutCluster }, () => {
     await from.send({ room: "lobby" }, "still there?");
     await until("all arrive", () => bodies(to).length >= count && bodies(to, "room:lobby").length === 1);
     assert.deepEqual(bodies(to), numbers(count));
-    // The client always had a connection and lost nothing.
-    assert.deepEqual(new Set(to.heard.states.map(({ state }) => state)), new Set(["connected"]));
-    assert.ok(to.heard.states.slice(1).every(({ recovered }) => recovered === true));
-    assert.ok(to.heard.events.some(([name, { reason }]) => name === "redirect" && reason === "drain"));
-    assert.deepEqual(to.heard.events.filter(([name]) => name === "gap" || name === "not_rejoined"), []);
+    // The client was never disconnected and missed nothing.
+    assert.deepEqual(new Set(to.recorded.states.map(({ state }) => state)), new Set(["connected"]));
+    assert.ok(to.recorded.states.slice(1).every(({ recovered }) => recovered === true));
+    assert.ok(to.recorded.events.some(([name, { reason }]) => name === "redirect" && reason === "drain"));
+    assert.deepEqual(to.recorded.events.filter(([name]) => name === "gap" || name === "not_rejoined"), []);
     assert.notEqual(to.node, second.id);
   });
 
-  it("a new node takes over its users without an interruption", async () => {
+  it("a new node takes over its users without interruption", async () => {
     const cluster = await start(2, ["--suspicion-timeout", "20s"]);
     const clients = [];
     for (const number of numbers(20)) clients.push(await connected({ url: cluster.nodes[0].url, user: `u${number}` }));
@@ -130,12 +131,12 @@ describe("with faults", { skip: withoutCluster }, () => {
       return there.length > 0 && there;
     });
     for (const client of moved) {
-      assert.deepEqual(client.heard.states.map(({ state }) => state), ["connected", "connected"]);
-      assert.deepEqual(client.heard.events.map(([name, { reason }]) => [name, reason]), [["redirect", "moved"]]);
+      assert.deepEqual(client.recorded.states.map(({ state }) => state), ["connected", "connected"]);
+      assert.deepEqual(client.recorded.events.map(([name, { reason }]) => [name, reason]), [["redirect", "moved"]]);
     }
   });
 
-  it("after a network failure, messages of both directions arrive", async () => {
+  it("messages in both directions arrive after a network failure", async () => {
     const { proxy, cluster } = await proxied();
     const user = "bob";
     const client = await connected({ url: proxy.url, user });
@@ -144,7 +145,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     proxy.offline();
     await until("the client notices the failure", () => client.state === "connecting");
     const sends = numbers(20).map((number) => client.send({ user }, `offline ${number}`));
-    const fleeting = client.send({ user }, "fleeting", { qos: 0 });
+    const transient = client.send({ user }, "fleeting", { qos: 0 });
     const send = (to, body) => cluster.nodes[0].admin("/v1/send", {
       method: "POST",
       headers: { "content-type": "application/json" },
@@ -152,17 +153,17 @@ describe("with faults", { skip: withoutCluster }, () => {
     });
     await send({ user }, "meanwhile");
     await send({ room: "lobby" }, "meanwhile in the lobby");
-    const tries = client.heard.states.length;
-    await until("the client keeps trying", () => client.heard.states.length > tries + 2);
+    const tries = client.recorded.states.length;
+    await until("the client keeps trying", () => client.recorded.states.length > tries + 2);
     proxy.online();
     await within("receipts", Promise.all(sends));
-    assert.equal((await fleeting).status, "sent");
+    assert.equal((await transient).status, "sent");
     await until("all messages arrive", () => bodies(client).length === 22 && bodies(client, "room:lobby").length === 1);
     assert.deepEqual(bodies(client), ["meanwhile", ...numbers(20).map((number) => `offline ${number}`), "fleeting"]);
-    assert.equal(client.heard.states.at(-1).recovered, true);
-    // The client has also renewed its subscriptions.
+    assert.equal(client.recorded.states.at(-1).recovered, true);
+    // The presence subscription was also renewed.
     const alice = await connected({ url: proxy.url, user: "alice" });
-    await until("alice is online", () => client.heard.events.some(([, { user, online }]) => user === "alice" && online));
+    await until("alice is online", () => client.recorded.events.some(([, { user, online }]) => user === "alice" && online));
     await alice.close();
   });
 
@@ -177,26 +178,26 @@ describe("with faults", { skip: withoutCluster }, () => {
     assert.equal((await cluster.nodes[0].admin("/v1/users/alice")).online, true);
     proxy.online();
     await until("the change is reported", () =>
-      client.heard.events.some(([name, change]) => name === "presence_change" && change.user === "alice" && change.online),
+      client.recorded.events.some(([name, change]) => name === "presence_change" && change.user === "alice" && change.online),
     );
   });
 
-  it("subscriptions are renewed on a node that accepts only short lists", async () => {
+  it("subscriptions are renewed on a node with a low --max-presence-users", async () => {
     const { proxy } = await proxied(["--max-presence-users", "8"]);
     const client = await connected({ url: proxy.url, user: "bob" });
     const users = numbers(20).map((number) => `u${number}`);
     for (const first of [0, 8, 16]) await client.subscribe(users.slice(first, first + 8));
     proxy.cut();
     await until("the client reconnects", () => client.stats.reconnects === 1 && client.state === "connected");
-    const changed = () => new Set(client.heard.events.map(([name, { user }]) => name === "presence_change" && user));
+    const changed = () => new Set(client.recorded.events.map(([name, { user }]) => name === "presence_change" && user));
     for (const user of users.filter((_, number) => number % 7 === 0)) {
       await connected({ url: proxy.url, user });
       await until(`${user} is online`, () => changed().has(user));
     }
-    assert.deepEqual(client.heard.errors, []);
+    assert.deepEqual(client.recorded.errors, []);
   });
 
-  it("repeated connection failures neither lose nor repeat messages", async () => {
+  it("repeated disconnects neither lose nor duplicate messages", async () => {
     const { proxy } = await proxied();
     const to = await connected({ url: proxy.url, user: "bob", backoffFirstMs: 20 });
     const from = await connected({ url: proxy.url, user: "alice", backoffFirstMs: 20 });
@@ -213,7 +214,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     assert.ok(from.stats.reconnects >= 9);
   });
 
-  it("a broken connection leaves the outcome of a qos 0 message unknown", async () => {
+  it("a dropped connection leaves the outcome of a QoS 0 message unknown", async () => {
     const { proxy } = await proxied();
     const client = await connected({ url: proxy.url, user: "bob" });
     proxy.silent(true);
@@ -226,7 +227,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     assert.equal((await within("a receipt", kept)).status, "accepted");
   });
 
-  it("an unanswered ping reveals a dead connection", async () => {
+  it("a missing pong reveals a dead connection", async () => {
     const { proxy } = await proxied();
     let pings = 0;
     class Counting extends WebSocket {
@@ -237,7 +238,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     }
     const options = { url: proxy.url, user: "bob", pingAfterMs: 50, pongWithinMs: 10_000, WebSocket: Counting };
     const client = await connected(options);
-    await until("many pings are answered", () => pings > 10);
+    await until("many pings succeed", () => pings > 10);
     assert.equal(client.stats.reconnects, 0);
     proxy.silent(true);
     await until("the client notices the failure", () => client.state === "connecting");
@@ -246,7 +247,7 @@ describe("with faults", { skip: withoutCluster }, () => {
     await until("the client reconnects", () => client.state === "connected");
   });
 
-  it("a slow program gets all messages", async () => {
+  it("a slow consumer receives all messages", async () => {
     const { proxy } = await proxied();
     const slow = connect({ url: proxy.url, user: "slow", bufferMax: 10, WebSocket });
     open.push(slow);
@@ -257,14 +258,14 @@ describe("with faults", { skip: withoutCluster }, () => {
       await from.send({ user: "slow" }, number);
       await from.send({ room: "lobby" }, number);
     }
-    // Sending still works.
+    // Sending still works while the receive buffer is full.
     await within("a receipt", slow.send({ user: "alice" }, "busy"));
-    const heard = { inbox: [], "room:lobby": [] };
+    const received = { inbox: [], "room:lobby": [] };
     for await (const { stream, body } of slow) {
-      heard[stream].push(body);
-      if (heard.inbox.length + heard["room:lobby"].length === 100) break;
+      received[stream].push(body);
+      if (received.inbox.length + received["room:lobby"].length === 100) break;
     }
-    assert.deepEqual(heard, { inbox: numbers(50), "room:lobby": numbers(50) });
+    assert.deepEqual(received, { inbox: numbers(50), "room:lobby": numbers(50) });
     assert.ok(slow.stats.reconnects > 0);
   });
 });

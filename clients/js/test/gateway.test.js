@@ -1,4 +1,4 @@
-// A gateway or a slow link between the client and a real node.
+// Tests the client with a misbehaving gateway or a slow link between it and a real node.
 
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
@@ -33,11 +33,11 @@ describe("behind a gateway", { skip: withoutCluster }, () => {
   }
 
   for (const [status, body, headers = ""] of RESPONSES) {
-    it(`the client outlasts the response ${status} ${body}`, async (test) => {
+    it(`the client keeps retrying after the response ${status} ${body}`, async (test) => {
       gateway.respond(`HTTP/1.1 ${status} No\r\n${headers}Connection: close\r\n\r\n${body}`);
       const clients = [true, false].map((followRedirects) => open(test, { followRedirects }));
       const receipts = Promise.all(clients.map((client) => client.send({ user: "ben" }, status)));
-      const hasFailed = ({ heard, state }) => heard.states.length >= 3 || state === "closed";
+      const hasFailed = ({ recorded, state }) => recorded.states.length >= 3 || state === "closed";
       await Promise.race([receipts, until("three attempts fail", () => clients.every(hasFailed))]);
       gateway.respond(undefined);
       await within("the receipts", receipts);
@@ -50,12 +50,12 @@ describe("behind a gateway", { skip: withoutCluster }, () => {
     await within("a welcome", client.ready);
     for (const code of [1000, 1001, 1002, 1003, 1007, 1008, 1009, 1011]) {
       gateway.close(code);
-      await until(`close ${code}`, () => client.heard.states.some(({ error }) => error?.closeCode === code));
+      await until(`close ${code}`, () => client.recorded.states.some(({ error }) => error?.closeCode === code));
       await within("a receipt", client.send({ user: "ben" }, code));
     }
   });
 
-  it("a node's rejection ends the client", async (test) => {
+  it("a rejection from the node itself closes the client", async (test) => {
     gateway.respond(undefined);
     class Foreign extends WebSocket {
       constructor(url, protocols) {
@@ -76,7 +76,7 @@ describe("behind a gateway", { skip: withoutCluster }, () => {
 });
 
 describe("on a slow link", { skip: withoutCluster }, () => {
-  it("an upload, a backlog and a page each outlast both heartbeats", async (test) => {
+  it("a large upload, backlog or history page does not trip either side's heartbeat timeout", async (test) => {
     const link = await Proxy.start();
     test.after(() => link.stop());
     const flags = ["--heartbeat-interval", "1s", "--heartbeat-timeout", "1s"];
@@ -93,7 +93,7 @@ describe("on a slow link", { skip: withoutCluster }, () => {
     await within("the page", slow.history("room:large"));
     await within("the join", slow.join("busy"));
     for (let count = 0; count < 20; count += 1) await fast.send({ room: "busy" }, "x".repeat(4_000));
-    await until("the backlog", () => slow.heard.messages.length === 20);
+    await until("the backlog", () => slow.recorded.messages.length === 20);
     assert.equal(slow.stats.reconnects, 0);
   });
 });

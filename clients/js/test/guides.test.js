@@ -1,4 +1,5 @@
-// Type-checks and runs the code of docs/guides/assistant.md and docs/guides/react.md. The test plays the part of Next.js.
+// Type-checks and runs the code in docs/guides/assistant.md and docs/guides/react.md, with Next.js
+// stubbed out.
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -17,8 +18,8 @@ import esbuild from "esbuild";
 import { createElement } from "react";
 
 const PACKAGE = fileURLToPath(new URL("..", import.meta.url));
-/** What the guides take for granted. */
-const GIVEN = {
+/** Files that the guides assume already exist. */
+const STUBS = {
   "app/auth.ts": "export const currentUser = async () => 'alice';",
   "next.ts": "export const after = (task: Promise<unknown>) => {};",
   "tsconfig.json": JSON.stringify({
@@ -29,7 +30,7 @@ const GIVEN = {
   }),
 };
 
-/** Returns the text of a guide, its files, and their new lines. */
+/** Parses a guide into its text, the files it defines, and the lines of code it adds. */
 async function guide(name) {
   const text = await readFile(join(PACKAGE, "../../docs", name), "utf8");
   const [files, added] = [{}, []];
@@ -42,7 +43,8 @@ async function guide(name) {
 
 async function submit({ container }, text) {
   const input = await until("there is a form", () => container.querySelector("input"));
-  // React does not report a value that was set through the element's own property.
+  // Call the prototype's setter, because React ignores values set through the element's own
+  // property.
   Reflect.set(window.HTMLInputElement.prototype, "value", text, input);
   input.dispatchEvent(new window.Event("input", { bubbles: true }));
   container.querySelector("form").requestSubmit();
@@ -61,9 +63,9 @@ describe("the guides", { skip: withoutCluster }, () => {
   let node, folder;
   before(async () => {
     node = await startTokenNode();
-    // Inside the package, `ringpost` and the devDependencies resolve.
+    // Create the folder inside the package, so that `ringpost` and the dev dependencies resolve.
     folder = await mkdtemp(join(PACKAGE, ".guides-"));
-    const files = { ...GIVEN, ...(await guide("guides/assistant.md")).files, ...(await guide("guides/react.md")).files };
+    const files = { ...STUBS, ...(await guide("guides/assistant.md")).files, ...(await guide("guides/react.md")).files };
     for (const [name, code] of Object.entries(files)) {
       await mkdir(dirname(join(folder, name)), { recursive: true });
       const withPorts = code.replace("localhost:7001", node.url).replace("localhost:7201", node.adminAddress);
@@ -78,17 +80,17 @@ describe("the guides", { skip: withoutCluster }, () => {
     return import(outfile);
   }
 
-  test("their code has the right types", () => {
+  test("their code type-checks", () => {
     const { status, stdout } = spawnSync(join(PACKAGE, "node_modules/.bin/tsc"), ["-p", folder], { encoding: "utf8" });
     assert.equal(status, 0, stdout);
   });
 
-  test("the assistant takes as many lines as its guide says", async () => {
+  test("the assistant guide states the correct line count", async () => {
     const { text, added } = await guide("guides/assistant.md");
     assert.equal(added.length, Number(text.match(/\*\*(\d+) lines\*\*/)[1]));
   });
 
-  test("the assistant's answer goes on through a reload", async (t) => {
+  test("the assistant's response continues across a reload", async (t) => {
     const { model, nextCall } = scriptedModel();
     globalThis.AI_SDK_DEFAULT_PROVIDER = customProvider({ languageModels: { "your/model": model } });
     process.env.JWT_SECRET = node.secret;
@@ -105,10 +107,10 @@ describe("the guides", { skip: withoutCluster }, () => {
     await shows(reloaded, "User: A story!AI: Once upon a time");
   });
 
-  test("the chat in React lists and sends, and reads while the page is visible", async (t) => {
+  test("the React chat lists rooms, sends messages and marks them read only while visible", async (t) => {
     process.env.JWT_SECRET = node.secret;
     route(t, "/token", (await load("app/token/route.ts")).GET);
-    // The assistant's test leaves its room in alice's list.
+    // The assistant test left its room in alice's list.
     await node.backend.removeMember("chat:alice", "alice");
     await (await load("app/team.ts")).addToTeam("alice");
     await node.backend.send({ from: "cy", to: { room: "team" }, body: "Lunch?" });
@@ -126,7 +128,7 @@ describe("the guides", { skip: withoutCluster }, () => {
     await shows(page, "Our team (0)cy: Lunch?alice: Yescy: Now?");
   });
 
-  test("the backend's half imports no React", async () => {
+  test("the backend entry point does not import React", async () => {
     const entryPoints = [join(PACKAGE, "src/ai/backend.js")];
     const options = { entryPoints, bundle: true, format: "esm", packages: "external", write: false, metafile: true };
     const [{ imports }] = Object.values((await esbuild.build(options)).metafile.outputs);

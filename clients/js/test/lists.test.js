@@ -1,4 +1,5 @@
-// The live lists with real nodes: what a chat does, and what happens when the client ends, messages are gone, or a backup is restored.
+// Tests the live lists against real nodes: chat features, client shutdown, expired messages and
+// backup restores.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -15,7 +16,7 @@ import { Cluster } from "./support/cluster.js";
 import { binary, WebSocket, withoutCluster } from "./support/platform.js";
 import { until, within } from "./support/wait.js";
 
-/** Starts nodes that end with the test, and returns the first. */
+/** Starts a cluster for the duration of the test and returns its first node. */
 async function start(test, count, flags, tokenOf) {
   const cluster = await Cluster.start(count, flags, [], tokenOf);
   test.after(() => cluster.stop());
@@ -28,7 +29,7 @@ async function directory(test) {
   return path;
 }
 
-/** Connects a client as a page does, with its list and the chat of the room `team`. */
+/** Connects a client as a web app would, with a room list and an open chat for the room `team`. */
 function open(test, options) {
   const client = listen({ catchUp: false, ...options });
   test.after(() => client.close());
@@ -37,18 +38,18 @@ function open(test, options) {
 }
 
 async function call(node, method, path, body) {
-  const answer = await node.admin(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json" } });
-  assert.equal(answer.error, undefined);
-  return answer;
+  const response = await node.admin(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json" } });
+  assert.equal(response.error, undefined);
+  return response;
 }
 
-/** Makes the room `team`, in which ann has not read these messages of ben. */
-async function fill(node, bodies) {
+/** Creates the room `team` with messages from ben that ann has not read. */
+async function seedRoom(node, bodies) {
   await call(node, "PATCH", "/v1/rooms/team/members", { add: ["ann", "ben"] });
   for (const body of bodies) await call(node, "POST", "/v1/send", { from: "ben", to: { room: "team" }, id: body, body });
 }
 
-/** Waits until a function returns this value. */
+/** Waits until `actual()` deep-equals `expected`. */
 async function becomes(actual, expected) {
   await until("the value", () => isDeepStrictEqual(actual(), expected)).catch(() => assert.deepEqual(actual(), expected));
 }
@@ -58,21 +59,21 @@ const both = (status, code) => [[status, code], [status, code]];
 const content = (list, chat) => () => [list.snapshot().unread, chat.snapshot().status, chat.snapshot().messages.map(({ body }) => body)];
 
 describe("the live lists", { skip: withoutCluster }, () => {
-  it("fail with the reason of a refused login, also if they are made after it", async (test) => {
+  it("fail with the login error, even if they are created after it", async (test) => {
     const secret = join(await directory(test), "secret");
     await writeFile(secret, "s".repeat(64));
     const { url } = await start(test, 1, ["--jwt-secret-file", secret], () => "");
     const { client, list, chat } = open(test, { url, token: "not.a.token" });
-    const told = [];
-    for (const store of [list, chat]) store.subscribe(({ status }) => status === "failed" && told.push(store));
+    const notified = [];
+    for (const store of [list, chat]) store.subscribe(({ status }) => status === "failed" && notified.push(store));
     await becomes(states(list, chat), both("failed", "unauthorized"));
-    assert.deepEqual(told, [list, chat]);
+    assert.deepEqual(notified, [list, chat]);
     assert.deepEqual(states(conversations(client), list.open("other"))(), both("failed", "unauthorized"));
   });
 
-  it("fail when the client is closed by a backend or by the program, and keep their content", async (test) => {
+  it("fail but keep their content when the backend or the application closes the client", async (test) => {
     const node = await start(test, 1);
-    await fill(node, ["a"]);
+    await seedRoom(node, ["a"]);
     for (const code of ["closed", "disconnected"]) {
       const { client, list, chat } = open(test, { url: node.url, user: "ann" });
       const other = list.open("other");
@@ -83,12 +84,12 @@ describe("the live lists", { skip: withoutCluster }, () => {
     }
   });
 
-  it("say why they are still loading", async (test) => {
+  it("report why they are still loading", async (test) => {
     const { list, chat } = open(test, { url: "ws://127.0.0.1:1", token: () => undefined });
     await becomes(states(list, chat), both("loading", "no_token"));
   });
 
-  it("begin with a small page of readable previews, and then fetch only a new room", async (test) => {
+  it("start with a small page of readable previews, then fetch only new rooms", async (test) => {
     const node = await start(test, 1);
     const text = "A long answer. ".repeat(200);
     const body = [
@@ -100,11 +101,11 @@ describe("the live lists", { skip: withoutCluster }, () => {
       await call(node, "PATCH", `/v1/rooms/chat${number}/members`, { add: ["ann"] });
       await call(node, "POST", "/v1/send", { from: "bot", to: { room: `chat${number}` }, id: `m${number}`, body });
     }
-    const asked = [];
+    const requested = [];
     class Recording extends WebSocket {
       send(frame) {
         const { type, limit, only } = JSON.parse(frame);
-        if (type === "rooms") asked.push(only ?? limit);
+        if (type === "rooms") requested.push(only ?? limit);
         super.send(frame);
       }
     }
@@ -112,18 +113,18 @@ describe("the live lists", { skip: withoutCluster }, () => {
     const shown = [];
     list.subscribe(({ rooms, unread }) => rooms.length && shown.push([rooms.length, unread]));
     await becomes(() => list.snapshot().status, "live");
-    assert.deepEqual([asked[0], shown[0], shown.at(-1)], [25, [25, 60], [60, 60]]);
+    assert.deepEqual([requested[0], shown[0], shown.at(-1)], [25, [25, 60], [60, 60]]);
     const { last } = list.snapshot().rooms[0];
     assert.ok(last.truncated && textOf(last.body).length > 200 && text.startsWith(textOf(last.body)));
-    asked.length = 0;
+    requested.length = 0;
     await call(node, "PATCH", "/v1/rooms/new/members", { add: ["ann"] });
     await becomes(() => list.snapshot().rooms[0].room, "new");
-    assert.deepEqual(asked, [["new"]]);
+    assert.deepEqual(requested, [["new"]]);
   });
 
-  it("clear the count of a chat whose unread messages are all gone", async (test) => {
+  it("clear the unread count of a chat whose unread messages are all gone", async (test) => {
     const node = await start(test, 1, ["--conversation-age", "1s"]);
-    await fill(node, ["a", "b", "c"]);
+    await seedRoom(node, ["a", "b", "c"]);
     await until("only the last is stored", async () => (await node.admin("/v1/rooms/team/messages")).messages.length === 1, 60_000);
     await call(node, "DELETE", "/v1/users/ben");
     const { list, chat } = open(test, { url: node.url, user: "ann" });
@@ -133,15 +134,15 @@ describe("the live lists", { skip: withoutCluster }, () => {
     assert.equal((await node.admin("/v1/users/ann/rooms")).unread, 0);
   });
 
-  it("fill when a backup is restored while they are open", async (test) => {
+  it("are populated when a backup is restored while they are open", async (test) => {
     const ringpost = (command, node, ...flags) => promisify(execFile)(binary, [command, "--node", `http://${node.adminAddress}`, ...flags]);
     const [old, file] = [await start(test, 1), join(await directory(test), "backup")];
-    await fill(old, ["a", "b"]);
+    await seedRoom(old, ["a", "b"]);
     await ringpost("backup", old, "--to", file);
     const savedAt = Date.now();
     await old.kill();
     const node = await start(test, 2);
-    // Nodes take a membership for a new one if it has begun up to a second before the session.
+    // Nodes treat a membership as new if it started up to one second before the session.
     await until("the membership is old", () => Date.now() > savedAt + 1500);
     const { list, chat } = open(test, { url: node.url, user: "ann" });
     await becomes(content(list, chat), [0, "absent", []]);
@@ -156,7 +157,7 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
   before(async () => (cluster = await Cluster.start(2)));
   after(() => cluster?.stop());
 
-  /** Makes a room with two members on different nodes, and returns their live chats. */
+  /** Creates a room with two members on different nodes and returns their live chats. */
   async function pair(test, room, options) {
     const users = await Promise.all(cluster.nodes.map((node) => cluster.userOf(node, `${room}-${node.id}`)));
     const admin = (method, path, body) => call(cluster.nodes[0], method, `/v1/rooms/${room}/${path}`, body);
@@ -170,7 +171,7 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     return { ann, ben, admin };
   }
 
-  it("counts mentions and not silent messages, and its total follows the settings", async (test) => {
+  it("counts mentions, ignores silent messages, and applies alert preferences to the total", async (test) => {
     const { ann, ben, admin } = await pair(test, "counts");
     const counts = () => [ben.list.snapshot().unread, ben.now().conversation.unread, ben.now().conversation.mentions, ben.now().conversation.last?.body];
     const plain = ann.chat.send("plain");
@@ -185,12 +186,13 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     await admin("PATCH", "data", { title: "Ours" });
     await admin("PUT", `members/${ann.user}`, { data: { role: "host" } });
     await becomes(() => [counts()[0], ben.now().conversation.data, ben.now().members.map(({ data }) => data.role)], [0, { title: "Ours" }, ["host", "guest"]]);
-    // What was counted from the frames is what the node says.
+    // The counts derived from live frames must match the node's.
     const { rooms: [{ top, start, last, ...row }] } = await ben.client.rooms();
     assert.deepEqual({ ...ben.now().conversation, last: undefined }, { ...row, last: undefined });
     ben.chat.markRead();
     await becomes(() => [counts(), readersOf(ann.now(), ann.now().messages[2])], [[0, 0, 0, "named"], [ben.user]]);
-    // A member's own message moves its read position without an event. Both lists have to know where it is.
+    // A member's own message advances their read position without an event, so both clients have to
+    // infer it.
     for (const silent of [false, true]) {
       await ben.client.send({ room: "counts" }, `${silent}`, { silent });
       const { members } = await ben.client.members("counts");
@@ -199,10 +201,10 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     }
   });
 
-  it("shows reactions as each user's own, live and in a page, and a program gets them in order", async (test) => {
+  it("marks each user's own reactions, live and in history, and emits reaction events in order", async (test) => {
     const { ann, ben } = await pair(test, "reactions");
-    const heard = [];
-    ann.client.on("reacted", ({ from, on, count }) => heard.push([from, on, count]));
+    const received = [];
+    ann.client.on("reacted", ({ from, on, count }) => received.push([from, on, count]));
     const message = { from: ann.user, id: ann.chat.send("hi") };
     await becomes(ben.bodies, ["hi"]);
     for (const { chat } of [ben, ann]) await chat.react(message, "👍");
@@ -211,14 +213,14 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     const again = ann.list.open("reactions");
     const expected = (mine) => ({ "👍": { count: 1, users: [ann.user], mine } });
     await becomes(() => [ann.now, again.snapshot, ben.now].map((now) => now().messages[0]?.reactions), [true, true, false].map(expected));
-    await becomes(() => heard, [[ben.user, true, 1], [ann.user, true, 2], [ben.user, false, 1]]);
+    await becomes(() => received, [[ben.user, true, 1], [ann.user, true, 2], [ben.user, false, 1]]);
     assert.deepEqual([ann.list.snapshot().unread, ben.list.snapshot().unread], [0, 1]);
     await assert.rejects(ben.chat.react({ from: ann.user, id: "none" }, "👍"), { code: "not_found" });
   });
 
-  it("jumps to a message, and reads on in both directions", async (test) => {
+  it("jumps to a message and pages in both directions", async (test) => {
     const { ann, ben } = await pair(test, "jumps", { pageSize: 4, messagesMax: 100 });
-    // Only two of the long ones fit into a page.
+    // Only two of the long messages fit in a page.
     const all = numbers(30).map((number) => `${number}`.padEnd(number > 15 && number < 22 ? 30_000 : 0));
     for (const [number, body] of all.entries()) await ann.client.send({ room: "jumps" }, body, { id: `m${number}` });
     const chat = ben.list.open("jumps", { pageSize: 4 });
@@ -226,7 +228,7 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     assert.equal(await chat.jumpTo({ from: ann.user, id: "m10" }), true);
     assert.ok(ids().includes("m10") && ids().length <= 4, String(ids()));
     assert.equal(await chat.jumpTo({ from: ann.user, id: "none" }), false);
-    await until("it stays in its place", () => chat.snapshot().status === "live");
+    await until("the chat is live again", () => chat.snapshot().status === "live");
     assert.ok(ids().includes("m10") && chat.snapshot().hasNewer && chat.snapshot().hasOlder);
     await ann.client.send({ room: "jumps" }, "new", { id: "m30" });
     chat.subscribe(({ hasOlder, isLoadingOlder, hasNewer, isLoadingNewer }) => {
@@ -236,7 +238,7 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     await becomes(ids, numbers(31).map((number) => `m${number}`));
   });
 
-  it("stays live after a jump to something that is no message", async (test) => {
+  it("stays live after a jump to an invalid target", async (test) => {
     const { ann, ben } = await pair(test, "malformed");
     const ids = ["", "x".repeat(65), "x".repeat(70_000), "\ud800", 7, null];
     const targets = [...ids.map((id) => ({ from: ann.user, id })), { from: "", id: "m" }, ben.now().conversation.read, "m"];
@@ -249,14 +251,14 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
 
   it("loads older messages with a page size above the nodes' limit", async (test) => {
     const { ann, ben } = await pair(test, "pages");
-    // Only two of them fit into a page.
+    // Only two of these messages fit in a page.
     for (const number of numbers(6)) await ann.client.send({ room: "pages" }, `${number}`.padEnd(30_000));
     const chat = ben.list.open("pages", { pageSize: 2000 });
     chat.subscribe(({ hasOlder, isLoadingOlder }) => hasOlder && !isLoadingOlder && chat.loadOlder());
     await becomes(() => [chat.snapshot().status, chat.snapshot().messages.length], ["live", 6]);
   });
 
-  it("shows a refused message as failed, and sends it again when asked", async (test) => {
+  it("shows a rejected message as failed and resends it on retry", async (test) => {
     const { ann, ben, admin } = await pair(test, "refusals");
     await admin("PUT", `members/${ann.user}`, { rights: "r" });
     await becomes(() => ann.now().conversation.rights, "r");
@@ -269,7 +271,7 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
     await becomes(() => [ann.bodies(), ben.bodies()], [["short"], ["short"]]);
   });
 
-  it("shows who is typing and who is online, also a new member, and after another chat with the same member is closed", async (test) => {
+  it("tracks typing and presence as members are added and overlapping chats are closed", async (test) => {
     const { ann, ben, admin } = await pair(test, "activity");
     await becomes(() => ann.now().online, [ann.user, ben.user]);
     ben.chat.setTyping(true);

@@ -1,4 +1,4 @@
-// The state machine without faults in its attempts.
+// Tests the client state machine. Failed attempts are covered in machine-faults.test.js.
 
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
@@ -10,55 +10,55 @@ const send = (script, id, { to = { user: "bob" }, ...options } = {}) =>
   outcomeOf(script.machine.request({ type: "send", to, body: id }, { id, ...options }));
 
 describe("connecting", () => {
-  it("the client asks /locate first and connects to the URL in the answer", () => {
+  it("the client calls /locate first and connects to the returned URL", () => {
     const script = scripted().at(0);
-    const [[, link, url, reason]] = script.done("locate");
+    const [[, link, url, reason]] = script.actions("locate");
     assert.deepEqual([url, reason], ["http://n1:1/locate?user=alice", "connect"]);
     script.machine.connections.located(link, "wss://n2/ws?user=alice&hop=1");
-    assert.deepEqual(script.done(), [["open", link, "wss://n2/ws?user=alice&hop=1", false]]);
+    assert.deepEqual(script.actions(), [["open", link, "wss://n2/ws?user=alice&hop=1", false]]);
   });
 
   it("without /locate, the client asks the node for a redirect message", () => {
     const script = scripted({ url: "https://n1/base" }).at(0);
-    const [[, link]] = script.done("locate");
+    const [[, link]] = script.actions("locate");
     script.machine.connections.located(link);
-    assert.deepEqual(script.done(), [["open", link, "wss://n1/base/ws?user=alice&redirect=frame", true]]);
-    script.said(link, { type: "redirect", url: "wss://n2/ws?hop=1", reason: "not_owner" });
-    const [close, tell, open] = script.done();
+    assert.deepEqual(script.actions(), [["open", link, "wss://n1/base/ws?user=alice&redirect=frame", true]]);
+    script.receive(link, { type: "redirect", url: "wss://n2/ws?hop=1", reason: "not_owner" });
+    const [close, emit, open] = script.actions();
     assert.deepEqual(close, ["close", link]);
-    assert.deepEqual(tell, ["tell", "redirect", { to: "n2", reason: "not_owner" }]);
+    assert.deepEqual(emit, ["emit", "redirect", { to: "n2", reason: "not_owner" }]);
     assert.deepEqual(open, ["open", link, "wss://n2/ws?hop=1", false]);
   });
 
-  it("the client refuses invalid redirects and too many redirects", () => {
+  it("the client rejects invalid redirects and limits the number of hops", () => {
     for (const url of ["javascript:1", "n2:2/ws", "ws://n2/ws?secret", undefined]) {
       const script = scripted({ url: "wss://n1" }).at(0);
-      const [[, link]] = script.done("locate");
+      const [[, link]] = script.actions("locate");
       script.machine.connections.located(link);
-      script.said(link, { type: "redirect", url, reason: "not_owner" });
-      const [[, , state]] = script.done("tell");
+      script.receive(link, { type: "redirect", url, reason: "not_owner" });
+      const [[, , state]] = script.actions("emit");
       assert.deepEqual([state.state, state.error.code], ["connecting", "broken"]);
       assert.ok(!state.error.message.includes("secret"));
     }
     const script = scripted().at(0);
     const { link } = script.located();
-    for (let hops = 2; hops <= 6; hops += 1) script.said(link, { type: "redirect", url: "ws://n3/ws", reason: "moved" });
-    assert.equal(script.done("open").length, 4);
+    for (let hops = 2; hops <= 6; hops += 1) script.receive(link, { type: "redirect", url: "ws://n3/ws", reason: "moved" });
+    assert.equal(script.actions("open").length, 4);
   });
 
   it("if the located node is down, the client connects to the configured node", () => {
     const script = scripted().at(0);
     const { link } = script.located();
     script.closed(link, 1006);
-    assert.equal(script.at(0).done("open")[0][2], "ws://n1:1/ws?user=alice&redirect=frame");
+    assert.equal(script.at(0).actions("open")[0][2], "ws://n1:1/ws?user=alice&redirect=frame");
   });
 
-  it("the wait doubles up to a maximum, and a stable connection resets it", () => {
+  it("the backoff doubles up to a maximum, and a stable connection resets it", () => {
     const script = scripted({ backoffFirstMs: 1_000, backoffMaxMs: 4_000 });
     const waits = [];
-    for (let tries = 0; tries < 4; tries += 1) {
+    for (let attempts = 0; attempts < 4; attempts += 1) {
       script.at(script.machine.deadline());
-      const [[, link]] = script.done("locate");
+      const [[, link]] = script.actions("locate");
       script.machine.connections.located(link);
       script.closed(link, 1013);
       waits.push(script.machine.deadline() - script.now);
@@ -71,7 +71,7 @@ describe("connecting", () => {
     assert.equal(script.machine.deadline() - script.now, 1_000);
   });
 
-  it("node restarts do not increase the wait", () => {
+  it("node restarts do not increase the backoff", () => {
     const script = scripted({ backoffFirstMs: 1_000 });
     for (let restarts = 0; restarts < 3; restarts += 1) {
       script.closed(script.connect(), 1012);
@@ -80,11 +80,11 @@ describe("connecting", () => {
     }
   });
 
-  it("the client tries all configured nodes before it waits", () => {
+  it("the client tries all configured nodes before backing off", () => {
     const script = scripted({ url: ["ws://n1", "ws://n2", "ws://n3"] });
     for (const node of ["n1", "n2", "n3"]) {
       script.at(0);
-      const [[, link, url]] = script.done("locate");
+      const [[, link, url]] = script.actions("locate");
       assert.equal(new URL(url).host, node);
       script.machine.connections.located(link);
       script.closed(link, 1006);
@@ -92,103 +92,103 @@ describe("connecting", () => {
     assert.equal(script.machine.deadline(), 1_000);
   });
 
-  it("the client drops a node that does not answer in time", () => {
+  it("the client abandons a node that does not respond in time", () => {
     const script = scripted({ connectTimeoutMs: 500 }).at(0);
-    const [[, link]] = script.done("locate");
+    const [[, link]] = script.actions("locate");
     script.machine.connections.located(link);
-    script.done();
-    assert.deepEqual(script.at(500).done("close"), [["close", link, true]]);
+    script.actions();
+    assert.deepEqual(script.at(500).actions("close"), [["close", link, true]]);
   });
 
-  it("the reported wait is a whole number of milliseconds and not negative", () => {
+  it("the reported retry delay is a non-negative integer", () => {
     const script = scripted({ backoffMinMs: 0 });
     const link = script.connect();
     script.random = 0.3333;
     script.closed(link, 1006);
-    assert.equal(script.done("tell").at(-1)[2].retryInMs, 334);
-    // The wait is over before it is reported.
+    assert.equal(script.actions("emit").at(-1)[2].retryInMs, 334);
+    // The backoff has already elapsed by the time it is reported.
     script.at(script.machine.deadline());
     const next = script.located().link;
     script.welcome(next);
-    script.said(next, { type: "redirect", url: "ws://n3/ws", reason: "moved", after_ms: 0 });
+    script.receive(next, { type: "redirect", url: "ws://n3/ws", reason: "moved", after_ms: 0 });
     script.at(script.now);
-    script.closed(script.done("open")[0][1], 1013);
+    script.closed(script.actions("open")[0][1], 1013);
     script.now += 60_000;
     script.closed(next, 1006);
-    assert.equal(script.done("tell").at(-1)[2].retryInMs, 0);
+    assert.equal(script.actions("emit").at(-1)[2].retryInMs, 0);
   });
 
   it("the close code decides whether the client reconnects", () => {
-    const final = [4500, 4501, 4503, 4509, 4510, 4511, 4999];
-    const passing = [1000, 1001, 1002, 1005, 1006, 1007, 1008, 1009, 1011, 1012, 1013, 4000, 4307, 4408, 4413, 4429, 4499];
-    for (const code of [...final, ...passing]) {
+    const permanent = [4500, 4501, 4503, 4509, 4510, 4511, 4999];
+    const retryable = [1000, 1001, 1002, 1005, 1006, 1007, 1008, 1009, 1011, 1012, 1013, 4000, 4307, 4408, 4413, 4429, 4499];
+    for (const code of [...permanent, ...retryable]) {
       const script = scripted();
       script.closed(script.connect(), code);
-      assert.equal(script.machine.deadline() === Infinity, final.includes(code), String(code));
-      assert.equal(script.done("end").length, final.includes(code) ? 1 : 0, String(code));
+      assert.equal(script.machine.deadline() === Infinity, permanent.includes(code), String(code));
+      assert.equal(script.actions("end").length, permanent.includes(code) ? 1 : 0, String(code));
     }
   });
 
-  it("a client that was replaced by its own new session continues", () => {
+  it("a client keeps running when its own new session replaces the old one", () => {
     const script = scripted();
     const link = script.connect();
-    script.said(link, { type: "redirect", url: "ws://n3/ws?hop=1", reason: "moved", after_ms: 0 });
+    script.receive(link, { type: "redirect", url: "ws://n3/ws?hop=1", reason: "moved", after_ms: 0 });
     script.at(0);
-    const [[, next]] = script.done("open");
+    const [[, next]] = script.actions("open");
     script.closed(link, 4511);
-    assert.deepEqual(script.done("end"), []);
+    assert.deepEqual(script.actions("end"), []);
     script.welcome(next);
-    assert.equal(script.done("tell").at(-1)[2].state, "connected");
+    assert.equal(script.actions("emit").at(-1)[2].state, "connected");
   });
 });
 
-describe("moving", () => {
-  it("after a move, the old connection only brings missing replies", async () => {
+describe("redirects", () => {
+  it("after a redirect, the old connection only delivers outstanding replies", async () => {
     const script = scripted();
     const old = script.connect();
-    const lost = send(script, "fleeting", { repeatable: false });
+    const lost = send(script, "fleeting", { retryable: false });
     const kept = send(script, "kept");
-    script.said(old, { type: "redirect", url: "ws://n3:3/ws?hop=1", reason: "drain", after_ms: 350 });
-    assert.equal(script.at(349).done("open").length, 0);
+    script.receive(old, { type: "redirect", url: "ws://n3:3/ws?hop=1", reason: "drain", after_ms: 350 });
+    assert.equal(script.at(349).actions("open").length, 0);
     script.at(350);
-    const [[, link, url, given]] = script.done("open");
+    const [[, link, url, given]] = script.actions("open");
     assert.deepEqual([url, given], ["ws://n3:3/ws?hop=1&epoch=e&offset=0", false]);
     script.message(old, 1);
-    assert.equal(script.done("message").length, 1);
+    assert.equal(script.actions("message").length, 1);
     script.welcome(link, { epoch: "e", offset: 1, recovered: true });
     assert.deepEqual(script.written().map(({ id }) => id), ["kept"]);
-    // Stored messages come on the new connection, others on either.
+    // Stored messages are only accepted from the new connection, but transient ones from either.
     script.message(old, 2);
     script.message(old, undefined, { id: "q0" });
-    assert.deepEqual(script.done("message").map(([, { message }]) => message.id), ["q0"]);
-    script.said(old, { type: "receipt", id: "kept", status: "accepted", copies: 2 });
+    assert.deepEqual(script.actions("message").map(([, { message }]) => message.id), ["q0"]);
+    script.receive(old, { type: "receipt", id: "kept", status: "accepted", copies: 2 });
     assert.equal((await kept).reply.copies, 2);
-    assert.deepEqual(script.at(350 + 500).done("close"), []);
-    assert.deepEqual(script.at(350 + 5_000).done("close"), [["close", old]]);
+    assert.deepEqual(script.at(350 + 500).actions("close"), []);
+    assert.deepEqual(script.at(350 + 5_000).actions("close"), [["close", old]]);
     assert.equal((await lost).error.code, "unknown");
   });
 
-  it("a client that loses its connection before a move still goes to the new node", () => {
+  it("a client that disconnects before a scheduled redirect still connects to the new node", () => {
     const script = scripted();
     const old = script.connect();
-    script.said(old, { type: "redirect", url: "ws://n3:3/ws?hop=1", reason: "drain", after_ms: 5_000 });
+    script.receive(old, { type: "redirect", url: "ws://n3:3/ws?hop=1", reason: "drain", after_ms: 5_000 });
     script.closed(old, 1006);
-    assert.equal(script.done("open")[0][2], "ws://n3:3/ws?hop=1&epoch=e&offset=0");
+    assert.equal(script.actions("open")[0][2], "ws://n3:3/ws?hop=1&epoch=e&offset=0");
   });
 });
 
 describe("requests", () => {
-  it("pending requests are repeated in order after the welcome, before new ones", () => {
+  it("pending requests are retried in order after the welcome, before new ones", () => {
     const script = scripted();
     const first = script.connect();
     void send(script, "a");
-    void send(script, "b", { repeatable: false });
+    void send(script, "b", { retryable: false });
     void send(script, "c");
-    script.said(first, { type: "receipt", id: "a", status: "accepted" });
+    script.receive(first, { type: "receipt", id: "a", status: "accepted" });
     script.closed(first, 1006);
     void send(script, "d");
-    void send(script, "e", { repeatable: false });
-    script.done();
+    void send(script, "e", { retryable: false });
+    script.actions();
     script.at(script.machine.deadline());
     const { link } = script.located();
     assert.deepEqual(script.written(), []);
@@ -197,7 +197,7 @@ describe("requests", () => {
     assert.deepEqual(script.written().map(({ id }) => id), ["c", "d", "e", "f"]);
   });
 
-  it("a full queue, a used id and a long message are refused at once", async () => {
+  it("a full queue, a duplicate ID and an oversized message are rejected immediately", async () => {
     const script = scripted({ outstandingMax: 2 });
     const link = script.connect();
     void send(script, "a");
@@ -208,7 +208,7 @@ describe("requests", () => {
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     const next = script.located();
-    script.said(next.link, { type: "receipt", id: "a", status: "accepted" });
+    script.receive(next.link, { type: "receipt", id: "a", status: "accepted" });
     const other = scripted().at(0);
     const located = other.located();
     other.welcome(located.link, { max_message_bytes: 50 });
@@ -216,39 +216,39 @@ describe("requests", () => {
     assert.deepEqual([error.code, error.definite], ["too_large", true]);
   });
 
-  it("a receipt settles only the request with its id, and only once", async () => {
+  it("a receipt settles only the request with its ID, and only once", async () => {
     const script = scripted();
     const link = script.connect();
     const outcome = send(script, "a");
-    script.said(link, { type: "receipt", id: "zzz", status: "accepted" });
+    script.receive(link, { type: "receipt", id: "zzz", status: "accepted" });
     const failure = { code: "inbox_full", message: "too much waits", retry: true };
-    script.said(link, { type: "receipt", id: "a", status: "failed", error: failure });
-    script.said(link, { type: "receipt", id: "a", status: "accepted" });
+    script.receive(link, { type: "receipt", id: "a", status: "failed", error: failure });
+    script.receive(link, { type: "receipt", id: "a", status: "accepted" });
     const { error } = await outcome;
     assert.deepEqual([error.code, error.message, error.retry, error.definite], [...Object.values(failure), true]);
   });
 
-  it("close waits for receipts and acks the messages that the program has taken", async () => {
+  it("close waits for receipts and acks consumed messages", async () => {
     const script = scripted({ closeTimeoutMs: 1_000 });
     const link = script.connect();
     const [a, b] = [send(script, "a"), send(script, "b")];
     script.message(link, 1);
-    const [[, item]] = script.done("message");
-    script.machine.taken(item);
+    const [[, item]] = script.actions("message");
+    script.machine.onConsumed(item);
     script.machine.close();
-    script.said(link, { type: "receipt", id: "a", status: "accepted" });
+    script.receive(link, { type: "receipt", id: "a", status: "accepted" });
     assert.ok((await a).reply);
     script.at(50);
-    assert.deepEqual(script.done("end"), []);
+    assert.deepEqual(script.actions("end"), []);
     assert.throws(() => script.machine.request({ type: "send" }), { code: "closed" });
-    script.said(link, { type: "receipt", id: "b", status: "accepted" });
-    const [[, , ack], close] = script.at(51).done();
+    script.receive(link, { type: "receipt", id: "b", status: "accepted" });
+    const [[, , ack], close] = script.at(51).actions();
     assert.equal(JSON.parse(ack).offset, 1);
     assert.deepEqual(close, ["close", link, false]);
     assert.ok((await b).reply);
   });
 
-  it("after the close timeout, written requests are unknown and others failed", async () => {
+  it("after the close timeout, written requests fail with `unknown` and the rest with `closed`", async () => {
     const script = scripted({ closeTimeoutMs: 1_000 });
     const link = script.connect();
     const written = send(script, "a");
@@ -256,19 +256,19 @@ describe("requests", () => {
     const unwritten = send(script, "b");
     script.machine.close();
     script.at(1_000);
-    assert.equal(script.done("end").length, 1);
+    assert.equal(script.actions("end").length, 1);
     assert.deepEqual([(await written).error.code, (await unwritten).error.code], ["unknown", "closed"]);
   });
 });
 
 describe("messages", () => {
-  it("repeats are dropped by sender and id, but their positions count", () => {
+  it("duplicates are dropped by sender and ID but still advance the position", () => {
     const script = scripted();
     const link = script.connect();
     script.message(link, 1);
     script.message(link, 2, { id: "m1" });
     script.message(link, 3, { id: "m1", from: "carol" });
-    assert.deepEqual(script.done("message").map(([, { message }]) => [message.from, message.id]), [
+    assert.deepEqual(script.actions("message").map(([, { message }]) => [message.from, message.id]), [
       ["bob", "m1"],
       ["carol", "m1"],
     ]);
@@ -282,42 +282,42 @@ describe("messages", () => {
     const script = scripted();
     const link = script.connect();
     for (let offset = 1; offset <= 3; offset += 1) script.message(link, offset);
-    const items = script.done("message").map(([, item]) => item);
-    script.machine.taken(items[1]);
-    script.machine.taken(items[2]);
-    assert.equal(script.machine.handed().offset, 0);
-    script.machine.taken(items[0]);
-    assert.equal(script.machine.handed().offset, 3);
+    const items = script.actions("message").map(([, item]) => item);
+    script.machine.onConsumed(items[1]);
+    script.machine.onConsumed(items[2]);
+    assert.equal(script.machine.position().offset, 0);
+    script.machine.onConsumed(items[0]);
+    assert.equal(script.machine.position().offset, 3);
     assert.deepEqual(script.at(99).written(), []);
     const ack = { type: "ack", stream: "inbox", epoch: "e", offset: 3 };
     assert.deepEqual(script.at(100).written(), [ack]);
     for (let offset = 4; offset < 4 + 64; offset += 1) script.message(link, offset);
-    for (const [, item] of script.done("message")) script.machine.taken(item);
+    for (const [, item] of script.actions("message")) script.machine.onConsumed(item);
     assert.equal(script.at(100).written()[0].offset, 67);
-    // The last ack may be lost, so the client repeats it.
+    // The last ack may have been lost, so the client resends it.
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     script.welcome(script.located().link, { epoch: "e", offset: 67, recovered: true });
     assert.equal(script.written()[0].offset, 67);
   });
 
-  it("a position never goes back within an epoch, but may change to another epoch", () => {
+  it("a position never moves backward within an epoch, but may switch epochs", () => {
     const script = scripted({ resume: { epoch: "e", offset: 5 } }).at(0);
     const { link, url } = script.located();
     assert.match(url, /epoch=e&offset=5$/);
     script.welcome(link, { epoch: "f", offset: 2, recovered: false });
-    assert.deepEqual(script.done("tell").map(([, name]) => name), ["state", "gap"]);
-    assert.deepEqual(script.machine.handed(), { epoch: "f", offset: 2 });
+    assert.deepEqual(script.actions("emit").map(([, name]) => name), ["state", "gap"]);
+    assert.deepEqual(script.machine.position(), { epoch: "f", offset: 2 });
   });
 
-  it("messages that a full buffer has skipped are requested again later", () => {
+  it("messages skipped because the buffer was full are requested again later", () => {
     const script = scripted({ bufferMax: 4 });
     const link = script.connect();
     for (let offset = 1; offset <= 6; offset += 1) script.message(link, offset);
-    const items = script.done("message").map(([, item]) => item);
+    const items = script.actions("message").map(([, item]) => item);
     assert.equal(items.length, 4);
-    for (const item of items.slice(0, 2)) script.machine.taken(item);
-    assert.deepEqual(script.done("close"), [["close", link]]);
+    for (const item of items.slice(0, 2)) script.machine.onConsumed(item);
+    assert.deepEqual(script.actions("close"), [["close", link]]);
     assert.match(script.at(0).located().url, /epoch=e&offset=4$/);
   });
 
@@ -327,12 +327,12 @@ describe("messages", () => {
     for (const room of ["a", "b"]) {
       const joined = outcomeOf(script.machine.join(room));
       const [{ id }] = script.written();
-      script.said(link, { type: "receipt", id, status: "joined", epoch: "r", offset: 7 });
+      script.receive(link, { type: "receipt", id, status: "joined", epoch: "r", offset: 7 });
       assert.deepEqual((await joined).reply, { epoch: "r", offset: 7, recovered: undefined });
     }
     script.message(link, 8, { stream: "room:a", epoch: "r" });
-    script.machine.taken(script.done("message")[0][1]);
-    assert.deepEqual(script.machine.roomHanded("a"), { epoch: "r", offset: 8 });
+    script.machine.onConsumed(script.actions("message")[0][1]);
+    assert.deepEqual(script.machine.roomPosition("a"), { epoch: "r", offset: 8 });
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     const next = script.located().link;
@@ -345,13 +345,13 @@ describe("messages", () => {
         { room: "b", since: { epoch: "r", offset: 7 } },
       ],
     ]);
-    const refused = { code: "unreachable", message: "not yet", retry: true };
+    const rejection = { code: "unreachable", message: "not yet", retry: true };
     const outcomes = [
       { room: "a", epoch: "r", offset: 8, recovered: false },
-      { room: "b", error: refused },
+      { room: "b", error: rejection },
     ];
-    script.said(next, { type: "receipt", id, status: "joined", rooms: outcomes });
-    assert.deepEqual(script.done("tell").map(([, name, { stream, room }]) => [name, stream ?? room]), [
+    script.receive(next, { type: "receipt", id, status: "joined", rooms: outcomes });
+    assert.deepEqual(script.actions("emit").map(([, name, { stream, room }]) => [name, stream ?? room]), [
       ["gap", "room:a"],
       ["not_rejoined", "b"],
     ]);
@@ -359,50 +359,50 @@ describe("messages", () => {
     assert.deepEqual(script.written()[0].rooms.map(({ room }) => room), ["b"]);
   });
 
-  it("a room whose right was not confirmed in time is joined again from its position", () => {
+  it("a room is rejoined from its position after an authorization timeout", () => {
     const script = scripted();
     const link = script.connect();
     void outcomeOf(script.machine.join("a"));
-    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 4 });
-    script.done("tell");
-    script.said(link, { type: "error", code: "unreachable", message: "no answer", retry: true, room: "a" });
-    assert.deepEqual(script.done("tell").map(([, name, { error }]) => [name, error.retry]), [["not_rejoined", true]]);
+    script.receive(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 4 });
+    script.actions("emit");
+    script.receive(link, { type: "error", code: "unreachable", message: "no answer", retry: true, room: "a" });
+    assert.deepEqual(script.actions("emit").map(([, name, { error }]) => [name, error.retry]), [["not_rejoined", true]]);
     script.at(script.machine.deadline());
     assert.deepEqual(script.written()[0].rooms, [{ room: "a", since: { epoch: "r", offset: 4 } }]);
   });
 
-  for (const epoch of ["r", "0"]) it(`a room that was unavailable at its join is not replayed after a reconnect in epoch ${epoch}, and its gap is told`, () => {
+  for (const epoch of ["r", "0"]) it(`a room that was unavailable when joined reports a gap instead of replaying after a reconnect in epoch ${epoch}`, () => {
     const script = scripted();
     const first = script.connect();
     void outcomeOf(script.machine.join("a"));
-    script.said(first, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "0", offset: 0 });
+    script.receive(first, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "0", offset: 0 });
     script.closed(first, 1006);
     script.at(script.machine.deadline());
     const { link } = script.located();
     script.welcome(link, { epoch: "e", offset: 0, recovered: true });
     const [{ id, rooms }] = script.written();
     assert.deepEqual(rooms, [{ room: "a" }]);
-    script.said(link, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch, offset: 0 }] });
-    assert.deepEqual(script.done("tell"), [["tell", "gap", { stream: "room:a" }]]);
+    script.receive(link, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch, offset: 0 }] });
+    assert.deepEqual(script.actions("emit"), [["emit", "gap", { stream: "room:a" }]]);
   });
 
-  it("a call whose connection is lost must not be repeated", async () => {
+  it("a call is not retried after its connection is lost", async () => {
     const script = scripted();
     const link = script.connect();
-    const call = outcomeOf(script.machine.request({ type: "call", method: "pay", body: 1 }, { repeatable: false }));
+    const call = outcomeOf(script.machine.request({ type: "call", method: "pay", body: 1 }, { retryable: false }));
     script.closed(link, 1006);
     const { code, retry, definite } = (await call).error;
     assert.deepEqual([code, retry, definite], ["unknown", false, false]);
   });
 
-  it("a room that the client loses is reported and not joined again", () => {
+  it("losing access to a room is reported, and the room is not rejoined", () => {
     const script = scripted();
     const link = script.connect();
     void outcomeOf(script.machine.join("a"));
-    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
-    script.done("tell");
-    script.said(link, { type: "error", code: "not_allowed", message: "no", retry: false, room: "a" });
-    assert.deepEqual(script.done("tell").map(([, name, { room, error }]) => [name, room, error.code]), [
+    script.receive(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
+    script.actions("emit");
+    script.receive(link, { type: "error", code: "not_allowed", message: "no", retry: false, room: "a" });
+    assert.deepEqual(script.actions("emit").map(([, name, { room, error }]) => [name, room, error.code]), [
       ["not_rejoined", "a", "not_allowed"],
     ]);
     script.closed(link, 1006);
@@ -415,76 +415,79 @@ describe("messages", () => {
     const script = scripted();
     const link = script.connect();
     void outcomeOf(script.machine.join("a"));
-    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
-    void send(script, "mine", { to: { room: "a" }, unechoedIn: "a" });
+    script.receive(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
+    void send(script, "mine", { to: { room: "a" }, noEchoRoom: "a" });
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     const next = script.located().link;
     script.welcome(next, { epoch: "e", offset: 0, recovered: true });
     const { id } = script.written().find(({ type }) => type === "join");
-    script.said(next, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch: "r", offset: 0 }] });
-    // Another user may use the same id.
+    script.receive(next, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch: "r", offset: 0 }] });
+    // Another user may use the same message ID.
     const inRoom = { stream: "room:a", epoch: "r", id: "mine" };
     script.message(next, 1, { ...inRoom, from: "alice" });
     script.message(next, 2, { ...inRoom, from: "bob" });
-    const items = script.done("message").map(([, item]) => item);
+    const items = script.actions("message").map(([, item]) => item);
     assert.deepEqual(items.map(({ message }) => message.from), ["bob"]);
-    items.forEach(script.machine.taken);
-    assert.deepEqual(script.machine.roomHanded("a"), { epoch: "r", offset: 2 });
+    items.forEach(script.machine.onConsumed);
+    assert.deepEqual(script.machine.roomPosition("a"), { epoch: "r", offset: 2 });
   });
 
-  it("the same sender and id in another stream is another message, also after echo: false", () => {
+  it("deduplication and echo suppression are scoped to a stream", () => {
     const script = scripted();
     const link = script.connect();
     for (const room of ["a", "b", "c"]) {
       void outcomeOf(script.machine.join(room));
-      script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
+      script.receive(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
     }
-    void send(script, "m", { to: { room: "a" }, unechoedIn: "a" });
-    script.done();
+    void send(script, "m", { to: { room: "a" }, noEchoRoom: "a" });
+    script.actions();
     for (const offset of [1, 2]) {
       for (const stream of ["room:a", "room:b", "room:c", "inbox", "everyone"]) {
         script.message(link, offset, { stream, from: "alice", id: "m" });
       }
     }
-    const streams = script.done("message").map(([, item]) => item.message.stream);
+    const streams = script.actions("message").map(([, item]) => item.message.stream);
     assert.deepEqual(streams, ["room:b", "room:c", "inbox", "everyone"]);
   });
 
-  it("a room that the client has left brings no more messages", () => {
+  it("no messages are delivered from a room after leaving it", () => {
     const script = scripted();
     const link = script.connect();
     void outcomeOf(script.machine.join("a"));
-    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
+    script.receive(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
     script.message(link, 1, { stream: "room:a", epoch: "r" });
-    const [[, item]] = script.done("message");
+    const [[, item]] = script.actions("message");
     void outcomeOf(script.machine.leave("a"));
     assert.equal(item.dropped, true);
     script.message(link, 2, { stream: "room:a", epoch: "r" });
-    assert.deepEqual(script.done("message"), []);
+    assert.deepEqual(script.actions("message"), []);
   });
 });
 
 describe("liveness", () => {
-  it("the client pings after a silence, and reconnects if there is no answer", () => {
+  it("the client pings when idle and reconnects if there is no response", () => {
     const script = scripted();
     const link = script.connect();
     assert.deepEqual(script.at(24_999).frames(), []);
     assert.deepEqual(script.at(25_000).frames(), [{ type: "ping" }]);
     script.now = 30_000;
-    script.said(link, { type: "pong" });
+    script.receive(link, { type: "pong" });
     script.at(54_999);
     assert.deepEqual(script.at(55_000).frames(), [{ type: "ping" }]);
-    assert.deepEqual(script.at(64_999).done("close"), []);
-    assert.deepEqual(script.at(65_000).done("close"), [["close", link, true]]);
+    assert.deepEqual(script.at(64_999).actions("close"), []);
+    assert.deepEqual(script.at(65_000).actions("close"), [["close", link, true]]);
     assert.ok(script.machine.deadline() < Infinity);
   });
 
-  /** Lets time pass in silence until the client gives up, and returns how long that took. */
-  function silence(script) {
+  /**
+   * Advances the clock without any traffic until the client drops the connection. Returns the
+   * elapsed time.
+   */
+  function timeToDisconnect(script) {
     const start = script.now;
     while (script.machine.connections.current()) script.at(script.machine.deadline());
-    script.done();
+    script.actions();
     return script.now - start;
   }
 
@@ -500,8 +503,8 @@ describe("liveness", () => {
         const link = script.connect();
         void outcomeOf(script.machine.request(request, { id: "r" }));
         assert.deepEqual(script.frames().map(({ type }) => type), ["ping", request.type]);
-        for (const frame of frames) script.said(link, frame);
-        return silence(script);
+        for (const frame of frames) script.receive(link, frame);
+        return timeToDisconnect(script);
       };
       assert.equal(silenceAfter(), 35_000);
       assert.equal(silenceAfter({ type: "pong" }), allowedMs);
@@ -509,15 +512,15 @@ describe("liveness", () => {
     });
   }
 
-  it("each timeout in a row doubles the tolerated silence, until a ping gets through", () => {
+  it("each consecutive timeout doubles the allowed silence until a ping succeeds", () => {
     const script = scripted();
     const reconnect = () => script.at(script.machine.deadline()).connect();
-    const silences = Array.from({ length: 6 }, () => reconnect() && silence(script) / 35_000);
+    const silences = Array.from({ length: 6 }, () => reconnect() && timeToDisconnect(script) / 35_000);
     assert.deepEqual(silences, [1, 2, 4, 8, 16, 16]);
     const link = reconnect();
     assert.deepEqual(script.at(script.now + 5_000).frames(), [{ type: "ping" }]);
-    script.said(link, { type: "pong" });
-    assert.equal(silence(script), 35_000);
+    script.receive(link, { type: "pong" });
+    assert.equal(timeToDisconnect(script), 35_000);
   });
 
   it("a client that reads a backlog pings every 5 s, so that the node keeps the connection", () => {
@@ -532,27 +535,27 @@ describe("liveness", () => {
   });
 
   for (const [silent, other] of [["n1:1", "n2:2"], ["n2:2", "n1:1"]]) {
-    it(`the client asks ${other} first when it has left the silent ${silent}`, () => {
+    it(`the client tries ${other} first after abandoning the unresponsive ${silent}`, () => {
       const script = scripted({ url: ["ws://n1:1", "ws://n2:2"] }).at(0);
-      const [[, link]] = script.done("locate");
+      const [[, link]] = script.actions("locate");
       script.machine.connections.located(link, `ws://${silent}/ws`);
       script.welcome(link);
       script.at(25_000).at(35_000).at(36_000);
-      assert.deepEqual(script.done("locate").map(([, trial]) => trial.host), [other]);
+      assert.deepEqual(script.actions("locate").map(([, attempt]) => attempt.host), [other]);
     });
   }
 
-  it("when the network is back, the client pings at once and retries soon", () => {
+  it("when the network returns, the client pings immediately and shortens its backoff", () => {
     const script = scripted();
     const link = script.connect();
     script.machine.connections.wake();
     assert.deepEqual(script.at(0).frames(), [{ type: "ping" }]);
     script.closed(link, 1006);
-    for (let tries = 0; tries < 6; tries += 1) {
+    for (let attempts = 0; attempts < 6; attempts += 1) {
       script.at(script.machine.deadline());
-      const [[, trial]] = script.done("locate");
-      script.machine.connections.located(trial);
-      script.closed(trial, 1006);
+      const [[, attempt]] = script.actions("locate");
+      script.machine.connections.located(attempt);
+      script.closed(attempt, 1006);
     }
     assert.ok(script.machine.deadline() - script.now > 10_000);
     script.machine.connections.wake();
@@ -562,17 +565,17 @@ describe("liveness", () => {
 
 describe("a client that is logged in as another user", () => {
   for (const [who, user, position] of [["an anonymous client", "~anon-a", {}], ["a user", "a", { epoch: "e", offset: 0 }]]) {
-    it(`repeats no message of ${who} as another user`, async () => {
+    it(`does not retry messages from ${who} as another user`, async () => {
       const script = scripted({ user: undefined, token: "t", resume: { epoch: "e", offset: 0 } }).at(0);
       const { link } = script.located();
       script.welcome(link, { user, ...position });
       const sent = send(script, "m1");
       script.closed(link, 4401);
-      script.done();
+      script.actions();
       script.at(script.machine.deadline());
       script.welcome(script.located().link, { user: "b" });
-      const done = script.done();
-      assert.ok(!done.some(([what]) => what === "write"));
+      const done = script.actions();
+      assert.ok(!done.some(([kind]) => kind === "write"));
       assert.equal(done.some(([, event]) => event === "closed"), "epoch" in position);
       assert.equal((await sent).error.code, "unknown");
     });

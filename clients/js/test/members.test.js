@@ -1,4 +1,4 @@
-// Conversations and messages that change, in a cluster of three real nodes.
+// Tests conversations and message changes against a real three-node cluster.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, it } from "node:test";
@@ -15,7 +15,7 @@ let cluster;
 const opened = [];
 let rooms = 0;
 
-/** Connects a client that records its frames, and builds the texts of messages from its events. */
+/** Connects a client that records its frames and reconstructs each message's text from events. */
 async function connected(user, options = {}) {
   const client = listen({ url: cluster.running.map(({ url }) => url), user, ...options });
   const [frames, texts] = [[], new Map()];
@@ -28,7 +28,7 @@ async function connected(user, options = {}) {
   return Object.assign(client, { frames, texts });
 }
 
-/** Returns the live list of a client, once it is loaded. */
+/** Returns a client's live room list once it has loaded. */
 async function listOf(client) {
   const list = conversations(client);
   opened.push(list);
@@ -36,22 +36,22 @@ async function listOf(client) {
   return list;
 }
 
-async function change(room, members) {
+async function updateMembers(room, members) {
   const request = { method: "PATCH", body: JSON.stringify(members), headers: { "content-type": "application/json" } };
-  const answer = await cluster.running[0].admin(`/v1/rooms/${room}/members`, request);
-  assert.equal(answer.error, undefined);
+  const response = await cluster.running[0].admin(`/v1/rooms/${room}/members`, request);
+  assert.equal(response.error, undefined);
 }
 
-/** Creates a room with two new users as members, which are connected. */
+/** Creates a room with two new members and connects both. */
 async function conversation() {
   const room = `chat-${(rooms += 1)}`;
   const users = [`ann-${rooms}`, `ben-${rooms}`];
-  await change(room, { add: users });
+  await updateMembers(room, { add: users });
   const [ann, ben] = await Promise.all(users.map((user) => connected(user)));
   return { room, to: { room }, stream: `room:${room}`, ann, ben };
 }
 
-/** Waits until a function returns this value. */
+/** Waits until `actual()` deep-equals `expected`. */
 async function becomes(actual, expected) {
   await until("the value", () => isDeepStrictEqual(actual(), expected)).catch(() => assert.deepEqual(actual(), expected));
 }
@@ -60,20 +60,23 @@ const shown = (chat) => () => chat.snapshot().messages.map(({ body, state }) => 
 const counts = (list) => () => list.snapshot().rooms.map(({ room, unread, last }) => [room, unread, last?.body]);
 const positionOf = ({ epoch, offset }) => ({ epoch, offset });
 
-/** Returns a WebSocket class whose connections can be broken and kept from coming back. */
-function breakable() {
-  const line = { isUp: true, sockets: [] };
-  line.WebSocket = class extends WebSocket {
+/**
+ * Returns a simulated network link. After `cut`, its sockets are dropped and reconnects fail until
+ * `isUp` is set again.
+ */
+function breakableLink() {
+  const link = { isUp: true, sockets: [] };
+  link.WebSocket = class extends WebSocket {
     constructor(url, protocols) {
-      super(line.isUp ? url : "ws://127.0.0.1:1/", protocols);
-      line.sockets.push(this);
+      super(link.isUp ? url : "ws://127.0.0.1:1/", protocols);
+      link.sockets.push(this);
     }
   };
-  line.cut = () => {
-    line.isUp = false;
-    for (const socket of line.sockets.splice(0)) socket.terminate();
+  link.cut = () => {
+    link.isUp = false;
+    for (const socket of link.sockets.splice(0)) socket.terminate();
   };
-  return line;
+  return link;
 }
 
 describe("conversations in a cluster", { skip: withoutCluster }, () => {
@@ -83,7 +86,7 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
   afterEach(() => Promise.all(opened.splice(0).map((it) => it.close())));
   after(() => cluster?.stop());
 
-  it("every page of history has a top, and shows its messages as they are there", async () => {
+  it("every history page has a top and shows its messages as of that position", async () => {
     const { to, stream, ann, ben } = await conversation();
     assert.ok((await ben.history(stream)).top.epoch);
     for (const id of ["a", "b"]) await ann.send(to, id, { id });
@@ -104,11 +107,11 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     assert.deepEqual([later.top, latest.top, older.top], [end, end, end]);
   });
 
-  it("the last message in a list is as it is at the top, also if it is deleted", async () => {
+  it("a list shows the last message as of its top, even if the message is deleted", async () => {
     const { to, stream, ann, ben } = await conversation();
     const row = async () => {
       const [{ unread, last, top }] = (await ben.rooms()).rooms;
-      // The top of a list may be later: changes of members have offsets, too.
+      // The list's top may be later, because membership changes also consume offsets.
       const { top: end } = await ben.history(stream);
       assert.ok(top.epoch === end.epoch && top.offset >= end.offset);
       return [unread, last.id, last.body, last.state];
@@ -121,7 +124,7 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     assert.deepEqual(await row(), [1, "m", null, "deleted"]);
   });
 
-  it("a join since a position replays what a member has had live", async () => {
+  it("joining with `since` replays messages that a member already received live", async () => {
     const { room, to, stream, ann, ben } = await conversation();
     const { top: since } = await ben.history(stream);
     const frames = () => ben.frames.filter(({ type }) => type === "message").map(({ body }) => body);
@@ -132,7 +135,7 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     await becomes(frames, [0, 1, 2, 0, 1, 2, 3]);
   });
 
-  it("a growing message is completed or stopped, and then takes no more text", async () => {
+  it("an open message accepts no more text once it is completed or canceled", async () => {
     const { room, to, ann, ben } = await conversation();
     const list = await listOf(ben);
     const chat = list.open(room);
@@ -147,50 +150,53 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     await assert.rejects(ben.edit(to, "done", "not his"), { code: "not_found" });
   });
 
-  it("the live lists follow counts, reads, older pages and the membership", async () => {
+  it("the live lists track unread counts, read positions, older pages and membership", async () => {
     const { room, to, ann, ben } = await conversation();
-    const [hers, his] = [await listOf(ann), await listOf(ben)];
+    const [annList, benList] = [await listOf(ann), await listOf(ben)];
     for (const number of numbers(5)) await ann.send(to, number, { id: `m${number}` });
     await ann.delete(to, "m3");
-    await becomes(counts(his), [[room, 4, 4]]);
-    await becomes(counts(hers), [[room, 0, 4]]);
+    await becomes(counts(benList), [[room, 4, 4]]);
+    await becomes(counts(annList), [[room, 0, 4]]);
 
-    const [sent, chat] = [hers.open(room), his.open(room, { pageSize: 3 })];
+    const [sent, chat] = [annList.open(room), benList.open(room, { pageSize: 3 })];
     await becomes(shown(chat), [2, [null, "deleted"], 4]);
     chat.markRead(chat.snapshot().messages[0]);
-    await becomes(counts(his), [[room, 1, 4]]);
+    await becomes(counts(benList), [[room, 1, 4]]);
     await becomes(() => sent.snapshot().messages.map((message) => readersOf(sent.snapshot(), message).length), [1, 1, 1, 0, 0]);
     chat.loadOlder();
     await becomes(shown(chat), [0, 1, 2, [null, "deleted"], 4]);
     assert.equal(chat.snapshot().hasOlder, false);
 
-    await change(room, { remove: [ben.user] });
-    await becomes(() => [counts(his)(), chat.snapshot().status, sent.snapshot().memberCount], [[], "absent", 1]);
-    await change(room, { add: [ben.user] });
+    await updateMembers(room, { remove: [ben.user] });
+    await becomes(() => [counts(benList)(), chat.snapshot().status, sent.snapshot().memberCount], [[], "absent", 1]);
+    await updateMembers(room, { add: [ben.user] });
     await ann.send(to, 5);
-    await becomes(counts(his), [[room, 1, 5]]);
+    await becomes(counts(benList), [[room, 1, 5]]);
     await becomes(() => shown(chat)().at(-1), 5);
   });
 
-  /** Changes old messages and sends new ones while a member has no connection, and completes the texts afterwards. */
-  async function missSome() {
+  /**
+   * Edits old messages and sends new ones while a member is disconnected, then completes the open
+   * messages after it reconnects.
+   */
+  async function changeWhileOffline() {
     const { room, to, stream, ann, ben: other } = await conversation();
-    const line = breakable();
-    const ben = await connected(other.user, { WebSocket: line.WebSocket, backoffMaxMs: 200 });
+    const link = breakableLink();
+    const ben = await connected(other.user, { WebSocket: link.WebSocket, backoffMaxMs: 200 });
     const list = await listOf(ben);
     const chat = list.open(room);
     await ann.send(to, "old", { id: "old" });
     await ann.send(to, "a", { id: "text", open: true });
     await becomes(shown(chat), ["old", ["a", "open"]]);
 
-    line.cut();
+    link.cut();
     await becomes(() => chat.snapshot().status, "stale");
     await ann.edit(to, "old", "new");
     await ann.append(to, "text", "b");
     await ann.send(to, "missed", { id: "missed" });
     await ann.send(to, "x", { id: "later", open: true });
     await ann.append(to, "later", "y");
-    line.isUp = true;
+    link.isUp = true;
     await until("ben is back", () => ben.state === "connected");
     await ann.append(to, "text", "c", { done: true });
     await ann.append(to, "later", "z", { done: true });
@@ -198,31 +204,31 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     return { room, stream, ben, list };
   }
 
-  it("after a break the live lists are right, and a member has got each message once", async () => {
-    const { room, stream, ben, list } = await missSome();
+  it("after a reconnect, the live lists are correct and each message was delivered once", async () => {
+    const { room, stream, ben, list } = await changeWhileOffline();
     await becomes(counts(list), [[room, 4, "xyz"]]);
     await becomes(() => bodies(ben, stream).length, 4);
-    assert.deepEqual(ben.heard.events.filter(([name]) => name === "gap"), []);
+    assert.deepEqual(ben.recorded.events.filter(([name]) => name === "gap"), []);
   });
 
-  it("after a break a member gets the changes of older messages as events", async () => {
-    const { ben } = await missSome();
+  it("after a reconnect, a member receives changes to older messages as events", async () => {
+    const { ben } = await changeWhileOffline();
     await becomes(() => ben.texts.get("later"), "xyz");
     assert.deepEqual([...ben.texts.values()], ["new", "abc", "missed", "xyz"]);
   });
 
-  it("a member that joins during a break gets the messages and changes that it has missed", async () => {
+  it("a member that joins while disconnected receives the messages and changes it missed", async () => {
     const { room, to, stream, ann, ben: other } = await conversation();
-    const line = breakable();
-    const ben = await connected(other.user, { WebSocket: line.WebSocket, backoffMaxMs: 200 });
+    const link = breakableLink();
+    const ben = await connected(other.user, { WebSocket: link.WebSocket, backoffMaxMs: 200 });
     await ann.send(to, "old", { id: "old" });
     await becomes(() => bodies(ben, stream), ["old"]);
-    line.cut();
+    link.cut();
     await until("ben is away", () => ben.state === "connecting");
     await ann.edit(to, "old", "new");
     await ann.send(to, "missed");
     const joined = ben.join(room);
-    line.isUp = true;
+    link.isUp = true;
     await within("the join", joined);
     await ann.send(to, "live");
     await becomes(() => [...ben.texts.values()], ["new", "missed", "live"]);
@@ -230,18 +236,18 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
   });
 
   for (const victim of ["the room's owner", "the reader's node"]) {
-    it(`an answer is whole when ${victim} is killed in its middle`, async () => {
+    it(`a streaming response is complete when ${victim} is killed partway through`, async () => {
       await cluster.settled();
       const [writer, reader, third] = cluster.running;
       // Rooms and users with the same name have the same owner.
       const room = await cluster.userOf(third, `answer-${(rooms += 1)}`);
       const users = [await cluster.userOf(writer, room), await cluster.userOf(reader, room)];
-      await change(room, { add: users });
+      await updateMembers(room, { add: users });
       const [ann, ben] = await Promise.all(users.map((user) => connected(user)));
       const list = await listOf(ben);
       const chat = list.open(room);
       const words = numbers(60).map((number) => `${number} `);
-      const whole = words.join("");
+      const fullText = words.join("");
       const seen = [];
       chat.subscribe(({ messages }) => seen.push(...messages.map(({ body }) => body)));
 
@@ -251,10 +257,10 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
         if (number === 30) await (victim === "the room's owner" ? third : reader).kill();
         await within(`word ${number}`, receipt);
       }
-      await becomes(shown(chat), [whole]);
-      await becomes(counts(list), [[room, 1, whole]]);
-      await becomes(() => ben.texts.get("m"), whole);
-      assert.deepEqual(seen.filter((text) => !whole.startsWith(text)), []);
+      await becomes(shown(chat), [fullText]);
+      await becomes(counts(list), [[room, 1, fullText]]);
+      await becomes(() => ben.texts.get("m"), fullText);
+      assert.deepEqual(seen.filter((text) => !fullText.startsWith(text)), []);
       await cluster.join();
     });
   }

@@ -1,35 +1,35 @@
-// The client and its live lists against a model of the cluster, in random histories. `RINGPOST_SIM_RUNS` sets their
-// number, and `RINGPOST_SIM_SEED` repeats one.
+// Randomized simulation of the client and its live lists against a model of the cluster.
+// `RINGPOST_SIM_RUNS` sets the number of runs, and `RINGPOST_SIM_SEED` reproduces a single run.
 
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
-import { refusal } from "../src/errors.js";
-import { changed } from "../src/live/entries.js";
+import { errorFromWire } from "../src/errors.js";
+import { applyChange } from "../src/live/entries.js";
 import { createModel } from "../src/live/model.js";
 import { VERIFY_MS } from "../src/live/view.js";
 import { createMachine } from "../src/machine.js";
 import { settingsOf } from "../src/options.js";
 import { take } from "../src/wire.js";
-import { answer, randomOf, Room, shown } from "./support/model_node.js";
+import { handleRequest, Room, seededRandom, shown } from "./support/model_node.js";
 
 const { RINGPOST_SIM_RUNS = 200, RINGPOST_SIM_SEED } = process.env;
 const SEEDS = RINGPOST_SIM_SEED ? [Number(RINGPOST_SIM_SEED)] : Array.from({ length: RINGPOST_SIM_RUNS }, (_, index) => index + 1);
 const USERS = ["alice", "bob", "carol"];
 
-/** The cluster, the network and the clock. `session` is the code under test. */
+/** The simulated cluster, network and clock. `session` is the code under test. */
 class World {
   now = 0;
-  /** Requests that the cluster has not answered, and replies on their way. */
+  /** Requests that the cluster has yet to handle, and replies in flight to the client. */
   requests = [];
   replies = [];
   isConnected = false;
-  isCalm = false;
-  /** Returns whether the user's read position in a room may move. */
+  faultsDisabled = false;
+  /** Returns whether the user's read position in a room is allowed to advance. */
   mayRead = () => true;
 
   constructor(seed) {
-    this.random = randomOf(seed);
+    this.random = seededRandom(seed);
     let ticks = 0;
     this.rooms = ["a", "b", "c", "d"].map((name) => new Room(name, "alice", () => (ticks += 1)));
     this.pageMax = this.pick([2, 3, 1000, 1000]);
@@ -37,11 +37,11 @@ class World {
     for (let step = 0; step < 30; step += 1) this.write();
   }
 
-  chance = (share) => this.random() < share;
+  chance = (probability) => this.random() < probability;
   pick = (items) => items[Math.floor(this.random() * items.length)];
   takeAny = (items) => items.splice(Math.floor(this.random() * items.length), 1)[0];
 
-  /** Somebody sends, changes, reacts to or reads a message. */
+  /** Has a random user send, change, react to or read a message. */
   write() {
     const room = this.pick(this.rooms);
     const message = this.pick(room.stored.slice(this.chance(0.7) ? -2 : 0));
@@ -64,30 +64,30 @@ class World {
     this.isConnected = false;
   }
 
-  /** Moves one frame, request or reply on, or lets time pass. */
+  /** Delivers one frame, request or reply, or advances the clock. */
   transport() {
     if (!this.isConnected) return void (this.chance(0.1) && this.connect());
     const room = this.pick(this.rooms);
-    const isDown = () => !this.isCalm && this.chance(0.03);
-    const what = this.random();
-    if (what < 0.5 && room.live.length) this.session.hear(room.live.shift());
-    else if (what < 0.7 && this.requests.length) this.replies.push(...[answer(this.rooms, this.takeAny(this.requests), { ...this, isDown }) ?? []].flat());
-    else if (what < 0.9 && this.replies.length) this.session.reply(this.takeAny(this.replies));
+    const isDown = () => !this.faultsDisabled && this.chance(0.03);
+    const roll = this.random();
+    if (roll < 0.5 && room.live.length) this.session.onFrame(room.live.shift());
+    else if (roll < 0.7 && this.requests.length) this.replies.push(...[handleRequest(this.rooms, this.takeAny(this.requests), { ...this, isDown }) ?? []].flat());
+    else if (roll < 0.9 && this.replies.length) this.session.reply(this.takeAny(this.replies));
     else this.now += 40;
     this.session.tick();
   }
 
-  /** Runs without faults until nothing is on its way, and nothing is due within `waitMs`. */
+  /** Runs without faults until nothing is in flight and no timer is due within `waitMs`. */
   settle(waitMs) {
-    this.isCalm = true;
+    this.faultsDisabled = true;
     for (let steps = 0; ; steps += 1) {
-      assert.ok(steps < 100_000, "the requests do not end");
+      assert.ok(steps < 100_000, "the client never stops sending requests");
       this.transport();
       if (!this.isConnected || this.requests.length || this.replies.length || this.rooms.some(({ live }) => live.length)) continue;
       if (this.session.deadline() > this.now + waitMs) break;
       this.now = Math.max(this.now, this.session.deadline());
     }
-    this.isCalm = false;
+    this.faultsDisabled = false;
   }
 }
 
@@ -101,8 +101,8 @@ function forEachSeed(run) {
   }
 }
 
-/** Connects the live lists to the world. */
-function listsIn(world) {
+/** Creates the live lists and attaches them to `world`. */
+function attachLists(world) {
   const waiting = new Map();
   let ids = 0;
   const model = createModel({
@@ -117,11 +117,12 @@ function listsIn(world) {
   });
   world.session = {
     ...model,
-    reply: (reply) => take(waiting, reply.id).done(reply.error && refusal(reply.error), reply.online ?? reply),
+    reply: (reply) => take(waiting, reply.id).done(reply.error && errorFromWire(reply.error), reply.online ?? reply),
     online() {
-      // The client does not retry for the outbox: a send without a receipt has an unknown outcome.
+      // The client does not retry the outbox's sends, so a send without a receipt fails with an
+      // unknown outcome.
       for (const [id, { request }] of waiting) {
-        if (request.type === "send") take(waiting, id).done(refusal({ retry: true }));
+        if (request.type === "send") take(waiting, id).done(errorFromWire({ retry: true }));
       }
       model.online();
     },
@@ -129,7 +130,10 @@ function listsIn(world) {
   return model;
 }
 
-/** Checks the counts and the read positions, which must be right without the late comparison with the node. */
+/**
+ * Checks unread counts and read positions, which must be correct even before the delayed
+ * verification against the node.
+ */
 function assertCounts(world, model, chats) {
   const counts = ({ unread, mentions, data, prefs }) => ({ unread, mentions, data, prefs });
   for (const room of world.rooms.filter(({ members, isAmbiguous }) => members.has("alice") && !isAmbiguous)) {
@@ -164,18 +168,18 @@ function assertAgree(world, model, chats) {
   }
 }
 
-it("the live lists never show a wrong text, and agree with the cluster when it is quiet", () => {
+it("the live lists never show incorrect text and converge with the cluster once it is idle", () => {
   forEachSeed((world) => {
-    const model = listsIn(world);
+    const model = attachLists(world);
     const chats = new Map();
     const hasFaults = world.chance(0.7);
-    /** The ids of the messages that the user has written, by room, and the number of jumps without an outcome. */
+    /** IDs of the messages that the user has sent, by room. */
     const written = new Map(world.rooms.map((room) => [room, []]));
-    let jumps = 0;
+    let pendingJumps = 0;
     function jump(chat, to) {
-      jumps += 1;
+      pendingJumps += 1;
       chat.jumpTo(to, (isShown) => {
-        jumps -= 1;
+        pendingJumps -= 1;
         assert.ok(!isShown || (to ? chat.timeline.get(to) : !chat.timeline.hasNewer));
       });
     }
@@ -183,7 +187,7 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
       const room = world.pick(world.rooms);
       const chat = chats.get(room);
       if (world.chance(0.2)) world.write();
-      if (world.chance(0.02)) room.fold();
+      if (world.chance(0.02)) room.coalesce();
       if (!chat && world.chance(0.05)) chats.set(room, model.open(room.name, { pageSize: 3, messagesMax: 8 }));
       else if (chat && world.chance(0.03)) world.pick([() => chat.timeline.loadOlder(), () => chat.timeline.loadNewer(), () => chat.markRead()])();
       else if (chat && world.chance(0.01)) jump(chat, world.pick([world.pick(room.stored)?.now, { from: "nobody", id: "x" }, undefined]));
@@ -196,23 +200,23 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
       if (hasFaults && world.chance(0.02)) {
         const user = world.pick(USERS);
         const add = () => room.add(user, world.chance(0.5));
-        const members = [() => room.remove(user), () => room.changeRights("alice"), add, add];
-        world.pick([() => world.disconnect(), () => room.failOver(), () => room.lose(), ...members])();
+        const members = [() => room.remove(user), () => room.togglePermissions("alice"), add, add];
+        world.pick([() => world.disconnect(), () => room.failOver(), () => room.dropLive(), ...members])();
       }
       world.transport();
       for (const room of world.rooms) {
         const messages = chats.get(room)?.snapshot().messages ?? [];
         assert.equal(new Set(messages.map(({ id }) => id)).size, messages.length, "a message is shown twice");
         const last = model.snapshot().rooms.find((shown) => shown.room === room.name)?.last;
-        for (const message of [...messages, last]) assert.ok(!message?.offset || room.bodies.get(message.id).has(message.body), `a wrong text: ${message?.body}`);
+        for (const message of [...messages, last]) assert.ok(!message?.offset || room.bodies.get(message.id).has(message.body), `incorrect text: ${message?.body}`);
       }
       if (step % 100) continue;
       world.settle(5_000);
       assertCounts(world, model, chats);
-      assert.equal(jumps, 0);
+      assert.equal(pendingJumps, 0);
       world.settle(VERIFY_MS);
       assertAgree(world, model, chats);
-      // What the user has written is in its room, once and in order, unless it has failed.
+      // Every message that the user sent is stored exactly once and in order, unless it failed.
       for (const [room, ids] of written) {
         const failed = model.outbox.to(room.name).filter(({ state }) => state === "failed").map(({ id }) => id);
         const stored = room.stored.map(({ now }) => now.id).filter((id) => ids.includes(id) && !failed.includes(id));
@@ -223,23 +227,23 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
   });
 });
 
-it("an append adds parts, extends the text of the last one, and leaves the message before it as it was", () => {
+it("an append adds parts and extends the last part's text without mutating the original", () => {
   const before = { body: [{ type: "text", text: "a" }] };
-  const grown = changed(changed(before, { text: "b" }), { parts: [{ type: "tool" }, { text: "c", type: "text" }], text: "d" });
+  const grown = applyChange(applyChange(before, { text: "b" }), { parts: [{ type: "tool" }, { text: "c", type: "text" }], text: "d" });
   assert.deepEqual(grown.body, [{ type: "text", text: "ab" }, { type: "tool" }, { text: "cd", type: "text" }]);
-  assert.deepEqual(changed({ body: [] }, { text: "" }).body, []);
+  assert.deepEqual(applyChange({ body: [] }, { text: "" }).body, []);
   assert.deepEqual(before.body, [{ type: "text", text: "a" }]);
-  assert.equal(changed({ body: "a", truncated: true }, { text: "z" }).body, "a");
+  assert.equal(applyChange({ body: "a", truncated: true }, { text: "z" }).body, "a");
 });
 
-it("a message and a read in a quiet cluster cost the live lists no request", () => {
+it("new messages and reads in a healthy cluster trigger no requests", () => {
   const world = new World(1);
-  const model = listsIn(world);
+  const model = attachLists(world);
   const [room] = world.rooms;
   for (const message of room.stored) room.change(message, "finish");
   const chats = new Map([[room, model.open(room.name)]]);
   world.settle(5_000);
-  // Before the first message that it sees, a chat cannot know what its members have not read.
+  // A chat cannot know what its members have left unread until it has seen one live message.
   room.send("bot");
   for (const user of USERS) room.read(user, room.stored.at(-1).now);
   world.settle(5_000);
@@ -250,26 +254,26 @@ it("a message and a read in a quiet cluster cost the live lists no request", () 
   room.change(room.stored.at(-1), "finish");
   room.send("bob");
   room.send("alice");
-  for (const frame of room.live.splice(0)) model.hear(frame);
+  for (const frame of room.live.splice(0)) model.onFrame(frame);
   assertAgree(world, model, chats);
   assert.ok(model.deadline() >= world.now + VERIFY_MS / 2 && model.deadline() <= world.now + VERIFY_MS);
-  // A page draws only what is a new object.
+  // UIs re-render on identity changes, so unchanged objects must be reused.
   const after = chats.get(room).snapshot();
   assert.equal(after, chats.get(room).snapshot());
   assert.equal(after.messages.length, before.messages.length + 3);
   assert.ok(before.messages.every((message, index) => message === after.messages[index]));
 });
 
-it("the members of a room do not compare their lists at the same time, however many messages come", () => {
+it("room members spread out their list verification, however many messages arrive", () => {
   const seconds = new Map();
   for (let seed = 1; seed <= 200; seed += 1) {
     const world = new World(seed);
-    const model = listsIn(world);
+    const model = attachLists(world);
     const [room] = world.rooms;
     model.open(room.name);
     world.settle(5_000);
     for (let count = 0; count < 50; count += 1) room.send("bot");
-    for (const frame of room.live.splice(0)) model.hear(frame);
+    for (const frame of room.live.splice(0)) model.onFrame(frame);
     for (let second = 0; second <= VERIFY_MS / 1000; second += 1, world.now += 1000) {
       model.tick();
       for (const { type } of world.requests.splice(0)) seconds.set(`${type} ${second}`, (seconds.get(`${type} ${second}`) ?? 0) + 1);
@@ -279,8 +283,11 @@ it("the members of a room do not compare their lists at the same time, however m
   assert.ok(Math.max(...seconds.values()) <= 20, String([...seconds]));
 });
 
-/** Connects a client's machine to the world, and returns it. `told` gets the events of the program. */
-function clientIn(world, told) {
+/**
+ * Creates a client state machine and attaches it to `world`. `onEvent` receives the events that the
+ * application would see.
+ */
+function attachClient(world, onEvent) {
   let link;
   const items = [];
   const ignore = () => {};
@@ -289,25 +296,25 @@ function clientIn(world, told) {
     locate: (trial) => (link = trial),
     write: (_, text) => text.includes('"id"') && world.requests.push(JSON.parse(text)),
     message: (item) => items.push(item),
-    tell: told,
+    emit: onEvent,
   });
   const { connections } = machine;
-  const hear = (frame) => connections.text(link, JSON.stringify(frame));
+  const onFrame = (frame) => connections.text(link, JSON.stringify(frame));
   world.session = {
-    hear,
-    reply: hear,
+    onFrame,
+    reply: onFrame,
     deadline: machine.deadline,
     offline: () => connections.closed(link, 1006, ""),
     online() {
       world.now += 20;
       machine.tick();
-      hear({ type: "welcome", user: "alice", heartbeat_ms: 1e9 });
+      onFrame({ type: "welcome", user: "alice", heartbeat_ms: 1e9 });
     },
     tick() {
       machine.tick();
       for (const item of items.splice(0)) {
-        told(item.name, item.message);
-        machine.taken(item);
+        onEvent(item.name, item.message);
+        machine.onConsumed(item);
       }
     },
   };
@@ -315,34 +322,37 @@ function clientIn(world, told) {
 }
 
 /**
- * Runs a client through breaks and changes of owner, and compares its events with the rooms.
- * @param {World} world @param {{isRushed?: boolean, joins?: boolean}} how
- * - `isRushed`: writes and faults begin before the first list has come
- * - `joins`: the program joins and leaves a room
+ * Runs a client through disconnects and failovers, and checks its events against the rooms.
+ * @param {World} world
+ * @param {{isRushed?: boolean, joins?: boolean}} options
+ * - `isRushed`: start writes and faults before the first room list arrives
+ * - `joins`: have the application repeatedly join and leave a room
  */
 function followAsMember(world, { isRushed, joins }) {
-  const got = new Map(world.rooms.map(({ stream }) => [stream, new Map()]));
-  const machine = clientIn(world, (name, detail) => {
+  const received = new Map(world.rooms.map(({ stream }) => [stream, new Map()]));
+  const machine = attachClient(world, (name, detail) => {
     assert.notEqual(name, "gap");
-    const messages = got.get(detail.stream);
+    const messages = received.get(detail.stream);
     const id = detail.message?.id ?? detail.target ?? detail.id;
-    if (name === "message") assert.ok(!messages.has(id) && messages.set(id, shown(detail, "alice")), `${id} came twice`);
-    else if (messages?.has(id)) messages.set(id, changed(messages.get(id), detail, "alice"));
+    if (name === "message") assert.ok(!messages.has(id) && messages.set(id, shown(detail, "alice")), `${id} was delivered twice`);
+    else if (messages?.has(id)) messages.set(id, applyChange(messages.get(id), detail, "alice"));
     const room = world.rooms.find(({ stream }) => stream === detail.stream);
-    if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `a wrong text of ${id}`);
+    if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `incorrect text for ${id}`);
   });
-  // A client whose first connection ends before a list has shown a room can only begin at the read position there. So the
-  // user reads elsewhere only in rooms that have brought something, or if the first connection lasts that long.
+  // If the first connection ends before a room has been listed, the client can only start from that
+  // room's read position. The user's other devices therefore only read rooms that have already
+  // delivered a message, unless the first connection is kept up until all rooms are listed.
   const listed = new Set();
   const { reply } = world.session;
-  world.session.reply = (said) => {
-    if (said.type === "rooms") for (const { room } of said.rooms) listed.add(room);
-    reply(said);
+  world.session.reply = (frame) => {
+    if (frame.type === "rooms") for (const { room } of frame.rooms) listed.add(room);
+    reply(frame);
   };
   const awaitsList = isRushed && world.chance(0.5);
-  world.mayRead = (room) => !isRushed || awaitsList || got.get(room.stream).size > 0;
+  world.mayRead = (room) => !isRushed || awaitsList || received.get(room.stream).size > 0;
   const disconnect = () => (!awaitsList || listed.size === world.rooms.length) && world.disconnect();
-  // Nor can it catch up on a room that it has never seen, and that moves between the pages of its list.
+  // The client also cannot catch up on a room that it has never seen if the room moves between
+  // pages of the list, so use a single page.
   if (isRushed) Object.assign(world, { listMax: 1000 }).connect();
   else world.settle(5_000);
   const earlier = world.rooms.map(({ stored }) => stored.length);
@@ -350,26 +360,26 @@ function followAsMember(world, { isRushed, joins }) {
   for (let step = 1; step <= 1500; step += 1) {
     const room = world.pick(world.rooms);
     if (world.chance(isRushed && step < 30 ? 0.8 : 0.2)) world.write();
-    if (world.chance(0.02)) room.fold();
-    if (world.chance(0.03)) world.pick([disconnect, () => room.failOver(), () => room.changeRights("alice")])();
-    if (joins && step % 300 === 150) machine[machine.roomHanded("a") ? "leave" : "join"]("a").catch(() => {});
+    if (world.chance(0.02)) room.coalesce();
+    if (world.chance(0.03)) world.pick([disconnect, () => room.failOver(), () => room.togglePermissions("alice")])();
+    if (joins && step % 300 === 150) machine[machine.roomPosition("a") ? "leave" : "join"]("a").catch(() => {});
     world.transport();
     if (step % 300) continue;
     world.settle(5_000);
     world.rooms.forEach((room, index) => {
-      const [messages, all] = [[...got.get(room.stream).values()], room.visible()];
-      // Of the messages before its first connection it may get the unread ones.
+      const [messages, all] = [[...received.get(room.stream).values()], room.visible()];
+      // From before its first connection, the client may only receive unread messages.
       const first = Math.max(Math.min(all.length - messages.length, earlier[index]), earlier[index] - unread[index]);
       assert.deepEqual(messages, all.slice(first).map((message) => shown(message, "alice")));
     });
   }
 }
 
-it("a member gets each message once and in order, with all its changes, through breaks and changes of owner", () => {
+it("a member receives every message and change once and in order across disconnects and failovers", () => {
   forEachSeed((world) => followAsMember(world, {}));
 });
 
-it("a member misses nothing if its first list overtakes live messages, and no unread message if that never comes", () => {
+it("a member misses nothing if its first list overtakes live messages, and nothing unread if it never arrives", () => {
   forEachSeed((world) => followAsMember(world, { isRushed: true }));
 });
 

@@ -1,4 +1,4 @@
-// The outbox of the live lists with a real node, across lost connections and replaced clients.
+// Tests the live lists' outbox against a real node, across disconnects and client replacement.
 
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
@@ -29,7 +29,10 @@ describe("the outbox", { skip: withoutCluster }, () => {
   const stored = async (room) =>
     (await backend.getRoomMessages(room)).messages.map(({ body }) => body);
 
-  /** Opens a live chat. `network.intercept` can take a request before it is written. */
+  /**
+   * Opens a live chat. `network.intercept` sees each request first, and returns true to keep it
+   * from being written.
+   */
   async function open(test, room, { user = room, url = cluster.nodes[0].url } = {}) {
     await backend.addMember(room, user);
     const network = { intercept: () => false, sent: [], reactions: [] };
@@ -61,7 +64,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
     return true;
   };
 
-  it("retries no discarded message after a reconnect, while `client.send` retries its own", async (test) => {
+  it("does not retry a discarded message after a reconnect, while `client.send` still retries", async (test) => {
     const { client, chat, network } = await open(test, "tunnel");
     network.intercept = dropSends;
     const id = chat.send("discarded");
@@ -97,7 +100,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
     await becomes(() => stored("late"), [null]);
   });
 
-  it("keeps the order under overload, and sends nothing that is discarded during the pause", async (test) => {
+  it("preserves order under overload and skips messages discarded during the backoff", async (test) => {
     const { client, chat, network } = await open(test, "overload");
     let rejections = 2;
     network.intercept = (request) => dropSends(request) && rejections-- > 0 && overload(network, request.id, 300);
@@ -109,7 +112,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
     assert.deepEqual(network.sent, ["a", "c", "c", "d"]);
   });
 
-  it("passes from a client that has ended to the next one of the same user only", async (test) => {
+  it("is handed over from a closed client only to the same user's next client", async (test) => {
     const first = await open(test, "ended");
     first.network.intercept = dropSends;
     const [, second] = ["one", "discarded"].map((body) => first.chat.send(body));
@@ -124,9 +127,9 @@ describe("the outbox", { skip: withoutCluster }, () => {
     await becomes(next.shown, ["one", "two"]);
   });
 
-  it("keeps a message that is written while the client closes", async (test) => {
+  it("keeps a message that is sent while the client is closing", async (test) => {
     const first = await open(test, "closing");
-    // The client stays open until this has its reply.
+    // This pending request keeps the client open until its reply arrives.
     first.client.rooms();
     const closed = first.client.close();
     first.chat.send("last words");
@@ -134,7 +137,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
     await becomes((await open(test, "closing")).shown, ["last words"]);
   });
 
-  it("rolls back a reaction that nodes no longer recognize, also in the next client", async (test) => {
+  it("rolls back a reaction that is past the deduplication window, even in the next client", async (test) => {
     const first = await open(test, "window");
     const message = { from: "window", id: first.chat.send("hi") };
     await becomes(first.shown, ["hi"]);
@@ -152,7 +155,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
     assert.deepEqual(next.network.reactions, ["unsent"]);
   });
 
-  it("is emptied by the logout, also without IndexedDB", async (test) => {
+  it("is cleared on logout, even without IndexedDB", async (test) => {
     const pages = [await open(test, "logout"), await open(test, "logout", { user: "stays" })];
     for (const { client, list, chat, network } of pages) {
       network.intercept = dropSends;

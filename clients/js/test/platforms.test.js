@@ -1,4 +1,4 @@
-// The client on platforms that lack parts of the web API: Jest and React Native.
+// Tests the client on platforms that lack some web APIs: Jest and React Native.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -39,7 +39,10 @@ const jestTest = (url) => `
   }, ${START_MS});
 `;
 
-/** Loads the client into a realm that has only these globals: no `URL`, `crypto` or `TextEncoder`. */
+/**
+ * Loads the client in a realm with minimal globals. In particular, there is no `URL`, `crypto` or
+ * `TextEncoder`.
+ */
 async function loadBare(prelude = "") {
   const contents = 'export * from "./index.js"; export * from "./live/index.js"; export * from "./wire.js";';
   const stdin = { contents, resolveDir: join(ROOT, "src") };
@@ -50,7 +53,7 @@ async function loadBare(prelude = "") {
 
 describe("with real nodes", { skip: withoutCluster }, () => {
   let cluster;
-  // This is the origin of a page in jsdom.
+  // Allow jsdom's default origin.
   before(async () => (cluster = await Cluster.start(2, ["--allowed-origins", "http://localhost"])));
   after(() => cluster?.stop());
 
@@ -71,7 +74,7 @@ describe("with real nodes", { skip: withoutCluster }, () => {
     }
   });
 
-  it("the client follows a redirect and chats with only the globals of React Native", async (test) => {
+  it("the client follows a redirect and chats using only React Native's globals", async (test) => {
     const { connect, conversations } = await loadBare();
     const [entry, owner] = cluster.nodes;
     const user = await cluster.userOf(owner, "zoë & co+");
@@ -86,14 +89,14 @@ describe("with real nodes", { skip: withoutCluster }, () => {
   });
 });
 
-it("ids are unique without crypto, even if the clock and Math.random stand still", async () => {
+it("IDs are unique without crypto, even if the clock and Math.random are constant", async () => {
   const { newId } = await loadBare("Math.random = () => 0.999; Date.now = () => 4e12");
   const ids = new Set(Array.from({ length: 10_000 }, newId));
   assert.equal(ids.size, 10_000);
   assert.ok([...ids].every((id) => id.length <= 64));
 });
 
-it("sizes are those of UTF-8", () => {
+it("byteLength measures UTF-8", () => {
   for (const text of ["", "a\x7f\x80é\u07ff\u0800한\uffff😀", "\ud83d", "\ude00\ud83dx"]) {
     assert.equal(byteLength(text), Buffer.byteLength(text), text);
   }

@@ -1,4 +1,4 @@
-// The hooks for React, in StrictMode, with a real node.
+// Tests the React hooks in StrictMode against a real node.
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
@@ -24,7 +24,7 @@ describe("the hooks", { skip: withoutCluster }, () => {
   });
   after(() => node?.stop());
 
-  /** Returns an application that records its sockets, its calls for tokens, and all that it renders. */
+  /** Returns a test application that records its sockets, token requests and renders. */
   function application() {
     const [sockets, tokens, renders] = [[], [], []];
     class Recorded extends WebSocket {
@@ -45,7 +45,7 @@ describe("the hooks", { skip: withoutCluster }, () => {
     return { sockets, tokens, renders, View, element, shows: (text) => until(text, () => renders.at(-1) === text) };
   }
 
-  test("one connection serves all renders and rooms, asks the latest token function, and ends at last", async (t) => {
+  test("one connection serves all renders and rooms, uses the latest token function, and closes on unmount", async (t) => {
     const { sockets, tokens, renders, element, shows } = application();
     const page = mount(t, element());
     await shows("alice a connected 2 live in-a");
@@ -60,20 +60,20 @@ describe("the hooks", { skip: withoutCluster }, () => {
     await until("it connects again", () => sockets[1]?.readyState === WebSocket.OPEN);
     assert.deepEqual(tokens, ["alice", "latest"]);
     page.unmount();
-    await until("the connection ends", () => sockets[1].readyState === WebSocket.CLOSED);
+    await until("the connection closes", () => sockets[1].readyState === WebSocket.CLOSED);
   });
 
-  test("no render for the next user has anything of the former one", async (t) => {
+  test("switching users never renders the previous user's data", async (t) => {
     const { sockets, renders, element, shows } = application();
     const page = mount(t, element());
     await shows("alice a connected 2 live in-a");
     page.render(element({ user: "bob" }));
     await shows("bob a connected 0 absent");
     assert.deepEqual(renders.filter((text) => /^bob.*(2|in-a)/.test(text)), []);
-    await until("the first connection ends", () => sockets[0].readyState === WebSocket.CLOSED);
+    await until("the first connection closes", () => sockets[0].readyState === WebSocket.CLOSED);
   });
 
-  test("a server does not connect, and its HTML hydrates, also a part that comes after the list", async (t) => {
+  test("server rendering does not connect, and its HTML hydrates, even a component that loads after the list", async (t) => {
     const { tokens, View, element, shows } = application();
     const tree = (Late) => element({ child: h("div", null, h(View), h(Suspense, null, h(Late, { room: "b" }))) });
     const container = document.createElement("div");
@@ -88,7 +88,7 @@ describe("the hooks", { skip: withoutCluster }, () => {
     assert.deepEqual([errors, tokens], [[], ["alice"]]);
   });
 
-  test("a child can send in its first effect, and the function stays the same", async (t) => {
+  test("a child can send in its first effect, and `send` is stable across renders", async (t) => {
     const sends = new Set();
     function Child({ send }) {
       useEffect(() => {
@@ -105,29 +105,29 @@ describe("the hooks", { skip: withoutCluster }, () => {
     assert.equal(sends.size, 1);
   });
 
-  /** Returns a live chat of alice behind a proxy, in a new room that she shares with bob. */
+  /** Sets up a chat behind a proxy, in a new room shared by alice and bob. */
   async function chatBehindProxy(t, room, props) {
     await node.backend.updateMembers(room, { add: ["alice", "bob"] });
     const proxy = await Proxy.start();
     proxy.target = +new URL(node.url).port;
     t.after(() => proxy.stop());
-    const now = {};
+    const current = {};
     function View() {
-      Object.assign(now, { chat: useConversation(room), client: useClient() });
+      Object.assign(current, { chat: useConversation(room), client: useClient() });
     }
     const times = { backoffFirstMs: 50, backoffMaxMs: 100, closeTimeoutMs: 50 };
     const options = { url: proxy.url, WebSocket, followRedirects: false, ...times };
     const element = (more) => h(RingpostProvider, { ...options, ...props, ...more }, h(View));
-    const shown = () => now.chat?.messages.map(({ from, body, state }) => state ?? `${from}: ${body}`).join();
+    const shown = () => current.chat?.messages.map(({ from, body, state }) => state ?? `${from}: ${body}`).join();
     return {
-      ...{ proxy, now, element },
+      ...{ proxy, current, element },
       shows: (text) => until(text, () => shown() === text).catch(() => assert.equal(shown(), text)),
       stored: async () => (await node.backend.getRoomMessages(room)).messages.map(({ body }) => body),
       async writeOffline() {
-        await until("the chat is live", () => now.chat?.status === "live");
+        await until("the chat is live", () => current.chat?.status === "live");
         proxy.offline();
-        await until("the chat is offline", () => now.chat.status !== "live");
-        for (const text of ["one", "two"]) now.chat.send(text);
+        await until("the chat is offline", () => current.chat.status !== "live");
+        for (const text of ["one", "two"]) current.chat.send(text);
         await until("both are pending", () => shown() === "pending,pending");
       },
     };
@@ -137,18 +137,18 @@ describe("the hooks", { skip: withoutCluster }, () => {
   let tokens = 0;
   const freshToken = (sub) => signToken({ sub, jti: `${(tokens += 1)}` }, node.secret);
 
-  test("a new token string of the same user keeps the client and its pending messages", async (t) => {
-    const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, "renewed", { user: "alice" });
+  test("a new token string for the same user keeps the client and its pending messages", async (t) => {
+    const { proxy, current, element, shows, writeOffline } = await chatBehindProxy(t, "renewed", { user: "alice" });
     const page = mount(t, element({ token: await freshToken("alice") }));
     await writeOffline();
-    const { client } = now;
+    const { client } = current;
     const auth = t.mock.method(client, "auth");
     const token = await freshToken("alice");
     page.render(element({ token }));
     await until("the client has the token", () => auth.mock.calls[0]?.arguments[0] === token);
     proxy.online();
     await shows(SENT);
-    assert.equal(now.client, client);
+    assert.equal(current.client, client);
   });
 
   for (const [change, user, next] of [
@@ -157,11 +157,11 @@ describe("the hooks", { skip: withoutCluster }, () => {
     ["a token function in place of a string", "alice", (token) => ({ token: () => token })],
     ["a new token without `user`", undefined, (token) => ({ token })],
   ]) {
-    test(`pending messages outlive ${change}`, async (t) => {
-      const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, `room-${tokens}`, { user });
+    test(`pending messages survive ${change}`, async (t) => {
+      const { proxy, current, element, shows, writeOffline } = await chatBehindProxy(t, `room-${tokens}`, { user });
       const page = mount(t, element({ token: await freshToken("alice") }));
       await writeOffline();
-      const { client } = now;
+      const { client } = current;
       page.render(element(next(await freshToken("alice"))));
       await until("the client is replaced", () => client.state === "closed");
       proxy.online();
@@ -169,79 +169,79 @@ describe("the hooks", { skip: withoutCluster }, () => {
     });
   }
 
-  test("pending messages outlive a new url that is followed by a remount", async (t) => {
+  test("pending messages survive a new url followed by a remount", async (t) => {
     const props = { user: "alice", token: await freshToken("alice") };
-    const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, "moved", props);
+    const { proxy, current, element, shows, writeOffline } = await chatBehindProxy(t, "moved", props);
     const page = mount(t, element());
     await writeOffline();
     for (const key of [undefined, "again"]) {
-      const { client } = now;
+      const { client } = current;
       page.render(element({ url: [proxy.url, proxy.url], key }));
-      await until("the client is replaced", () => client.state === "closed" && now.client);
+      await until("the client is replaced", () => client.state === "closed" && current.client);
     }
     proxy.online();
     await shows(SENT);
   });
 
-  test("what is written before and after a token is rejected goes out with the next token", async (t) => {
-    const { proxy, now, element, shows } = await chatBehindProxy(t, "expired", { user: "alice" });
+  test("messages written before and after a token is rejected are sent with the next token", async (t) => {
+    const { proxy, current, element, shows } = await chatBehindProxy(t, "expired", { user: "alice" });
     proxy.offline();
     const page = mount(t, element({ token: "not.a.token" }));
-    await until("it is mounted", () => now.client);
-    now.chat.send("one");
+    await until("it is mounted", () => current.client);
+    current.chat.send("one");
     proxy.online();
     await shows("failed");
-    now.chat.send("two");
+    current.chat.send("two");
     page.render(element({ token: await freshToken("alice") }));
     await shows(SENT);
   });
 
   for (const [user, nextUser] of [["alice", "bob"], ["alice", "alice"], []]) {
     test(`bob's token sends none of alice's messages if \`user\` goes from ${user} to ${nextUser}`, async (t) => {
-      const { proxy, now, element, shows, stored, writeOffline } = await chatBehindProxy(t, `room-${tokens}`);
+      const { proxy, current, element, shows, stored, writeOffline } = await chatBehindProxy(t, `room-${tokens}`);
       const page = mount(t, element({ user, token: await freshToken("alice") }));
       await writeOffline();
-      const { client } = now;
+      const { client } = current;
       const auth = t.mock.method(client, "auth");
       page.render(element({ user: nextUser, token: await freshToken("bob") }));
       await until("the token is in use", () => auth.mock.callCount() || client.state === "closed");
-      // An attempt that has begun with alice's token would still log in as alice.
+      // A connection attempt that started with alice's token would still log in as alice.
       if (client.state !== "closed") await within("a failed attempt", client.events("state").next());
       proxy.online();
-      await until("bob is live", () => now.client?.user === "bob" && now.chat.status === "live");
-      now.chat.send("mine");
+      await until("bob is live", () => current.client?.user === "bob" && current.chat.status === "live");
+      current.chat.send("mine");
       await shows("bob: mine");
       assert.deepEqual(await stored(), ["mine"]);
     });
   }
 
   test("if `user` changes before `token`, the new user's messages wait for that user's token", async (t) => {
-    const { proxy, now, element, shows, stored } = await chatBehindProxy(t, "early-user", { user: "bob" });
+    const { proxy, current, element, shows, stored } = await chatBehindProxy(t, "early-user", { user: "bob" });
     proxy.offline();
     const page = mount(t, element({ token: await freshToken("alice") }));
-    await until("it is mounted", () => now.client);
-    now.chat.send("bob's");
+    await until("it is mounted", () => current.client);
+    current.chat.send("bob's");
     proxy.online();
-    await until("alice is live", () => now.client.user === "alice" && now.chat.status === "live");
-    now.chat.send("alice's");
+    await until("alice is live", () => current.client.user === "alice" && current.chat.status === "live");
+    current.chat.send("alice's");
     await shows("alice: alice's");
     proxy.offline();
     page.render(element({ token: await freshToken("bob") }));
-    // No node can reject the token now, and alice's content must go all the same.
+    // Alice's content must be cleared even though no node is reachable to reject the token.
     await shows("pending");
     proxy.online();
     await shows("alice: alice's,bob: bob's");
     assert.deepEqual(await stored(), ["alice's", "bob's"]);
   });
 
-  test("if `token` changes before `user`, the former user never sees the new one's messages", async (t) => {
-    const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, "early-token");
+  test("if `token` changes before `user`, the previous user never sees the new user's messages", async (t) => {
+    const { proxy, current, element, shows, writeOffline } = await chatBehindProxy(t, "early-token");
     const page = mount(t, element({ user: "alice", token: await freshToken("bob") }));
     await writeOffline();
-    const { client } = now;
+    const { client } = current;
     page.render(element({ user: "alice", token: await freshToken("alice"), key: "again" }));
-    await until("the client is replaced", () => now.client && now.client !== client);
-    now.chat.send("mine");
+    await until("the client is replaced", () => current.client && current.client !== client);
+    current.chat.send("mine");
     await shows("pending");
     page.render(element({ user: "bob", token: await freshToken("bob") }));
     await shows("pending,pending");
@@ -249,7 +249,7 @@ describe("the hooks", { skip: withoutCluster }, () => {
     await shows("bob: one,bob: two");
   });
 
-  test("a hook without a provider says what is missing", () => {
+  test("a hook without a provider throws a helpful error", () => {
     assert.throws(() => renderToString(h(application().View)), /RingpostProvider/);
   });
 });

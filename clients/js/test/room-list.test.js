@@ -1,16 +1,16 @@
-// What the live room list requests and shows, against a model node with 200 rooms.
+// Tests what the live room list requests and displays, against a model node with 200 rooms.
 
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 
 import { textOf } from "../src/ai/chunks.js";
-import { refusal } from "../src/errors.js";
+import { errorFromWire } from "../src/errors.js";
 import { createModel } from "../src/live/model.js";
 import { previewOf } from "../src/live/preview.js";
 import { VERIFY_MS } from "../src/live/view.js";
-import { answer, Room } from "./support/model_node.js";
+import { handleRequest, Room } from "./support/model_node.js";
 
-/** Returns alice's list before its first reply. Each room has one unread message. */
+/** Returns alice's room list before its first reply. Each room has one unread message. */
 function scripted() {
   let ticks = 0;
   const pending = [];
@@ -26,23 +26,28 @@ function scripted() {
       room.add("alice");
       return room;
     },
-    /** Delivers the live frames, and answers the next request within two minutes. Returns its limit or its rooms. */
+    /**
+     * Delivers pending live frames, then responds to the next request if one is due within two
+     * minutes. Returns that request's `only` rooms or its `limit`.
+     */
     step(error) {
-      for (const frame of script.rooms.flatMap(({ live }) => live.splice(0))) model.hear(frame);
+      for (const frame of script.rooms.flatMap(({ live }) => live.splice(0))) model.onFrame(frame);
       if (model.deadline() > script.now + 2 * VERIFY_MS && !pending.length) return undefined;
       if (!pending.length) script.now = Math.max(script.now, model.deadline());
       model.tick();
       const { fields, done } = pending.shift();
-      const reply = answer(script.rooms, fields, { pageMax: 1000, isDown: script.isDown });
+      const reply = handleRequest(script.rooms, fields, { pageMax: 1000, isDown: script.isDown });
       script.now += script.replyMs;
-      done(error && refusal(error), { ...reply, padding: script.padding.repeat(reply.rooms.length) });
+      done(error && errorFromWire(error), { ...reply, padding: script.padding.repeat(reply.rooms.length) });
       return fields.only?.join() ?? fields.limit;
     },
-    /** Answers requests until there are none, and returns them. */
+    /**
+     * Responds to requests until there are none left, and returns what `step` returned for each.
+     */
     settle() {
-      const asked = [];
-      for (let one; (one = script.step()); ) assert.ok(asked.push(one) < 100, "the requests do not end");
-      return asked;
+      const requests = [];
+      for (let next; (next = script.step()); ) assert.ok(requests.push(next) < 100, "the client never stops sending requests");
+      return requests;
     },
   });
   for (let number = 0; number < 200; number += 1) script.add(`r${number}`).send("bob");
@@ -64,12 +69,12 @@ describe("the room list", () => {
     const script = scripted();
     assert.equal(script.step(), 25);
     assert.deepEqual([summaryOf(script), script.names()[0]], [["stale", 25, 200], "r199"]);
-    assert.equal(script.model.list.lacks("r0"), false);
+    assert.equal(script.model.list.isNonMember("r0"), false);
     assert.deepEqual(script.settle(), [100, 400]);
     assert.deepEqual(summaryOf(script), ["live", 200, 200]);
   });
 
-  it("keeps its pages small on a slow link, and follows live frames meanwhile", () => {
+  it("keeps its pages small on a slow link and applies live frames in the meantime", () => {
     const script = Object.assign(scripted(), { replyMs: 2_000, padding: "x".repeat(3_000) });
     script.step();
     script.rooms[198].send("bob");
@@ -80,7 +85,7 @@ describe("the room list", () => {
     assert.deepEqual(summaryOf(script), ["live", 200, 202]);
   });
 
-  it("grows small pages although their replies are late, and shrinks large ones", () => {
+  it("grows small pages despite slow replies, and shrinks large ones", () => {
     const late = Object.assign(scripted(), { replyMs: 2_000 });
     const limits = late.settle();
     assert.deepEqual([limits.slice(0, 2), limits.length], [[25, 100], 3]);
@@ -93,18 +98,18 @@ describe("the room list", () => {
   it("fetches only the rooms that have changed", () => {
     const script = live();
     const [first, second] = script.rooms;
-    for (const [change, asked] of [
+    for (const [change, requests] of [
       [() => [first, second, first].forEach((room) => room.send("bob")), ["r0,r1"]],
       [() => first.read("alice", first.stored.at(-1).now), []],
       [() => first.changeData(), []],
-      [() => first.changeRights("alice"), ["r0"]],
-      [() => first.lose(), ["r0"]],
+      [() => first.togglePermissions("alice"), ["r0"]],
+      [() => first.dropLive(), ["r0"]],
       [() => (first.failOver(), first.send("bob")), ["r0"]],
       [() => second.remove("alice"), []],
       [() => second.add("alice"), ["r1"]],
     ]) {
       change();
-      assert.deepEqual(script.settle(), asked, String(change));
+      assert.deepEqual(script.settle(), requests, String(change));
       for (const room of [first, second]) {
         assert.deepEqual(script.model.list.get(room.name), room.members.size ? room.summary() : undefined);
       }
@@ -119,22 +124,22 @@ describe("the room list", () => {
     assert.deepEqual(script.names().slice(0, 3), ["r7", "new", "r199"]);
   });
 
-  it("looks up a room that is only joined once, until the user becomes a member", () => {
+  it("looks up a joined non-member room only once, until the user becomes a member", () => {
     const script = live();
-    for (const asked of [["lobby"], [], []]) {
-      script.model.hear({ type: "message", stream: "room:lobby", epoch: "e", offset: 1, from: "bob", id: "m" });
-      assert.deepEqual(script.settle(), asked);
+    for (const requests of [["lobby"], [], []]) {
+      script.model.onFrame({ type: "message", stream: "room:lobby", epoch: "e", offset: 1, from: "bob", id: "m" });
+      assert.deepEqual(script.settle(), requests);
     }
     script.add("lobby");
     assert.deepEqual([script.settle(), script.names()[0]], [["lobby"], "lobby"]);
   });
 
-  it("retries only the request that has failed, and only the room that is unavailable", () => {
+  it("retries only the failed request and the unavailable room", () => {
     const script = scripted();
     const error = { code: "unreachable", retry: true };
     assert.deepEqual([script.step(), script.step(error), ...script.settle()], [25, 100, 100, 400]);
     script.isDown = ({ name }) => name === "r3";
-    script.rooms[3].lose();
+    script.rooms[3].dropLive();
     const start = script.now;
     for (let count = 0; count < 10; count += 1) assert.equal(script.step(), "r3");
     assert.ok(script.now - start > 20_000);
@@ -154,20 +159,20 @@ describe("the room list", () => {
     assert.deepEqual([script.settle(), summaryOf(script)], [[100, 400, "r5"], ["live", 199, 199]]);
   });
 
-  it("keeps only a preview of a long or growing message", () => {
-    const { model, rooms: [long, growing] } = live();
+  it("keeps only a preview of a long or open message", () => {
+    const { model, rooms: [long, open] } = live();
     long.send("bob", { body: "x".repeat(60_000) });
-    growing.send("bob", { open: true });
-    for (let count = 0; count < 1000; count += 1) growing.change(growing.stored.at(-1), "append");
-    for (const room of [long, growing]) {
-      room.live.forEach(model.hear);
+    open.send("bob", { open: true });
+    for (let count = 0; count < 1000; count += 1) open.change(open.stored.at(-1), "append");
+    for (const room of [long, open]) {
+      room.live.forEach(model.onFrame);
       const { body, truncated } = model.list.get(room.name).last;
       assert.deepEqual([body, truncated], [room.stored.at(-1).now.body.slice(0, 510), true]);
     }
   });
 });
 
-it("a preview has at most 512 bytes, the shape of its body, and the start of its text", () => {
+it("a preview is at most 512 bytes and preserves the body's shape and the start of its text", () => {
   const text = 'Hé "you" 😀\n'.repeat(100);
   const noise = { type: "reasoning-delta", id: "r", text: "hm".repeat(1000) };
   for (const body of [

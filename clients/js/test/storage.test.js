@@ -1,4 +1,4 @@
-// The live lists with `ringpost/storage`, in a browser and with a real node.
+// Tests the live lists with `ringpost/storage` in a browser, against a real node.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, describe, it } from "node:test";
@@ -11,10 +11,10 @@ import { withoutBrowser } from "./support/platform.js";
 import { Proxy } from "./support/proxy.js";
 import { until } from "./support/wait.js";
 
-/** No node listens there. */
-const NOWHERE = "ws://127.0.0.1:1";
+/** An address that nothing listens on. */
+const UNREACHABLE = "ws://127.0.0.1:1";
 
-it("a storage without IndexedDB says so once, and has nothing", async () => {
+it("without IndexedDB, storage reports one error and stays empty", async () => {
   const errors = [];
   const storage = indexedStorage({ user: "ann", onError: (error) => errors.push(error) });
   storage.saveUnsent({ id: "m" });
@@ -38,22 +38,24 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
   });
 
   async function call(method, path, body) {
-    const answer = await node.admin(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json" } });
-    assert.equal(answer.error, undefined);
+    const response = await node.admin(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json" } });
+    assert.equal(response.error, undefined);
   }
 
   const stored = async (room) => (await node.admin(`/v1/rooms/${room}/messages`)).messages.map(({ from, body }) => `${from}: ${body}`);
 
-  /** Makes a room with one message. It has the name of its first member. */
-  async function fill(user, ...others) {
+  /** Creates a room with one message, named after its first member. */
+  async function seedRoom(user, ...others) {
     await call("PATCH", `/v1/rooms/${user}/members`, { add: [user, ...others] });
     await call("PATCH", `/v1/rooms/${user}/data`, { title: "Ours" });
     await call("POST", "/v1/send", { from: "bot", to: { room: user }, id: "m", body: "hello" });
   }
 
-  /** Makes a client with lists and a storage of its own, as a tab has, in the variable `name`. */
-  function tab(name, url, user, connectsAs = user, where = page) {
-    return where.run(`(async () => {
+  /**
+   * Simulates a tab by creating a client, live lists and a storage instance in the global `name`.
+   */
+  function tab(name, url, user, connectsAs = user, browserTab = page) {
+    return browserTab.run(`(async () => {
       const [{ connect }, { conversations }, { indexedStorage }] = await Promise.all(["index", "live/index", "storage"].map((path) => import("/src/" + path + ".js")));
       const [errors, options] = [[], { followRedirects: false, backoffMaxMs: 1000 }];
       const storage = indexedStorage({ user: "${user}", onError: ({ name }) => errors.push(name) });
@@ -69,20 +71,22 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
 
   const shows = (name, status, ...bodies) =>
     becomes(`(({ status, messages }) => [status, ...messages.map(({ body, state }) => state ? body + " " + state : body)])(${name}.chat.snapshot())`, [status, ...bodies]);
-  /** Another storage of a user. It sees only what is written. */
-  const disk = (user) => `(await import("/src/storage.js")).indexedStorage({ user: "${user}" })`;
-  const reads = (user, what, expected) => becomes(`(async () => ${disk(user)}.${what})()`, expected);
+  /**
+   * Returns an expression for a fresh storage instance, which sees only what has been persisted.
+   */
+  const freshStorage = (user) => `(await import("/src/storage.js")).indexedStorage({ user: "${user}" })`;
+  const reads = (user, what, expected) => becomes(`(async () => ${freshStorage(user)}.${what})()`, expected);
   const hasUnsent = (user, count) => reads(user, "loadOutbox().then(({ length }) => length)", count);
-  const hasChat = (user, is = true) => reads(user, `loadChat("${user}").then(Boolean)`, is);
+  const hasChat = (user, expected = true) => reads(user, `loadChat("${user}").then(Boolean)`, expected);
 
-  it("a reload without a connection shows the last lists, and what is written then is sent once after the next one", async () => {
-    await fill("ann");
+  it("an offline reload shows the saved lists, and messages written then are sent once after the next reload", async () => {
+    await seedRoom("ann");
     await tab("one", node.url, "ann");
     await shows("one", "live", "hello");
     await hasChat("ann");
     await reads("ann", "loadList().then(Boolean)", true);
     await page.reload();
-    await tab("one", NOWHERE, "ann");
+    await tab("one", UNREACHABLE, "ann");
     await shows("one", "stale", "hello");
     await becomes(`[one.list.snapshot().unread, one.chat.snapshot().conversation?.data.title]`, [1, "Ours"]);
     await page.run(`one.chat.send("first", { id: "z" }), one.chat.send("second", { id: "a" })`);
@@ -94,17 +98,17 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     assert.deepEqual(await stored("ann"), ["bot: hello", "ann: first", "ann: second"]);
   });
 
-  it("two tabs keep each other's messages, and one that is discarded goes in both", async () => {
-    for (const name of ["one", "two"]) await tab(name, NOWHERE, "ben");
+  it("tabs share pending messages, and a discard removes the message from all of them", async () => {
+    for (const name of ["one", "two"]) await tab(name, UNREACHABLE, "ben");
     await page.run(`one.chat.send("of one", { id: "1" }), two.chat.send("of two", { id: "2" })`);
     await hasUnsent("ben", 2);
-    await tab("three", NOWHERE, "ben");
+    await tab("three", UNREACHABLE, "ben");
     for (const name of ["one", "two", "three"]) await becomes(`${name}.chat.snapshot().messages.length`, 2);
     await page.run(`three.chat.discard("1")`);
     for (const name of ["one", "two"]) await shows(name, "loading", "of two pending");
   });
 
-  /** Opens a real second tab whose connection goes through a proxy. The proxy is offline. */
+  /** Opens a real second tab that connects through a proxy, which is initially offline. */
   async function secondTab(test, user) {
     const [other, proxy] = [await page.openTab(), await Proxy.start()];
     proxy.target = +new URL(node.url).port;
@@ -114,8 +118,8 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     return { other, proxy };
   }
 
-  it("an open tab sends the messages of a closed one, in order and once", async (test) => {
-    await fill("hal");
+  it("an open tab sends a closed tab's messages once and in order", async (test) => {
+    await seedRoom("hal");
     await tab("one", node.url, "hal");
     await shows("one", "live", "hello");
     const { other } = await secondTab(test, "hal");
@@ -129,8 +133,8 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
   });
 
   it("a message that one tab has in flight is not retried after another tab discards it", async (test) => {
-    await fill("ida");
-    await tab("one", NOWHERE, "ida");
+    await seedRoom("ida");
+    await tab("one", UNREACHABLE, "ida");
     const { other, proxy } = await secondTab(test, "ida");
     proxy.online();
     await other.until("it is live", `one.chat.snapshot().status === "live"`);
@@ -144,8 +148,8 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     await becomes(() => stored("ida"), ["bot: hello", "ida: kept"]);
   });
 
-  it("a tab without a connection learns the outcome of its reaction from the tab that sends it", async (test) => {
-    await fill("jo");
+  it("an offline tab learns the outcome of its reaction from the tab that sends it", async (test) => {
+    await seedRoom("jo");
     await tab("one", node.url, "jo");
     const { other } = await secondTab(test, "jo");
     const react = (id) =>
@@ -154,9 +158,9 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     await becomes("one.chat.snapshot().messages[0].reactions?.x.mine", true);
   });
 
-  it("reactions and discards survive a reload, also a discard after the client has ended", async () => {
-    await fill("kim");
-    await tab("one", NOWHERE, "kim");
+  it("reactions and discards survive a reload, including a discard made after closing", async () => {
+    await seedRoom("kim");
+    await tab("one", UNREACHABLE, "kim");
     await page.run(`one.chat.react({ from: "bot", id: "m" }, "x"), one.chat.send("oops", { id: "x" })`);
     // A node has received the message, but its receipt was lost.
     await call("POST", "/v1/send", { from: "kim", to: { room: "kim" }, id: "x", body: "oops" });
@@ -168,8 +172,8 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     assert.equal((await node.admin("/v1/rooms/kim/messages")).messages[0].reactions.x.count, 1);
   });
 
-  it("sends the messages that version 1 of the database has", async () => {
-    await fill("lu");
+  it("sends messages saved by version 1 of the database", async () => {
+    await seedRoom("lu");
     await page.run(`new Promise((resolve) => {
       const request = indexedDB.open(JSON.stringify(["ringpost", "lu"]), 1);
       const message = { state: "pending", from: "lu", id: "x", to: { room: "lu" }, body: "old", ts: Date.now() };
@@ -184,13 +188,13 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
   });
 
   it("a logout with saves in flight leaves no database, and no tab sends what was pending", async (test) => {
-    await fill("max");
-    await tab("one", NOWHERE, "max");
+    await seedRoom("max");
+    await tab("one", UNREACHABLE, "max");
     const { other, proxy } = await secondTab(test, "max");
     await other.run(`one.chat.send("pending")`);
     await shows("one", "loading", "pending pending");
     await page.run(`(async () => {
-      const fresh = ${disk("max")};
+      const fresh = ${freshStorage("max")};
       one.chat.send("being saved");
       one.storage.saveList([{ room: "max" }]);
       one.list.close();
@@ -206,14 +210,14 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     assert.deepEqual(names.filter((name) => name.includes("max")), []);
   });
 
-  it("another user in the same browser neither sees nor sends what the first has left", async () => {
-    await fill("cy", "di");
-    await tab("one", NOWHERE, "cy");
+  it("another user in the same browser neither sees nor sends the first user's messages", async () => {
+    await seedRoom("cy", "di");
+    await tab("one", UNREACHABLE, "cy");
     await page.run(`one.chat.send("private")`);
     await hasUnsent("cy", 1);
     await hasUnsent("di", 0);
     await page.reload();
-    // The page still believes in cy, but the cookie or the token is di's.
+    // The app still thinks that the user is cy, but the cookie or token belongs to di.
     await tab("one", node.url, "cy", "di");
     await shows("one", "live", "hello");
     await page.run(`one.chat.send("mine")`);
@@ -222,8 +226,8 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     await reads("cy", "loadOutbox().then((all) => all.map(({ body }) => body))", ["private"]);
   });
 
-  it("after a logout nothing is left, and another tab saves no more", async () => {
-    for (const name of ["one", "two"]) await tab(name, NOWHERE, "ed");
+  it("a logout clears everything and stops other tabs from saving", async () => {
+    for (const name of ["one", "two"]) await tab(name, UNREACHABLE, "ed");
     await page.run(`two.chat.send("before")`);
     await hasUnsent("ed", 1);
     await page.run("one.storage.clear()");
@@ -231,39 +235,39 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     await hasUnsent("ed", 0);
   });
 
-  it("keeps the latest 50 messages of 20 chats, and none of a room that has left the list", async () => {
+  it("keeps the latest 50 messages of 20 chats and evicts rooms that have left the list", async () => {
     await page.run(`(async () => {
-      const storage = ${disk("flo")};
+      const storage = ${freshStorage("flo")};
       const rooms = Array.from({ length: 25 }, (_, number) => ({ room: "r" + (10 + number) }));
       for (const { room } of rooms) storage.saveChat(room, { messages: Array.from({ length: 60 }, (_, body) => ({ body })), hasOlder: false });
       storage.saveList(rooms.slice(0, -1));
     })()`);
     await reads("flo", `loadChat("r33").then((chat) => chat && [chat.messages.length, chat.messages[0].body, chat.hasOlder])`, [50, 10, true]);
     const kept = await page.run(`(async () => {
-      const storage = ${disk("flo")};
+      const storage = ${freshStorage("flo")};
       return Promise.all(["r13", "r14", "r34"].map(async (room) => !!(await storage.loadChat(room))));
     })()`);
     assert.deepEqual(kept, [false, true, false]);
   });
 
-  it("on a full disk a message takes the place of the lists, and one that does not fit is still sent", async () => {
-    await fill("gus");
+  it("on a full disk, lists are evicted to save a message, and a message that does not fit is still sent", async () => {
+    await seedRoom("gus");
     await tab("one", node.url, "gus");
     await hasChat("gus");
     await page.run(`{
       const { put } = IDBObjectStore.prototype;
-      window.refusals = 1;
+      window.failuresLeft = 1;
       IDBObjectStore.prototype.put = function (...record) {
-        if (this.name === "outbox" && window.refusals-- > 0) throw new DOMException("full", "QuotaExceededError");
+        if (this.name === "outbox" && window.failuresLeft-- > 0) throw new DOMException("full", "QuotaExceededError");
         return put.apply(this, record);
       };
     }`);
     await page.run("one.list.close()");
-    await tab("two", NOWHERE, "gus");
+    await tab("two", UNREACHABLE, "gus");
     await page.run(`two.chat.send("fits")`);
     await hasUnsent("gus", 1);
     await hasChat("gus", false);
-    await page.run("refusals = Infinity");
+    await page.run("failuresLeft = Infinity");
     await tab("three", node.url, "gus");
     await shows("three", "live", "hello", "fits");
     await page.run(`three.chat.send("does not")`);

@@ -1,4 +1,4 @@
-// The client with tokens, in a cluster that checks them.
+// Tests the client against a cluster that requires tokens.
 
 import assert from "node:assert/strict";
 import { createHmac, randomBytes } from "node:crypto";
@@ -17,7 +17,7 @@ import { until, within } from "./support/wait.js";
 const SECRET = randomBytes(32).toString("hex");
 const noFetch = () => Promise.reject(new TypeError("no such thing"));
 
-/** Returns a token for a user, who may send messages to itself. */
+/** Signs a token that allows `user` to send messages to itself. */
 function tokenOf(user, seconds = 3600, secret = SECRET) {
   const part = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
   const exp = Math.floor(Date.now() / 1000) + seconds;
@@ -25,13 +25,13 @@ function tokenOf(user, seconds = 3600, secret = SECRET) {
   return `${signed}.${createHmac("sha256", secret).update(signed).digest("base64url")}`;
 }
 
-const isOver = (seconds, since) => Date.now() > since + seconds * 1000;
+const hasElapsed = (seconds, since) => Date.now() > since + seconds * 1000;
 
 describe("with tokens", { skip: withoutCluster }, () => {
   /** @type {Cluster} */
   let cluster;
   let folder;
-  // Takes a cookie for the name of the user.
+  // A login callback that uses the cookie as the user ID.
   const backend = createServer(async (request, response) => {
     const { headers } = await json(request);
     response.end(JSON.stringify({ allow: true, claims: { sub: headers.cookie } }));
@@ -46,7 +46,7 @@ describe("with tokens", { skip: withoutCluster }, () => {
     await new Promise((resolve) => backend.listen(0, "127.0.0.1", resolve));
     flags.push("--login-headers", "cookie", "--anonymous", "--webhook-secret-file", file);
     flags.push("--access-url", `http://127.0.0.1:${backend.address().port}/`);
-    // Under load a node may be slow. The other nodes must not declare it dead.
+    // The long suspicion timeout keeps a slow node from being declared dead on a busy machine.
     cluster = await Cluster.start(3, [...flags, "--suspicion-timeout", "20s"], [], tokenOf);
   });
   afterEach(async () => {
@@ -58,7 +58,7 @@ describe("with tokens", { skip: withoutCluster }, () => {
     if (folder) await rm(folder, { recursive: true });
   });
 
-  function client(options) {
+  function newClient(options) {
     const client = listen({ url: cluster.nodes[0].url, ...options });
     clients.push(client);
     return client;
@@ -68,46 +68,46 @@ describe("with tokens", { skip: withoutCluster }, () => {
     const [, second, third] = cluster.nodes;
     for (const [owner, fetch, redirects] of [[second, undefined, 0], [third, noFetch, 1]]) {
       const user = await cluster.userOf(owner, "good");
-      const one = client({ token: tokenOf(user), fetch });
-      await within("a welcome", one.ready);
-      assert.deepEqual([one.node, one.stats.redirects], [owner.id, redirects]);
-      assert.equal((await one.send({ user }, "to myself")).status, "accepted");
-      await until("the message arrives", () => bodies(one).includes("to myself"));
+      const client = newClient({ token: tokenOf(user), fetch });
+      await within("a welcome", client.ready);
+      assert.deepEqual([client.node, client.stats.redirects], [owner.id, redirects]);
+      assert.equal((await client.send({ user }, "to myself")).status, "accepted");
+      await until("the message arrives", () => bodies(client).includes("to myself"));
     }
   });
 
-  it("a client without a token shows its cookie to /locate, or is anonymous and stays", async () => {
+  it("a tokenless client sends its cookie to /locate, or is anonymous and not redirected", async () => {
     const [first, second] = cluster.nodes;
     const cookie = await cluster.userOf(second, "cookie");
     const asBrowser = (url, init) => fetch(url, { ...init, headers: init.credentials === "include" ? { cookie } : {} });
-    const [user, stranger] = [client({ tokenless: true, fetch: asBrowser }), client({ tokenless: true })];
-    await within("the welcomes", Promise.all([user.ready, stranger.ready]));
-    assert.deepEqual([user.node, stranger.node], [second.id, first.id]);
-    await assert.rejects(stranger.join("lobby"), { code: "not_allowed", message: /anonymous/ });
+    const [user, anonymous] = [newClient({ tokenless: true, fetch: asBrowser }), newClient({ tokenless: true })];
+    await within("the welcomes", Promise.all([user.ready, anonymous.ready]));
+    assert.deepEqual([user.node, anonymous.node], [second.id, first.id]);
+    await assert.rejects(anonymous.join("lobby"), { code: "not_allowed", message: /anonymous/ });
   });
 
-  it("a refused token ends the client", async () => {
+  it("a rejected token closes the client", async () => {
     const bad = tokenOf("mallory", 3600, "another secret, which is long enough");
     for (const options of [{}, { fetch: noFetch }, { followRedirects: false }]) {
-      await within("the end", assert.rejects(client({ token: bad, ...options }).ready, { code: "unauthorized" }));
+      await within("the client closes", assert.rejects(newClient({ token: bad, ...options }).ready, { code: "unauthorized" }));
     }
-    const foreign = client({ token: tokenOf("mallory"), user: "alice" });
-    await within("the end", assert.rejects(foreign.ready, { code: "not_allowed" }));
+    const foreign = newClient({ token: tokenOf("mallory"), user: "alice" });
+    await within("the client closes", assert.rejects(foreign.ready, { code: "not_allowed" }));
   });
 
   it("a token is replaced before it expires, on the same connection", async () => {
     const user = await cluster.userOf(cluster.nodes[2], "expiring");
     const reasons = [];
-    const begun = Date.now();
-    const one = client({ token: ({ reason }) => tokenOf(user, reasons.push(reason) === 1 ? 8 : 3600) });
+    const startedAt = Date.now();
+    const client = newClient({ token: ({ reason }) => tokenOf(user, reasons.push(reason) === 1 ? 8 : 3600) });
     let warnings = 0;
-    one.on("token_expiring", () => (warnings += 1));
-    await within("a welcome", one.ready);
+    client.on("token_expiring", () => (warnings += 1));
+    await within("a welcome", client.ready);
     await until("a warning", () => warnings === 1);
-    await until("the first token has expired", () => isOver(9, begun));
-    assert.equal((await one.send({ user }, "still there")).status, "accepted");
+    await until("the first token has expired", () => hasElapsed(9, startedAt));
+    assert.equal((await client.send({ user }, "still there")).status, "accepted");
     assert.deepEqual(reasons, ["connect", "expiring"]);
-    assert.deepEqual([one.heard.states.length, one.stats.reconnects, one.heard.errors], [1, 0, []]);
+    assert.deepEqual([client.recorded.states.length, client.stats.reconnects, client.recorded.errors], [1, 0, []]);
   });
 
   it("a client whose token has expired reconnects with a new one", async () => {
@@ -118,24 +118,24 @@ describe("with tokens", { skip: withoutCluster }, () => {
       if (reason === "expiring") throw new Error("not now");
       return tokenOf(user, reason === "connect" ? 8 : 3600);
     };
-    const one = client({ token });
-    await within("a welcome", one.ready);
-    await until("the client reconnects", () => one.stats.reconnects === 1);
-    const asked = reasons.filter((reason) => reason === "expiring").length;
-    assert.ok(asked > 1, "the client asks again while the old token is valid");
-    assert.deepEqual(reasons, ["connect", ...Array(asked).fill("expiring"), "refused"]);
+    const client = newClient({ token });
+    await within("a welcome", client.ready);
+    await until("the client reconnects", () => client.stats.reconnects === 1);
+    const attempts = reasons.filter((reason) => reason === "expiring").length;
+    assert.ok(attempts > 1, "the client retries while the old token is valid");
+    assert.deepEqual(reasons, ["connect", ...Array(attempts).fill("expiring"), "refused"]);
     // The node reports the reason before it closes the connection.
-    assert.deepEqual(one.heard.errors.map(({ code }) => code), [...Array(asked).fill("no_token"), "not_allowed"]);
-    const [, { error }, { recovered }] = one.heard.states;
+    assert.deepEqual(client.recorded.errors.map(({ code }) => code), [...Array(attempts).fill("no_token"), "not_allowed"]);
+    const [, { error }, { recovered }] = client.recorded.states;
     assert.deepEqual([error.code, error.closeCode, recovered], ["unauthorized", 4501, true]);
   });
 
-  it("a client keeps its valid token if the program gives an invalid one", async () => {
+  it("a client keeps its valid token if the application supplies an invalid one", async () => {
     const user = await cluster.userOf(cluster.nodes[0], "auth");
-    const one = client({ token: tokenOf(user) });
-    await within("a welcome", one.ready);
-    await within("a receipt", assert.rejects(one.auth(tokenOf("mallory")), { code: "not_allowed", definite: true }));
-    assert.equal((await one.auth(tokenOf(user))).status, "accepted");
-    assert.equal(one.state, "connected");
+    const client = newClient({ token: tokenOf(user) });
+    await within("a welcome", client.ready);
+    await within("a receipt", assert.rejects(client.auth(tokenOf("mallory")), { code: "not_allowed", definite: true }));
+    assert.equal((await client.auth(tokenOf(user))).status, "accepted");
+    assert.equal(client.state, "connected");
   });
 });

@@ -1,4 +1,5 @@
-// An assistant for tests: the real AI SDK on both sides, with a model whose output the test writes.
+// Test harness for `ringpost/ai`. Uses the real AI SDK on both the frontend and the backend, with a
+// model whose output is scripted by the test.
 
 import { mount } from "./react.js";
 
@@ -14,7 +15,7 @@ import { z } from "zod";
 
 import { until } from "./wait.js";
 
-/** One call of the model. */
+/** One model invocation. The test writes its output. */
 class Call {
   #controller;
   #hasText = false;
@@ -26,7 +27,7 @@ class Call {
     abortSignal.addEventListener("abort", () => this.#controller.error(abortSignal.reason));
   }
 
-  /** The prompt, with a line for each message. */
+  /** The prompt, formatted as one line per message. */
   get lines() {
     const short = (part) => part.text ?? part.output?.type ?? part.type;
     return this.prompt.map(({ role, content }) => `${role}: ${content.map(short).join(", ")}`);
@@ -54,7 +55,7 @@ class Call {
   }
 }
 
-/** Returns a model, its calls, and a function that waits for the next call. */
+/** Returns a scripted model, its recorded calls, and a function that waits for the next call. */
 export function scriptedModel() {
   const calls = [];
   let taken = 0;
@@ -70,7 +71,7 @@ export function scriptedModel() {
 
 let rooms = 0;
 
-/** Makes a room of alice and sam, with a backend for it. */
+/** Creates a room whose members are alice and sam, and an assistant backend that serves it. */
 export async function assistant(t, cluster, backendOptions) {
   const nodes = cluster.running.map((node) => `http://${node.adminAddress}`);
   const backend = createBackend({ nodes, ...backendOptions });
@@ -90,14 +91,14 @@ export async function assistant(t, cluster, backendOptions) {
     return ai.toUIMessageStream({ stream, sendSources: true });
   }
   const onError = (error) => app.errors.push(error);
-  const answers = [];
-  const waitUntil = (ended) => answers.push(ended);
+  const responses = [];
+  const waitUntil = (ended) => responses.push(ended);
   const app = {
     ...{ ...script, backend, room: `chat-${++rooms}`, refunds: [], errors: [], requests: [], found: "nothing" },
-    /** Further options of `respond`. */
+    /** Extra options to pass to `respond`. */
     options: {},
     post: (user, body) => respond(backend, { user, body, answer, onError, waitUntil, ...app.options }),
-    ended: () => Promise.all(answers),
+    ended: () => Promise.all(responses),
     stored: async () => (await backend.getRoomMessages(app.room)).messages,
     send: (from, body, more) => backend.send({ from, to: { room: app.room }, body, ...more }),
     open: (options) => openPage(t, app, { url: cluster.running.map(({ url }) => url), ...options }),
@@ -110,7 +111,7 @@ export async function assistant(t, cluster, backendOptions) {
   return app;
 }
 
-/** Mounts `useChat`, and waits until the room is loaded. */
+/** Mounts `useChat` and waits until the room has loaded. */
 async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, ...chatOptions }) {
   const page = {
     renders: 0,
@@ -118,9 +119,9 @@ async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, ...c
     calls: () => page.chat.messages.flatMap(({ parts }) => parts.filter(ai.isToolUIPart)),
     ask: (text) => (page.chat.sendMessage({ text }), app.nextCall()),
     goTo: (room) => page.render(element(room)),
-    /** Waits for a status, with the text of each message. */
+    /** Waits until the chat has the given status and message texts. */
     shows: (status, ...texts) => page.has([status, ...texts], () => [page.chat.status, ...page.texts()]),
-    /** Waits until the chat is ready, with these states of its tool calls. */
+    /** Waits until the chat is ready and its tool calls are in the given states. */
     showsCalls: (...states) =>
       page.has(["ready", ...states], () => [page.chat.status, ...page.calls().map(({ state }) => state)]),
     has: (expected, read) =>

@@ -1,4 +1,4 @@
-// What the tests of ringpost/backend share.
+// Helpers shared by the `ringpost/backend` tests.
 
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -9,8 +9,11 @@ import { createBackend } from "ringpost/backend";
 
 export const adminUrl = (node) => `http://${node.adminAddress}`;
 
-/** Creates a backend that records its `requests`. `intercept(request, pass)` may answer in place of the node. */
-export function backendOf(nodes, { intercept = (_, pass) => pass(), ...options } = {}) {
+/**
+ * Creates a backend client that records its `requests`. `intercept(request, forward)` can respond
+ * instead of the node.
+ */
+export function backendOf(nodes, { intercept = (_, forward) => forward(), ...options } = {}) {
   const requests = [];
   const record = async (url, init) => {
     const json = typeof init.body === "string" ? JSON.parse(init.body) : undefined;
@@ -22,16 +25,16 @@ export function backendOf(nodes, { intercept = (_, pass) => pass(), ...options }
   return { ...backend, requests };
 }
 
-/** Lets the node carry out a request, and loses the answer. */
-export async function loseAnswer(pass) {
-  await (await pass()).arrayBuffer();
+/** Forwards a request to the node, then fails as if the response had been lost. */
+export async function loseResponse(forward) {
+  await (await forward()).arrayBuffer();
   throw new TypeError("fetch failed");
 }
 
 export const messagesIn = async (backend, room) => (await backend.getRoomMessages(room, { limit: 1000 })).messages;
 export const bodiesIn = async (backend, room) => (await messagesIn(backend, room)).map(({ body }) => body);
 
-/** Creates a folder with these files, which lasts as long as the process. */
+/** Creates a temporary folder containing `files`. It is removed when the process exits. */
 export function folderWith(files) {
   const folder = mkdtempSync(join(tmpdir(), "ringpost-backend-"));
   process.once("exit", () => rmSync(folder, { recursive: true }));
@@ -39,7 +42,7 @@ export function folderWith(files) {
   return folder;
 }
 
-/** Serves HTTP until the test ends. The result can stand for a node. */
+/** Runs an HTTP server until the test ends. The result can be passed to `backendOf` as a node. */
 export async function serve(test, handler) {
   const server = createServer(handler);
   await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));

@@ -1,4 +1,4 @@
-// A browser page that runs the client.
+// Serves a page that loads the client, and opens it in a browser.
 
 import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
@@ -10,26 +10,26 @@ const SOURCES = new URL("../../src/", import.meta.url);
 
 const PAGE = `<!doctype html><title>ringpost</title><script type="module" src="/page.js"></script>`;
 
-/** The page's script. It keeps the clients by name, with their events. */
+/** The page's script. It keeps named clients in `window.clients` and records their events. */
 const SCRIPT = `
 import { connect } from "/src/index.js";
 window.clients = {};
-window.open_ = async (name, options) => {
+window.openClient = async (name, options) => {
   if (options.withoutLocate) options.fetch = () => Promise.reject(new TypeError("none"));
   const client = connect({ backoffFirstMs: 200, backoffMaxMs: 1000, ...options });
-  const heard = { bodies: [], states: [], recovered: [], redirects: [] };
-  clients[name] = { client, heard };
-  client.on("message", ({ body }) => heard.bodies.push(body));
-  client.on("state", ({ state, error }) => heard.states.push([state, error?.code ?? null]));
-  client.on("state", ({ recovered }) => heard.recovered.push(recovered ?? null));
-  client.on("redirect", ({ reason }) => heard.redirects.push(reason));
+  const recorded = { bodies: [], states: [], recovered: [], redirects: [] };
+  clients[name] = { client, recorded };
+  client.on("message", ({ body }) => recorded.bodies.push(body));
+  client.on("state", ({ state, error }) => recorded.states.push([state, error?.code ?? null]));
+  client.on("state", ({ recovered }) => recorded.recovered.push(recovered ?? null));
+  client.on("redirect", ({ reason }) => recorded.redirects.push(reason));
   await client.ready;
   return client.node;
 };
 window.isReady = true;
 `;
 
-/** Allows only the page's own scripts and connections to nodes. */
+/** Allows only same-origin scripts and connections to local nodes. */
 const POLICY = "default-src 'none'; script-src 'self'; connect-src http://127.0.0.1:* ws://127.0.0.1:*";
 
 async function serve() {
@@ -64,20 +64,20 @@ export class Page extends Browser {
     return page;
   }
 
-  /** Loads the page again, and waits until the old one is gone. */
+  /** Reloads the page and waits for the new document. */
   async reload() {
     await this.run("window.isReady = false");
     await this.call("Page.reload");
     await until("the new page", () => this.run("window.isReady").catch(() => false));
   }
 
-  /** Opens a client in the page and returns its node. */
+  /** Connects a client in the page and returns the ID of its node. */
   connect(name, options) {
-    return this.run(`open_(${JSON.stringify(name)}, ${JSON.stringify(options)})`);
+    return this.run(`openClient(${JSON.stringify(name)}, ${JSON.stringify(options)})`);
   }
 
-  heard(name) {
-    return this.run(`clients[${JSON.stringify(name)}].heard`);
+  recorded(name) {
+    return this.run(`clients[${JSON.stringify(name)}].recorded`);
   }
 
   async stop() {

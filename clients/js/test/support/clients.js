@@ -1,4 +1,4 @@
-// Clients that record their events, and traffic between them.
+// Clients that record their events, and a traffic generator.
 
 import assert from "node:assert/strict";
 
@@ -9,26 +9,26 @@ import { within } from "./wait.js";
 /** Creates a client that records its events. */
 export function listen(options) {
   const client = connect({ WebSocket, backoffFirstMs: 200, ...options });
-  const heard = { messages: [], states: [], events: [], errors: [] };
-  client.on("message", (message) => heard.messages.push(message));
-  client.on("state", (state) => heard.states.push(state));
-  client.on("error", (error) => heard.errors.push(error));
+  const recorded = { messages: [], states: [], events: [], errors: [] };
+  client.on("message", (message) => recorded.messages.push(message));
+  client.on("state", (state) => recorded.states.push(state));
+  client.on("error", (error) => recorded.errors.push(error));
   for (const name of ["delivered", "joined", "left", "presence_change", "gap", "not_rejoined", "redirect", "closed"]) {
-    client.on(name, (detail) => heard.events.push([name, detail]));
+    client.on(name, (detail) => recorded.events.push([name, detail]));
   }
-  return Object.assign(client, { heard });
+  return Object.assign(client, { recorded });
 }
 
-/** Returns the bodies of a stream's messages. */
+/** Returns the bodies of the messages received on `stream`. */
 export const bodies = (client, stream = "inbox") =>
-  client.heard.messages.filter((message) => message.stream === stream).map(({ body }) => body);
+  client.recorded.messages.filter((message) => message.stream === stream).map(({ body }) => body);
 
-/** Returns 0, 1, 2, … */
+/** Returns the integers from 0 to `count - 1`. */
 export const numbers = (count) => Array.from({ length: count }, (_, number) => number);
 
 /**
- * Sends numbers at a steady rate, with at most 500 outstanding receipts. Ends with `stop`, or when the client is
- * closed, so that a failed test leaves no traffic.
+ * Sends consecutive numbers at a steady rate, with at most 500 receipts outstanding. Runs until
+ * `stop` is called or the client closes, so a failed test does not leave it running.
  */
 export function traffic(from, to) {
   const receipts = [];
@@ -46,7 +46,10 @@ export function traffic(from, to) {
   })();
   return {
     sent: () => receipts.length,
-    /** Waits for all receipts and returns their number. Fails if a message was not accepted. */
+    /**
+     * Waits for all receipts and returns the number of messages sent. Fails unless all were
+     * accepted.
+     */
     async stop() {
       isRunning = false;
       await running;

@@ -1,21 +1,21 @@
-// Clusters of real node processes.
+// Starts clusters of real `ringpost` processes.
 
 import { spawn } from "node:child_process";
 import { createServer } from "node:net";
 import { createInterface } from "node:readline";
 
 import { binary } from "./platform.js";
-import { PATIENCE_MS, START_MS, until, within } from "./wait.js";
+import { START_MS, TIMEOUT_MS, until, within } from "./wait.js";
 
-/** Limits that do not slow down the tests. */
-const ROOMY = [
+/** Limits high enough that they never throttle a test. */
+const HIGH_LIMITS = [
   ...["--message-rate", "1000000", "--message-burst", "1000000"],
   ...["--max-inbox-messages", "100000", "--overload-delay", "0s"],
 ];
 
 /**
- * Returns free ports for the peer addresses, which all nodes must know in advance. They are below the range from which
- * systems assign ports, so that no other process gets them in the meantime.
+ * Returns free ports for the peer listeners, which every node must know up front. The ports are
+ * below the ephemeral range, so the OS cannot assign them to another process in the meantime.
  */
 async function freePorts(count) {
   const servers = [];
@@ -40,24 +40,24 @@ class Node {
     this.exit = exit;
   }
 
-  /** Kills the process with SIGKILL and waits for its end. */
+  /** Sends SIGKILL and waits for the process to exit. */
   async kill() {
     this.process.kill("SIGKILL");
     await this.exit;
   }
 
-  /** Sends a request to the admin address and returns the answer. */
+  /** Sends a request to the admin port and returns the parsed JSON response. */
   async admin(path, options) {
-    const signal = AbortSignal.timeout(PATIENCE_MS);
-    const answer = await fetch(`http://${this.adminAddress}${path}`, { signal, ...options });
-    return answer.json();
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
+    const response = await fetch(`http://${this.adminAddress}${path}`, { signal, ...options });
+    return response.json();
   }
 
   async locate(user, token) {
     const url = `${this.url.replace("ws", "http")}/locate?user=${encodeURIComponent(user)}`;
     const headers = token ? { authorization: `Bearer ${token}` } : {};
-    const answer = await fetch(url, { headers, signal: AbortSignal.timeout(PATIENCE_MS) });
-    return (await answer.json()).node;
+    const response = await fetch(url, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    return (await response.json()).node;
   }
 }
 
@@ -69,8 +69,10 @@ export class Cluster {
   #tokenOf;
 
   /**
-   * Starts `count` nodes and waits until each sees all others. Clients connect through `proxies`, if there are any.
-   * With `tokenOf`, which returns a user's token, clients need a token.
+   * Starts `count` nodes and waits for them to form a cluster.
+   *
+   * If `proxies` are given, clients connect through them. If `tokenOf` is given, the nodes require
+   * tokens, and it must return a valid token for a user.
    */
   static async start(count, flags = [], proxies = [], tokenOf = undefined) {
     const cluster = new Cluster();
@@ -79,7 +81,7 @@ export class Cluster {
     cluster.#seeds = ports.map((port) => `127.0.0.1:${port}`);
     cluster.#flags = flags;
     cluster.#proxies = proxies;
-    // Wait for all starts, even if one fails. Otherwise `stop` would miss a node that starts later.
+    // Wait for every spawn even if one fails. Otherwise `stop` would miss a node that starts later.
     const starting = await Promise.allSettled(cluster.#seeds.map((_, index) => cluster.#spawn(index)));
     try {
       for (const start of starting) if (start.status === "rejected") throw start.reason;
@@ -91,7 +93,7 @@ export class Cluster {
     return cluster;
   }
 
-  /** Starts one more node. Does not wait until the others know it. */
+  /** Starts an additional node without waiting for the others to discover it. */
   async join() {
     const [port] = await freePorts(1);
     this.#seeds.push(`127.0.0.1:${port}`);
@@ -105,7 +107,7 @@ export class Cluster {
     const proxy = this.#proxies[index];
     if (proxy) [proxy.target] = await freePorts(1);
     flags.push("--listen", `127.0.0.1:${proxy?.target ?? 0}`, ...(proxy ? ["--advertise-url", proxy.url] : []));
-    const child = spawn(binary, ["serve", ...flags, ...ROOMY, ...this.#flags], { stdio: ["ignore", "pipe", "pipe"] });
+    const child = spawn(binary, ["serve", ...flags, ...HIGH_LIMITS, ...this.#flags], { stdio: ["ignore", "pipe", "pipe"] });
     let log = "";
     child.stderr.on("data", (data) => (log = (log + data).slice(-4000)));
     const exit = new Promise((resolve) => child.on("exit", (code, signal) => resolve({ code, signal })));
@@ -120,26 +122,26 @@ export class Cluster {
     node.adminAddress = ready.admin;
   }
 
-  /** Waits until all running nodes see the same members and have copied all streams. */
+  /** Waits until all running nodes agree on the membership and nothing is under-replicated. */
   async settled() {
     const { running } = this;
     await until("all nodes agree", async () => {
       const views = await Promise.all(running.map((node) => node.admin("/v1/cluster").catch(() => undefined)));
       return views.every((view) => {
         const members = view?.members.filter(({ state }) => state === "alive") ?? [];
-        const calm = members.every(({ under_replicated }) => under_replicated === 0);
-        return members.length === running.length && view.digest === views[0].digest && calm;
+        const isReplicated = members.every(({ under_replicated }) => under_replicated === 0);
+        return members.length === running.length && view.digest === views[0].digest && isReplicated;
       });
     }, START_MS);
   }
 
-  /** Returns a new user name that this node owns. */
+  /** Returns a user ID that starts with `prefix` and is owned by `node`. */
   async userOf(node, prefix) {
     for (let number = 0; number < 10_000; number += 1) {
       const user = `${prefix}-${number}`;
       if ((await node.locate(user, this.#tokenOf?.(user))) === node.id) return user;
     }
-    throw new Error(`${node.id} owns hardly any user`);
+    throw new Error(`found no user owned by ${node.id}`);
   }
 
   node(id) {

@@ -1,8 +1,8 @@
-// A model of a cluster with conversations, as one session of one user sees it. Live frames and replies travel
-// separately, so each can overtake the other.
+// A model of a cluster's conversations, as seen by a single session of one user. Live frames and
+// replies are queued separately, so either can overtake the other.
 
-/** Returns a generator of numbers from 0 to 1 (xorshift32). */
-export function randomOf(seed) {
+/** Returns a seeded xorshift32 generator of numbers in [0, 1). */
+export function seededRandom(seed) {
   let state = Math.imul(seed, 0x9e3779b1) | 1;
   return () => {
     for (const shift of [13, -17, 5]) state ^= shift > 0 ? state << shift : state >>> -shift;
@@ -12,35 +12,41 @@ export function randomOf(seed) {
 
 const at = ({ epoch, offset }) => ({ epoch, offset });
 
-/** Returns a message of a node as the live lists of a user show it. */
+/** Converts a message from the node into the form that `user`'s live lists display. */
 export function shown({ reactions, ...message }, user) {
   const own = Object.entries(reactions ?? {}).map(([name, reaction]) => [name, { ...reaction, mine: reaction.users.includes(user) }]);
   return reactions ? { ...message, reactions: Object.fromEntries(own) } : message;
 }
 
-/** One conversation at its owner. */
+/** A conversation's state on its owner node. */
 export class Room {
   epoch = "e0";
   offset = 0;
-  /** Each has `now`, the message as clients get it, `changedAt`, and `unreadAt`, the offset from which it is unread. */
+  /**
+   * Stored messages. Each entry has `now` (the message as clients currently see it), `changedAt`
+   * (the position of its last change) and `unreadAt` (the offset at which it became unread).
+   */
   stored = [];
-  /** By user: `rights`, `read`, `data`, `prefs`, and `hiddenUpTo`, an offset. */
+  /** Member state by user: `rights`, `read`, `data`, `prefs` and the offset `hiddenUpTo`. */
   members = new Map();
-  /** Frames that the session has not got yet. */
+  /** Frames not yet delivered to the session. */
   live = [];
-  /** The session gets the frames after this position. */
+  /** The session receives live frames after this position. */
   start;
-  /** Every body that a message has had, by id. */
+  /** Every body that each message has ever had, by message ID. */
   bodies = new Map();
   data = {};
-  /** The users who are connected, and whether the session is told of changes. */
+  /** The connected users. The session is notified of changes only while `isWatched` is set. */
   online = new Set();
   isWatched = false;
-  /** An edit has ended an open message, or a reaction has come and gone. A client cannot always tell where the message has ended. */
+  /**
+   * Set when a client may be unable to tell at which offset an open message was closed: either an
+   * edit closed it, or a reaction was added and removed again.
+   */
   isAmbiguous = false;
-  /** The frames do not say whether a message has moved its sender's read position. */
+  /** Set when the frames do not reveal whether a message advanced its sender's read position. */
   hidesMove = false;
-  /** Positions from which a client can resume have one of these epochs. */
+  /** The epochs from which a client can resume. */
   #epochs = new Set(["0", "e0"]);
   #clock;
 
@@ -50,7 +56,7 @@ export class Room {
   }
 
   #next() {
-    // Offsets have gaps.
+    // Offsets are not contiguous.
     this.offset += 1 + (this.#clock() % 2);
     return at(this);
   }
@@ -63,7 +69,7 @@ export class Room {
     this.#emit({ type: "member", room: this.name, user, member: true, ...(user === this.user && { start: this.start }) });
   }
 
-  /** Begins a new session. */
+  /** Starts a new session. */
   connect() {
     Object.assign(this, { live: [], start: at(this), isWatched: false });
   }
@@ -75,16 +81,16 @@ export class Room {
     return this.stored.filter(this.#isVisible).map(({ now }) => now);
   }
 
-  add(user, hides = false) {
+  add(user, hideHistory = false) {
     if (this.members.has(user)) return;
     const read = this.#next();
-    this.members.set(user, { rights: "rw", read, data: {}, prefs: { alerts: "all", data: {} }, addedAt: this.#clock(), hiddenUpTo: hides ? read.offset : 0 });
+    this.members.set(user, { rights: "rw", read, data: {}, prefs: { alerts: "all", data: {} }, addedAt: this.#clock(), hiddenUpTo: hideHistory ? read.offset : 0 });
     if (user === this.user) this.start = read;
     this.#emitMember(user);
   }
 
-  /** Gives a member the other rights. Only that user hears of it. */
-  changeRights(user) {
+  /** Switches a member between read-only and read-write. Only that user is notified. */
+  togglePermissions(user) {
     const member = this.members.get(user);
     if (!member) return;
     member.rights = member.rights === "r" ? "rw" : "r";
@@ -135,7 +141,7 @@ export class Room {
     this.#emit({ type: "message", ...now });
   }
 
-  /** Adds a user's reaction, or removes it if it is there. */
+  /** Toggles a user's reaction. */
   react(message, from, name) {
     const { reactions = {}, ...rest } = message.now;
     if (rest.state === "deleted") return;
@@ -150,25 +156,28 @@ export class Room {
     if (this.#isVisible(message)) this.#emit(reacted);
   }
 
-  /** @param {"append" | "finish" | "cancelled" | "edited" | "deleted"} how @param {string[]} [mentions] those of an edit */
-  change(message, how, mentions) {
+  /**
+   * @param {"append" | "finish" | "cancelled" | "edited" | "deleted"} kind
+   * @param {string[]} [mentions] the new mentions, for an edit
+   */
+  change(message, kind, mentions) {
     const { state, ...before } = message.now;
-    const grows = how === "append" || how === "finish";
-    if (state === "deleted" || (state !== "open" && (grows || how === "cancelled"))) return;
+    const isAppend = kind === "append" || kind === "finish";
+    if (state === "deleted" || (state !== "open" && (isAppend || kind === "cancelled"))) return;
     const text = ` ${this.#clock()}`;
-    const body = { append: before.body + text, finish: before.body + text, cancelled: before.body, edited: text, deleted: null }[how];
-    message.now = { ...before, body, ...(how === "finish" ? {} : { state: grows ? "open" : how }) };
-    if (how === "edited" && mentions) message.now.mentions = mentions;
-    if (how === "deleted" || !message.now.mentions?.length) delete message.now.mentions;
-    if (how === "deleted") delete message.now.reactions;
+    const body = { append: before.body + text, finish: before.body + text, cancelled: before.body, edited: text, deleted: null }[kind];
+    message.now = { ...before, body, ...(kind === "finish" ? {} : { state: isAppend ? "open" : kind }) };
+    if (kind === "edited" && mentions) message.now.mentions = mentions;
+    if (kind === "deleted" || !message.now.mentions?.length) delete message.now.mentions;
+    if (kind === "deleted") delete message.now.reactions;
     message.changedAt = this.#next();
-    if (how !== "append") message.unreadAt ??= this.offset;
-    if (how === "edited" && state === "open") this.isAmbiguous = true;
+    if (kind !== "append") message.unreadAt ??= this.offset;
+    if (kind === "edited" && state === "open") this.isAmbiguous = true;
     this.bodies.get(before.id).add(body);
     this.hidesMove ||= !this.#isVisible(message);
     if (!this.#isVisible(message)) return;
     const appended = { type: "appended", stream: this.stream, ...at(this), from: before.from, target: before.id, text };
-    this.#emit(how === "append" ? appended : this.#changed(message));
+    this.#emit(kind === "append" ? appended : this.#changed(message));
   }
 
   #changed({ now, changedAt }) {
@@ -179,13 +188,13 @@ export class Room {
     const member = this.members.get(user);
     if (!member || !this.#epochs.has(position.epoch) || position.offset <= member.read.offset) return;
     member.read = at(position);
-    // The session may learn of this read before it gets that message.
+    // The session may see this read before it receives the user's later message.
     this.hidesMove ||= this.stored.some(({ now }) => now.from === user && now.offset > position.offset);
     this.#next();
     this.#emit({ type: "read", room: this.name, user, ...member.read });
   }
 
-  /** Returns the messages and changes after an offset, as a reader gets them that catches up. */
+  /** Returns the messages and changes after `offset`, as delivered during catch-up. */
   #since(offset) {
     const visible = this.stored.filter(this.#isVisible);
     const messages = visible.filter(({ now }) => now.offset > offset).map(({ now }) => ({ type: "message", ...now }));
@@ -193,15 +202,21 @@ export class Room {
     return [...messages, ...changes].sort((one, other) => one.offset - other.offset);
   }
 
-  /** Replaces the waiting messages and changes by their present state, as for a session that reads slowly. */
-  fold() {
+  /**
+   * Replaces the queued messages and changes with their current state, as a node does for a slow
+   * consumer.
+   */
+  coalesce() {
     const [first] = this.live.filter(({ stream }) => stream);
     if (!first || this.live.some(({ type, stream, epoch }) => ["member", "error", "receipt"].includes(type) || (stream && epoch !== this.epoch))) return;
     this.live = [...this.live.filter(({ stream }) => !stream), ...this.#since(first.offset - 1)];
     this.isAmbiguous ||= this.stored.some(({ hadReaction, now, unreadAt }) => hadReaction && !now.reactions && unreadAt >= first.offset && unreadAt > now.offset);
   }
 
-  /** Answers a `join`. With a position, the receipt and a replay follow the live frames that wait. */
+  /**
+   * Handles `join`. If it has a position, the receipt and replay are queued behind the pending live
+   * frames instead of being returned.
+   */
   join({ id, rooms, since = rooms?.[0].since }) {
     const outcome = { ...at(since ?? this), ...(since && { recovered: true }) };
     const receipt = { type: "receipt", id, status: "joined", ...(rooms ? { rooms: [{ room: this.name, ...outcome }] } : outcome) };
@@ -209,25 +224,25 @@ export class Room {
     this.live.push(receipt, ...this.#since(since.offset));
   }
 
-  /** Gives the room another owner. */
+  /** Simulates a failover by starting a new epoch. */
   failOver() {
     this.epoch = `e${this.#clock()}`;
     this.#epochs.add(this.epoch);
   }
 
-  /** Drops the waiting messages and changes, and says so. */
-  lose() {
+  /** Drops the queued messages and changes, and notifies the session. */
+  dropLive() {
     this.live = this.live.filter(({ stream }) => !stream);
     this.#emit({ type: "error", code: "unknown", room: this.name, retry: true });
   }
 
   #unread(user) {
     const { read, hiddenUpTo } = this.members.get(user);
-    const isNews = ({ from, offset, state, silent }) => from !== user && !silent && offset > hiddenUpTo && state !== "deleted";
-    return this.stored.filter(({ now, unreadAt }) => unreadAt > read.offset && isNews(now));
+    const countsAsUnread = ({ from, offset, state, silent }) => from !== user && !silent && offset > hiddenUpTo && state !== "deleted";
+    return this.stored.filter(({ now, unreadAt }) => unreadAt > read.offset && countsAsUnread(now));
   }
 
-  /** Returns the room's entry in the user's list. */
+  /** Returns this room's entry in the user's room list. */
   summary() {
     const { rights, read, prefs, addedAt } = this.members.get(this.user);
     const unread = this.#unread(this.user);
@@ -240,7 +255,7 @@ export class Room {
     return [...this.members].map(([user, { rights, read, data }]) => ({ user, rights, read, data })).sort((one, other) => one.user.localeCompare(other.user));
   }
 
-  /** Answers `history` with at most `pageMax` entries. */
+  /** Handles `history`, returning at most `pageMax` entries. */
   history({ since, changes, before, around, limit }, pageMax) {
     const size = Math.min(limit, pageMax);
     const page = { type: "history", ...at(this), top: at(this) };
@@ -263,8 +278,11 @@ export class Room {
   }
 }
 
-/** Answers a request of the user, unless the reply goes with the live frames. `isDown` says whether a room's owner does not answer now. */
-export function answer(rooms, request, { pageMax, listMax = pageMax, isDown }) {
+/**
+ * Handles a request and returns the reply, or undefined if the reply was queued with the live
+ * frames. `isDown` decides whether a room's owner is currently unreachable.
+ */
+export function handleRequest(rooms, request, { pageMax, listMax = pageMax, isDown }) {
   const { type, id, after, only } = request;
   const failed = (code, retry) => ({ type: "receipt", id, status: "failed", error: { code, message: code, retry } });
   const mine = rooms.filter((room) => room.members.has(room.user) && (!only || only.includes(room.name)));

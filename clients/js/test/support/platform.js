@@ -1,24 +1,25 @@
-// The requirements of the tests: the package `ws`, the program, a browser. Tests without them are skipped or fail.
+// Locates the tests' prerequisites: the `ws` package, the `ringpost` binary and a browser. Tests
+// with a missing prerequisite are skipped, or fail if RINGPOST_INSIST=1.
 
 import { existsSync } from "node:fs";
 import { fileURLToPath, pathToFileURL } from "node:url";
 import { join } from "node:path";
 
-const insisting = process.env.RINGPOST_INSIST === "1";
+const forbidSkips = process.env.RINGPOST_INSIST === "1";
 
-/** @returns {Promise<any>} the module, or the reason why it is missing */
+/** @returns {Promise<any>} the module, or a message explaining why it is missing */
 async function loadWs() {
-  const where = process.env.RINGPOST_WS;
+  const directory = process.env.RINGPOST_WS;
   try {
-    return await import(where ? pathToFileURL(join(where, "wrapper.mjs")).href : "ws");
+    return await import(directory ? pathToFileURL(join(directory, "wrapper.mjs")).href : "ws");
   } catch {
-    return `the package ws is missing${where ? ` in ${where}` : ""}: run npm install ws, or set RINGPOST_WS`;
+    return `the package ws is missing${directory ? ` in ${directory}` : ""}: run npm install ws, or set RINGPOST_WS`;
   }
 }
 
 function findBinary() {
-  const named = process.env.RINGPOST_BIN;
-  if (named) return { binary: existsSync(named) && named, tried: named };
+  const configured = process.env.RINGPOST_BIN;
+  if (configured) return { binary: existsSync(configured) && configured, tried: configured };
   const tried = ["release", "debug"].map((profile) =>
     fileURLToPath(new URL(`../../../../target/${profile}/ringpost`, import.meta.url)),
   );
@@ -40,10 +41,13 @@ export const WebSocketServer = ws.WebSocketServer;
 export const chromium = findChromium();
 export { binary };
 
-/** Returns the reason for the option `skip` of a test. Throws with RINGPOST_INSIST=1. */
-export function skip(/** @type {string | false} */ why) {
-  if (why && insisting) throw new Error(`this test must not be skipped: ${why}`);
-  return why;
+/**
+ * Returns `reason` for use as a test's `skip` option. If RINGPOST_INSIST=1, throws instead of
+ * skipping.
+ */
+export function skip(/** @type {string | false} */ reason) {
+  if (reason && forbidSkips) throw new Error(`this test must not be skipped: ${reason}`);
+  return reason;
 }
 
 export const withoutWs = skip(typeof ws === "string" && ws);

@@ -1,4 +1,5 @@
-// A TCP proxy that can cut connections, drop or delay data, or respond in place of the node.
+// A fault-injecting TCP proxy. It can cut connections, drop or throttle data, or respond instead of
+// the node.
 
 import { connect, createServer } from "node:net";
 
@@ -16,12 +17,12 @@ function throttled(socket, bytesPerS) {
 export class Proxy {
   #server;
   #pairs = new Set();
-  /** The local port that the proxy connects to. */
+  /** The local port to forward to. */
   target = 0;
   #isOpen = true;
   #isSilent = false;
   #response;
-  /** Limits new connections in each direction. The proxy buffers the rest. */
+  /** Bandwidth limit in each direction, for new connections. Excess data is buffered. */
   bytesPerS = Infinity;
   /** Number of accepted connections. */
   accepted = 0;
@@ -59,18 +60,21 @@ export class Proxy {
     for (const socket of [...this.#pairs].flat()) socket.destroy();
   }
 
-  /** Ends all connections with a Close frame. They must be idle WebSockets. */
+  /** Closes all connections with a WebSocket Close frame. They must be idle. */
   close(code) {
     for (const [client] of this.#pairs) client.end(Buffer.from([0x88, 2, code >> 8, code & 0xff]));
   }
 
-  /** Cuts all connections and sends this HTTP response to new ones. `undefined` forwards them again. */
+  /**
+   * Cuts all connections and sends this HTTP response to new ones. Pass `undefined` to resume
+   * forwarding.
+   */
   respond(response) {
     this.#response = response;
     if (response) this.cut();
   }
 
-  /** Cuts all connections and refuses new ones. */
+  /** Cuts all connections and drops new ones. */
   offline() {
     this.#isOpen = false;
     this.cut();
@@ -80,9 +84,11 @@ export class Proxy {
     this.#isOpen = true;
   }
 
-  /** Drops all data, or forwards it again. A connection that has lost data does not recover. */
-  silent(is) {
-    this.#isSilent = is;
+  /**
+   * Starts or stops silently dropping all data. A connection that has lost data does not recover.
+   */
+  silent(isSilent) {
+    this.#isSilent = isSilent;
   }
 
   async stop() {

@@ -1,4 +1,5 @@
-// React in a simulated document. Import this file before anything that looks for a `document`.
+// Renders React into a simulated DOM. Import this module before anything that checks for
+// `document`.
 
 import { Window } from "happy-dom";
 import { createElement, StrictMode } from "react";

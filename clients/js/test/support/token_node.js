@@ -1,4 +1,4 @@
-// One node that asks for tokens.
+// Starts a single node that requires tokens.
 
 import { randomUUID } from "node:crypto";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";

@@ -1,35 +1,40 @@
-// Waits for conditions with a deadline.
+// Helpers for waiting with a deadline.
 
-export const PATIENCE_MS = 20_000;
-/** For processes that start. A busy or new machine may have to read them from a slow disk. */
+export const TIMEOUT_MS = 20_000;
+/**
+ * Timeout for process startup. A busy or cold machine may have to load the binary from a slow disk.
+ */
 export const START_MS = 60_000;
 
 /**
  * Waits until `condition` returns a truthy value, and returns that value.
  * @template T
- * @param {string} what the condition, for the error message
+ * @param {string} what describes the condition in the error message
  * @param {() => T | Promise<T>} condition
  * @returns {Promise<NonNullable<T>>}
  */
-export async function until(what, condition, patienceMs = PATIENCE_MS) {
-  const deadline = performance.now() + patienceMs;
+export async function until(what, condition, timeoutMs = TIMEOUT_MS) {
+  const deadline = performance.now() + timeoutMs;
   for (;;) {
     const value = await condition();
     if (value) return value;
-    if (performance.now() > deadline) throw new Error(`not within ${patienceMs} ms: ${what}`);
+    if (performance.now() > deadline) throw new Error(`timed out after ${timeoutMs} ms: ${what}`);
     await new Promise((resolve) => setTimeout(resolve, 10));
   }
 }
 
 /**
- * Returns the promise's value. Fails if it takes too long.
- * @template T @param {string} what @param {Promise<T>} promise @returns {Promise<T>}
+ * Returns the promise's value, or rejects after `timeoutMs`.
+ * @template T
+ * @param {string} what
+ * @param {Promise<T>} promise
+ * @returns {Promise<T>}
  */
-export function within(what, promise, patienceMs = PATIENCE_MS) {
+export function within(what, promise, timeoutMs = TIMEOUT_MS) {
   /** @type {NodeJS.Timeout} */
   let timer;
-  const late = new Promise((_, reject) => {
-    timer = setTimeout(() => reject(new Error(`not within ${patienceMs} ms: ${what}`)), patienceMs);
+  const timeout = new Promise((_, reject) => {
+    timer = setTimeout(() => reject(new Error(`timed out after ${timeoutMs} ms: ${what}`)), timeoutMs);
   });
-  return /** @type {Promise<T>} */ (Promise.race([promise, late]).finally(() => clearTimeout(timer)));
+  return /** @type {Promise<T>} */ (Promise.race([promise, timeout]).finally(() => clearTimeout(timer)));
 }
