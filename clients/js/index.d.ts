@@ -1,141 +1,167 @@
-// The public types of the client. The type check compares the sources with them.
+// Public types of the client. The sources are type-checked against this file.
 
-/** A position in a stream, directly after the entry with this offset. */
+/** A position in a stream, immediately after the entry at `offset`. */
 export interface Position {
   epoch: string;
   offset: number;
 }
 
-/** The recipient of a message. By default, nodes refuse messages to everyone from clients. */
+/** The recipient of a message. By default, nodes do not allow clients to send to `"everyone"`. */
 export type Recipient = { user: string } | { room: string } | "everyone";
 
-/** Names a message in its stream. */
+/** Identifies a message within its stream. */
 export interface MessageRef {
   from: string;
   id: string;
 }
 
-/** Those who have reacted to a message with one name. */
+/** The users who added a given reaction to a message. */
 export interface Reaction {
   count: number;
-  /** The first 20. A page also has the user who has asked for it; a live `changed` may not. */
+  /**
+   * The first 20 users who reacted. History pages also include the requesting user if they reacted,
+   * but a live `changed` event may not.
+   */
   users: string[];
 }
 
-/** What an application keeps with a room, a member or a member's settings. */
+/** Application-defined data attached to a room, a member or a member's preferences. */
 export type Data = Record<string, any>;
 
-/** A message to the user. `from` and `id` together identify it in the whole cluster. */
+/** A received message. `from` and `id` together identify it across the cluster. */
 export interface Message<Body = any> {
-  /** The stream of the message: `inbox`, `room:NAME` or `everyone`. */
+  /** The stream that the message belongs to: `inbox`, `room:NAME` or `everyone`. */
   stream: string;
   from: string;
-  /** The id that the sender has given to the message. */
+  /** The ID assigned by the sender. */
   id: string;
   to: Recipient;
   /** `null` if the message is deleted. */
   body: Body | null;
-  /** Time of acceptance, in milliseconds since the Unix epoch. */
+  /** When the cluster accepted the message, in milliseconds since the Unix epoch. */
   ts: number;
-  /** Missing unless a backend has given some. */
+  /** Tags set by a backend, if any. */
   tags?: Record<string, string>;
-  /** Position in the stream, with `offset`. Missing if the message is not stored (`qos: 0`). */
+  /**
+   * Together with `offset`, the position in the stream. Absent on transient messages (`qos: 0`).
+   */
   epoch?: string;
   offset?: number;
   /**
-   * `open`: the text still grows. `cancelled`: it was stopped. `timed_out`: its appends have ceased. `deleted`: the body is `null`. Missing for a message that
-   * is complete and was not changed.
+   * Absent if the message is complete and unchanged. Otherwise:
+   * - `open`: the message is still being appended to.
+   * - `cancelled`: it was stopped before completion.
+   * - `timed_out`: the sender stopped appending without completing it.
+   * - `edited`: its body was replaced.
+   * - `deleted`: its body is now `null`.
    */
   state?: "open" | "cancelled" | "timed_out" | "edited" | "deleted";
-  /** The users that the message mentions. This field and the next two are missing if it has none. */
+  /** The users mentioned in the message. Absent if there are none. */
   mentions?: string[];
-  /** It is never unread, never the `last` of a conversation, and causes no push. */
+  /**
+   * Set if the message never counts as unread, never becomes a conversation's `last` message, and
+   * triggers no push notification.
+   */
   silent?: boolean;
-  /** By name. */
+  /** Reactions by name. Absent if there are none. */
   reactions?: Record<string, Reaction>;
-  /** Only for the `last` of a conversation: the body was cut to a preview of 512 bytes. */
+  /** Set on a conversation's `last` message if its body was truncated to a 512-byte preview. */
   truncated?: boolean;
 }
 
-/** A message that is stored, and so has a position. */
+/** A stored message, which always has a position. */
 export type StoredMessage<Body = any> = Message<Body> & Position;
 
-/** A message has changed. The position is that of the change. */
+/** A message was changed. The position is that of the change, not of the message. */
 export interface Changed<Body = any> extends Position {
   stream: string;
-  /** The whole message as it is now, with its first position. */
+  /** The complete updated message, with its original position. */
   message: StoredMessage<Body>;
 }
 
 /**
- * An open message has grown. A node may send one `changed` in place of any run of these, and always does so for
- * the last one.
+ * Content was appended to an open message. A node may coalesce any run of appends into a single
+ * `changed` event, and always reports the final append as `changed`.
  */
 export interface Appended extends Position {
   stream: string;
-  /** The sender and the id of the message. */
+  /** The sender of the affected message. `target` is the message's ID. */
   from: string;
   target: string;
-  /** Added to a body that is a list. */
+  /** Parts to add to an array body. */
   parts?: Part[];
-  /** Extends a body that is a string, or else the `text` of its last part. */
+  /** Text to append to a string body, or to the `text` of an array body's last part. */
   text?: string;
 }
 
-/** A user has added or removed a reaction. After a break, a `changed` stands for those that the client has missed. */
+/**
+ * A user added or removed a reaction. Reactions missed while disconnected arrive as a `changed`
+ * event instead.
+ */
 export interface Reacted extends Position {
   stream: string;
-  /** The sender and the id of the message. */
+  /** The sender of the affected message. `target` is the message's ID. */
   author: string;
   target: string;
-  /** The user who has reacted. */
+  /** The user who reacted. */
   from: string;
   name: string;
   on: boolean;
-  /** The number of users with this reaction now. */
+  /** The updated number of users with this reaction. */
   count: number;
 }
 
-/** An item of a body that grows as a list, such as a tool call. Only its `text` means something to Ringpost. */
+/** An element of an array body, such as a tool call. Ringpost interprets only its `text` field. */
 export type Part = Record<string, any>;
 
-/** What a member may do: read, or read and write. */
+/** A member's permissions: read-only or read-write. */
 export type Rights = "r" | "rw";
 
-/** Which unread messages of a room count in the user's total, and cause a push. */
+/**
+ * Which of a room's unread messages count toward the user's total and trigger push notifications.
+ */
 export type Alerts = "all" | "mentions" | "none";
 
-/** A member's own settings for a room. No other user sees them. */
+/** A member's preferences for a room. They are not visible to other users. */
 export interface Prefs {
   alerts: Alerts;
   data: Data;
 }
 
-/** A room of which the user is a member. */
+/** A room that the user is a member of. */
 export interface Conversation<Body = any> {
   room: string;
   rights: Rights;
-  /** Number of others' messages after the read position. One that grows counts from its end. */
+  /**
+   * Number of messages from other users after the read position. An open message counts from the
+   * position where it ends.
+   */
   unread: number;
-  /** Number of those that mention the user. */
+  /** Number of unread messages that mention the user. */
   mentions: number;
   read: Position;
-  /** What the backend keeps with the room, such as its title. */
+  /** Room data set by the backend, such as a title. */
   data: Data;
   prefs: Prefs;
   /** When the user became a member, in milliseconds since the Unix epoch. */
   added_ts: number;
-  /** A preview of the last message that is not silent. Missing if the user may see none. */
+  /** A preview of the last non-silent message. Absent if none is visible to the user. */
   last?: StoredMessage<Body>;
 }
 
-/** A page of the user's conversations, the most recently active first. Pass `next` as `after` to get the next page. */
+/**
+ * A page of the user's conversations, most recently active first. Pass `next` as `after` to fetch
+ * the next page.
+ */
 export interface RoomList<Body = any> {
-  /** Unread messages in all rooms, not only in this page, as far as their `alerts` count them. */
+  /** Total unread count across all rooms, not just this page, subject to each room's `alerts`. */
   unread: number;
-  /** `top`: the position for which the count is true. `start`: the current connection brings the messages after this one. */
+  /**
+   * `top` is the position at which the counts were computed. The current connection delivers all
+   * messages after `start`.
+   */
   rooms: (Conversation<Body> & { top: Position; start?: Position })[];
-  /** Rooms whose owner has not answered. */
+  /** Rooms whose owner node did not respond. */
   unavailable?: string[];
   next?: string;
 }
@@ -143,13 +169,13 @@ export interface RoomList<Body = any> {
 export interface Member {
   user: string;
   rights: Rights;
-  /** The member has read the messages up to here. */
+  /** The member's read position. */
   read: Position;
-  /** What the backend keeps with the member, such as its name. */
+  /** Member data set by the backend, such as a display name. */
   data: Data;
 }
 
-/** A page of the members of a room. Pass `next` as `after` to get the next page. */
+/** A page of a room's members. Pass `next` as `after` to fetch the next page. */
 export interface MemberList {
   count: number;
   members: Member[];
@@ -157,148 +183,195 @@ export interface MemberList {
 }
 
 /**
- * Why the client needs a token: for a connection (`connect`), because a node has refused the last one (`refused`), or
- * because the current one expires (`expiring`).
+ * Why the client is requesting a token:
+ * - `connect`: it is opening a connection.
+ * - `refused`: a node rejected the previous token.
+ * - `expiring`: the current token is about to expire.
  */
 export type TokenReason = "connect" | "refused" | "expiring";
 
 export interface Options {
-  /** URLs of one or more nodes: `ws://host:port`, `wss://host`, `host:port`, or `/` in a page. Tried in turn. */
+  /**
+   * One or more node URLs, tried in order: `ws://host:port`, `wss://host`, `host:port`, or `/` in a
+   * browser.
+   */
   url: string | string[];
-  /** The user id, for nodes with `--insecure-users`. */
+  /** The user ID, for nodes running with `--insecure-users`. */
   user?: string;
   /**
-   * A token, or a function that returns one. The function is called for each connection and before the token expires.
-   * It throws if there is no token.
+   * A token, or a function that returns one. The function is called for each connection and shortly
+   * before the token expires. It should throw if no token is available.
    */
-  token?: string | ((why: { reason: TokenReason }) => string | Promise<string>);
+  token?: string | ((context: { reason: TokenReason }) => string | Promise<string>);
   /**
-   * Connect without `user` and `token`: by cookie (`--login-headers`) or anonymously (`--anonymous`). Any client ends with
-   * `unauthorized` if a later connection is not that of the same user, unless it was anonymous.
+   * Connect without `user` or `token`, either by cookie (`--login-headers`) or anonymously
+   * (`--anonymous`).
+   *
+   * However it authenticates, a non-anonymous client closes with `unauthorized` if a reconnect logs
+   * it in as a different user.
    */
   tokenless?: boolean;
-  /** The WebSocket class, if the platform has none (Node before 22): for example that of the package `ws`. */
+  /**
+   * A WebSocket implementation, such as the `ws` package, for platforms that lack one (Node before
+   * version 22).
+   */
   WebSocket?: new (url: string, protocols?: string[]) => any;
-  /** Replaces the platform's `fetch` for requests to `/locate`. */
+  /** A custom `fetch` implementation for requests to `/locate`. */
   fetch?: typeof fetch;
-  /** Position to resume from. Default: the first message without an ack. */
+  /** The inbox position to resume from. Default: the first unacknowledged message. */
   resume?: Position;
   /**
-   * `false`: stay on the first node, for clusters behind one address. The client still asks `/locate` to learn
-   * whether it is refused. Default: true.
+   * Set to `false` to stay on the first node reached, for clusters behind a single address. The
+   * client still calls `/locate` to find out whether it would be rejected. Default: true.
    */
   followRedirects?: boolean;
-  /** Ack the messages that the program has taken, at most once every 100 ms or 64 messages. Default: true. */
+  /**
+   * Automatically acknowledge consumed messages, in batches of up to 100 ms or 64 messages.
+   * Default: true.
+   */
   autoAck?: boolean;
   /**
-   * After a reconnect, report what has happened meanwhile in the rooms of which the user is a member. This costs a
-   * request `rooms` on each connection. The live lists do not need it. Default: true.
+   * After a reconnect, deliver what was missed in the user's conversations. This costs a `rooms`
+   * request per connection. Live lists do not need it. Default: true.
    */
   catchUp?: boolean;
-  /** Maximum number of requests without a reply. Further requests fail with `queue_full`. Default: 512. */
+  /** Maximum number of pending requests. Further requests fail with `queue_full`. Default: 512. */
   outstandingMax?: number;
   /**
-   * Maximum number of messages that wait for the program. The client skips further messages. It requests the stored
-   * ones again when half of the buffer is free; the others are lost. Default: 1024.
+   * Maximum number of received messages buffered for the application. When the buffer is full, the
+   * client skips further messages. It fetches stored messages again once the buffer is half empty,
+   * but transient messages are lost. Default: 1024.
    */
   bufferMax?: number;
-  /** Number of message ids that are remembered to find repeats, for the inbox and for each room. Default: 8192. */
+  /**
+   * Number of message IDs remembered for deduplication, for the inbox and for each room. Default:
+   * 8192.
+   */
   seenMax?: number;
-  /** Maximum time from the start of a connection to the `welcome`. Default: 15000. */
+  /** Timeout from the start of a connection attempt until the node's `welcome`. Default: 15000. */
   connectTimeoutMs?: number;
-  /** Maximum time for which `close` waits for receipts. Default: 5000. */
+  /** How long `close` waits for pending receipts. Default: 5000. */
   closeTimeoutMs?: number;
-  /** Minimum wait before a reconnect. Default: 20. */
+  /** Minimum delay before reconnecting. Default: 20. */
   backoffMinMs?: number;
-  /** Maximum wait before the first reconnect. The wait is random, and its maximum doubles each time. Default: 1000. */
+  /**
+   * Maximum delay before the first reconnect. Each delay is random, and the maximum doubles with
+   * each attempt. Default: 1000.
+   */
   backoffFirstMs?: number;
-  /** Upper limit of the maximum wait. Default: 30000. */
+  /** Upper limit on the reconnect delay. Default: 30000. */
   backoffMaxMs?: number;
-  /** The client pings the node after this silence. Default: the node's setting, or 25000. */
+  /**
+   * How long the node may be silent before the client pings it. Default: the node's ping interval,
+   * or 25000.
+   */
   pingAfterMs?: number;
-  /** Time for the reply to a ping. A large transfer on a slow link gets more. Default: 10000. */
+  /**
+   * How long to wait for a pong. Extended during large transfers, to allow for slow links. Default:
+   * 10000.
+   */
   pongWithinMs?: number;
 }
 
 export interface SendOptions {
   /**
-   * 1: store the message, and send it again after a reconnect. 0: deliver it at most once, to connected users.
-   * Default: 1.
+   * - `1` (default): store the message, and retry it after a reconnect.
+   * - `0`: deliver it at most once, and only to connected users.
    */
   qos?: 0 | 1;
-  /** A unique id of 1 to 64 bytes. Default: 128 random bits. */
+  /** A unique ID of 1-64 bytes. Default: 128 random bits. */
   id?: string;
   /**
-   * `false`: make a single attempt, now, for a caller with its own queue. Without a connection or
-   * while the node is overloaded, it fails immediately. Default: true.
+   * Set to `false` to make a single, immediate attempt, for callers that keep their own queue. The
+   * request then fails immediately if the client is disconnected or the node is overloaded.
+   * Default: true.
    */
   retry?: boolean;
-  /** Report the delivery with the event `delivered`. */
+  /** Request a `delivered` event when the recipient acknowledges the message. */
   notify?: boolean;
-  /** `false`: do not send the message back to this client if it is in the room. */
+  /** Set to `false` to avoid receiving your own message when this client is in the room. */
   echo?: boolean;
-  /** The body is a string or a list of parts, and will grow by `append`. */
+  /** Leave the message open for `append`. The body must be a string or an array of parts. */
   open?: boolean;
-  /** With `open`: the seconds for which the message may be without an append, 1 to 3,600. Default: 60. */
+  /** How long an open message may go without an append, in seconds (1-3,600). Default: 60. */
   timeoutS?: number;
-  /** Up to 50 users, for whom the message counts in `mentions` while it is unread. */
+  /** Up to 50 users to mention. The message counts toward their `mentions` until they read it. */
   mentions?: string[];
-  /** The message is stored and delivered, but is never unread, never `last`, and causes no push. */
+  /**
+   * Store and deliver the message, but never count it as unread, show it as a conversation's `last`
+   * message, or trigger a push notification.
+   */
   silent?: boolean;
 }
 
 export interface ChangeOptions {
-  /** A unique id of the change, of 1 to 64 bytes. Default: 128 random bits. */
+  /** A unique ID for the change, of 1-64 bytes. Default: 128 random bits. */
   id?: string;
-  /** As in `SendOptions`. */
+  /** See `SendOptions.retry`. */
   retry?: boolean;
 }
 
 export interface ReactOptions extends ChangeOptions {
+  /** The sender of the target message. Default: the current user. */
   author?: string;
+  /** Set to `false` to remove the reaction. */
   on?: boolean;
   /**
-   * For a program that retries by itself: `Date.now()` of the first attempt with this `id`. Once
-   * nodes no longer recognize the duplicate, the request fails with `unknown` and is not sent.
+   * For applications that do their own retries: the `Date.now()` of the first attempt with this
+   * `id`. Once nodes can no longer deduplicate it, the request fails with `unknown` without being
+   * sent.
    */
   firstSentAt?: number;
 }
 
-/** The outcome of a message. */
+/** Confirms that a message or change succeeded. */
 export interface Receipt {
   id: string;
-  /** `accepted`: the message is stored. `sent` (`qos: 0`): a session has got it. */
+  /**
+   * `accepted`: the message was stored. `sent`: a transient message (`qos: 0`) reached a session.
+   */
   status: "accepted" | "sent";
-  /** Number of nodes that have stored the message. */
+  /** Number of nodes that stored the message. */
   copies?: number;
   /** The cluster had already accepted the message in an earlier attempt. */
   duplicate?: boolean;
 }
 
 /**
- * The room's position. All later messages will arrive. It is `0:0` if the room was unavailable: do not resume from that, because it
- * replays all that the room has.
+ * The room's position at the time of the join. All later messages will be delivered.
+ *
+ * The position is `0:0` if the room was unavailable. Do not resume from it, because that replays
+ * the room's entire history.
  */
 export interface Joined extends Position {
-  /** Set if the join had a position to resume from. `false`: some later messages are lost. */
+  /** Present if the join resumed from a position. `false` if messages since then were lost. */
   recovered?: boolean;
 }
 
 /** A page of stored messages. */
 export interface History<Entry = StoredMessage> extends Position {
-  /** Each message as it is now. With `changes` also a `changed` for each message that has changed after `since`. */
+  /**
+   * The current version of each message. With `changes`, also a `changed` entry for each message
+   * that changed after `since`.
+   */
   messages: Entry[];
-  /** The page shows all changes up to this position. */
+  /** The page reflects all changes up to this position. */
   top: Position;
-  /** `false`: messages after `since` are lost, or `before` is unknown and the page has the latest messages. */
+  /**
+   * `false` if messages after `since` were lost, or if `before` is unknown, in which case the page
+   * contains the latest messages.
+   */
   recovered?: boolean;
-  /** Whether there are older messages, or with `since` later ones. */
+  /** Whether there are older messages or, when paging with `since`, newer ones. */
   more: boolean;
-  /** With `around`: there are later messages. Read on with `around` the last one. */
+  /**
+   * With `around`, whether there are newer messages. To fetch them, pass the page's last message as
+   * `around`.
+   */
   newer?: boolean;
 }
 
-/** A page of the users in a room. If there are more, pass `next` as `after` to get the next page. */
+/** A page of the users in a room. Pass `next` as `after` to fetch the next page. */
 export interface RoomPage {
   room: string;
   count: number;
@@ -306,201 +379,297 @@ export interface RoomPage {
   next?: string;
 }
 
-/** A list of users, or those who are members of a room now, if they are at most 100. */
+/** A list of users, or the current members of a room with at most 100 members. */
 export type Users = string[] | { users: string[] } | { room: string; members: true };
 
 export type PresenceChange =
   | { user: string; online: boolean }
-  /** `joined` and `left` may be empty after a reconnect. Then use `presence` to get the users. */
+  /** `joined` and `left` may be empty after a reconnect. Call `presence` to list the users. */
   | { room: string; count: number; joined: string[]; left: string[] };
 
 export interface State {
   state: "connecting" | "connected" | "closed";
-  /** The id of the connected node. */
+  /** The ID of the connected node. */
   node?: string;
-  /** Set if the client resumed from a position. `false`: some later messages are lost. */
+  /** Present if the client resumed from a position. `false` if messages since then were lost. */
   recovered?: boolean;
   /** Why the client is not connected. */
   error?: RingpostError;
-  /** Time until the next attempt. */
+  /** Delay until the next connection attempt. */
   retryInMs?: number;
 }
 
 export interface EventMap<Body = any> {
-  /** A new message. Repeats are dropped. */
+  /** A new message. Duplicates are filtered out. */
   message: Message<Body>;
-  /** A message was edited, deleted, cancelled, has grown or has got a reaction. Listeners get messages and changes in their order. */
+  /**
+   * A message was edited, deleted, canceled, appended to or reacted to. Messages and changes are
+   * emitted in stream order.
+   */
   changed: Changed<Body>;
   appended: Appended;
   reacted: Reacted;
-  /** The data of a conversation has changed; this is all of it. Not repeated after a reconnect. */
+  /** A conversation's data changed. Contains the complete data. Not replayed after a reconnect. */
   room: { room: string; data: Data };
-  /** The user's settings for a conversation have changed, on any device. Not repeated after a reconnect. */
+  /**
+   * The user's preferences for a conversation changed on any device. Not replayed after a
+   * reconnect.
+   */
   prefs: Prefs & { room: string };
-  /** A user has become a member of a room, has got other rights or data, or is no member any more. Not repeated after a reconnect. */
+  /**
+   * A member was added or removed, or their permissions or data changed. Not replayed after a
+   * reconnect.
+   */
   member: { room: string; user: string; member: boolean; start?: Position };
-  /** A member has moved its read position. Not repeated after a reconnect. */
+  /** A member's read position advanced. Not replayed after a reconnect. */
   read: Position & { room: string; user: string };
   state: State;
-  /** The recipient's client has acknowledged a message that was sent with `notify`. */
+  /** The recipient's client acknowledged a message that was sent with `notify`. */
   delivered: { id: string; user: string };
-  /** Another user has joined a room of this client. */
+  /** Another user joined a room that this client is in. */
   joined: { room: string; user: string };
-  /** Another user has left a room of this client. */
+  /** Another user left a room that this client is in. */
   left: { room: string; user: string };
-  /** The presence of a subscribed user or room has changed. */
+  /** The presence of a subscribed user or room changed. */
   presence_change: PresenceChange;
-  /** Messages of this stream may be lost. Later ones arrive in order. */
+  /** Messages in this stream may have been lost. Subsequent messages arrive in order. */
   gap: { stream: string };
-  /** The client could not join a room again after a reconnect. It tries again if `error.retry` is set. */
+  /**
+   * The client could not rejoin a room after a reconnect. It keeps trying if `error.retry` is set.
+   */
   not_rejoined: { room: string; error: RingpostError };
-  /** The client moves to another node by itself. */
+  /** The client is moving to another node. No action is required. */
   redirect: { to: string; reason: string };
-  /** The token expires soon. Call `auth`, unless the option `token` is a function. */
+  /**
+   * The token expires soon. Call `auth` with a new one, unless the `token` option is a function.
+   */
   token_expiring: { inMs: number };
   /**
-   * A node has reported an error without a request, has refused a subscription after a
-   * reconnect, or there is no new token.
+   * An error that is not tied to a request: a node reported an error or rejected a subscription
+   * after a reconnect, or the token could not be renewed.
    */
   error: RingpostError;
-  /** A message of an unknown type. */
+  /** A frame of an unknown type. */
   other: { type: string; [field: string]: unknown };
   /**
-   * All that the current connection brings, from its `welcome` on, with repeats. For debugging, and for the live lists.
-   * A listener does not take messages.
+   * Every frame received on the current connection, starting with its `welcome` and including
+   * duplicates. Intended for debugging and for live lists. Listening does not consume messages.
    */
   frame: { type: string; [field: string]: any };
-  /** The last event. Without an error, the program has closed the client. */
+  /** The final event. `error` is absent if the application closed the client. */
   closed: { error?: RingpostError };
 }
 
 export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
-  /** Resolves with the first connection. Rejects if the client ends before. */
+  /** Resolves when the client first connects. Rejects if it closes before that. */
   readonly ready: Promise<void>;
   readonly state: State["state"];
-  /** Why the client is not connected, as in the last event `state`. */
+  /** Why the client is not connected, as reported by the last `state` event. */
   readonly error: RingpostError | undefined;
-  /** The user, as the node has named it. */
+  /** The user ID, as confirmed by the node. */
   readonly user: string | undefined;
-  /** The option `url`. */
+  /** The `url` option. */
   readonly url: Options["url"];
-  /** The id of the current node. */
+  /** The ID of the connected node. */
   readonly node: string | undefined;
-  /** The position of the last message that the program has taken. Store it for `resume`. */
+  /** The inbox position of the last consumed message. Persist it to pass as `resume` later. */
   readonly position: Position | undefined;
   readonly stats: { reconnects: number; redirects: number; repeatsDropped: number };
-  /** The same for a room. Store it for `join` with `since`. */
+  /** Like `position`, but for a room. Persist it to pass to `join` as `since`. */
   roomPosition(room: string): Position | undefined;
-  /** Adds a listener for an event. Returns a function that removes it. */
-  on<Name extends keyof EventMap>(name: Name, listener: (detail: EventMap<Body>[Name]) => void): () => void;
+  /** Adds an event listener. Returns a function that removes it. */
+  on<Name extends keyof EventMap>(
+    name: Name,
+    listener: (detail: EventMap<Body>[Name]) => void,
+  ): () => void;
   /**
-   * Iterates over the future events with this name until the client ends. At most 256 events wait, except
-   * messages and changes; the oldest are dropped.
+   * Iterates over future events of the given name until the client closes. Except for messages and
+   * changes, at most 256 events are buffered, and the oldest are dropped first.
    */
   events<Name extends keyof EventMap>(name: Name): AsyncIterableIterator<EventMap<Body>[Name]>;
-  /** Iterates over the messages, like the client itself: `for await (const message of client)`. */
+  /** Iterates over incoming messages. Equivalent to `for await (const message of client)`. */
   messages(): AsyncIterableIterator<Message<Body>>;
   /**
-   * Sends a message. Rejects with a `RingpostError`; its `definite` is `false` if the message may have been delivered.
+   * Sends a message. On failure, rejects with a `RingpostError` whose `definite` is `false` if the
+   * message may have been delivered anyway.
    */
   send(to: Recipient, body: Body, options?: SendOptions): Promise<Receipt>;
   /**
-   * Replaces the body of the user's own message with the id `target`. Like all changes, it is stored, ordered and repeated
-   * after a reconnect like a send. Fails with `not_found` if the message is not stored. Without `mentions` it keeps its own.
+   * Replaces the body of the user's own message with ID `target`. Existing mentions are kept unless
+   * `mentions` is given. Fails with `not_found` if the message is not stored.
+   *
+   * Like all changes, an edit is stored, ordered and retried after a reconnect just like a send.
    */
-  edit(to: Recipient, target: string, body: Body, options?: ChangeOptions & { mentions?: string[] }): Promise<Receipt>;
+  edit(
+    to: Recipient,
+    target: string,
+    body: Body,
+    options?: ChangeOptions & { mentions?: string[] },
+  ): Promise<Receipt>;
   /** Deletes the body of the user's own message. */
   delete(to: Recipient, target: string, options?: ChangeOptions): Promise<Receipt>;
   /**
-   * Adds `parts` and then text, which may be empty, to the user's own open message; `done` completes it. Fails with `closed` if it is not open. After a failure
-   * the pending appends to that message fail, too: repeat them all, in their order and with their ids.
+   * Appends `parts` and then `text` (which may be empty) to the user's own open message. `done`
+   * completes the message. Fails with `closed` if the message is not open.
+   *
+   * If an append fails, all later pending appends to the same message fail as well. Retry them in
+   * order, with their original IDs.
    */
-  append(to: Recipient, target: string, text: string, options?: ChangeOptions & { parts?: Part[]; done?: boolean }): Promise<Receipt>;
-  /** Stops an open message of `author`, by default the user's own. */
-  cancel(to: Recipient, target: string, options?: ChangeOptions & { author?: string }): Promise<Receipt>;
+  append(
+    to: Recipient,
+    target: string,
+    text: string,
+    options?: ChangeOptions & { parts?: Part[]; done?: boolean },
+  ): Promise<Receipt>;
+  /** Cancels an open message sent by `author`, which defaults to the current user. */
+  cancel(
+    to: Recipient,
+    target: string,
+    options?: ChangeOptions & { author?: string },
+  ): Promise<Receipt>;
   /**
-   * Adds a reaction to a message of `author`, by default the user's own, or with `on: false` removes it. A name has 1 to 64 bytes.
-   * Fails with `too_large` if the message would have more than 20 names, or 5 of this user.
+   * Adds or removes a reaction. `name` must be 1-64 bytes. Fails with `too_large` if the message
+   * would have more than 20 distinct reactions, or more than 5 from this user.
    */
-  react(to: { room: string }, target: string, name: string, options?: ReactOptions): Promise<Receipt>;
-  /** Changes the user's settings for a conversation. Each key of `data` replaces the old one, and `null` removes it; 1 KiB in all. */
+  react(
+    to: { room: string },
+    target: string,
+    name: string,
+    options?: ReactOptions,
+  ): Promise<Receipt>;
+  /**
+   * Updates the user's preferences for a conversation. Each key in `data` replaces the existing
+   * value, and `null` removes the key. The data is limited to 1 KiB in total.
+   */
   prefs(room: string, change: Partial<Prefs>, options?: ChangeOptions): Promise<Receipt>;
-  /** Returns a page of the rooms of which the user is a member, or `only` up to 100 named ones. */
+  /** Returns a page of the user's conversations, or up to 100 specific ones listed in `only`. */
   rooms(page?: { after?: string; limit?: number } | { only: string[] }): Promise<RoomList<Body>>;
-  /** Returns a page of the members of a room. */
+  /** Returns a page of a room's members. */
   members(room: string, page?: { after?: string; limit?: number }): Promise<MemberList>;
-  /** Moves the user's read position in a room forward, to a message or its position. */
+  /** Advances the user's read position in a room. Accepts a message or a position. */
   read(room: string, position: Position): Promise<Receipt>;
-  /** Joins a room. The client joins again after a reconnect, until `leave`. */
+  /** Joins a room. The client rejoins it after every reconnect until `leave` is called. */
   join(room: string, options?: { since?: Position }): Promise<Joined>;
   leave(room: string): Promise<void>;
-  /** Returns which of these users are online, or one page of the users in a room. */
+  /** Returns which of the given users are online, or a page of the users in a room. */
   presence(of: Users): Promise<Record<string, boolean>>;
   presence(of: { room: string; after?: string }): Promise<RoomPage>;
   /**
-   * Returns stored messages of `inbox` or `room:NAME`, the oldest first: the latest ones, or those before or after a
-   * position, or around a message (`not_found` if it is unknown). At most `limit` (default 50). With `changes` the page also has what has changed after `since`.
+   * Returns up to `limit` (default 50) stored messages from `inbox` or `room:NAME`, oldest first.
+   *
+   * Returns the latest messages by default. Use `before` or `since` to page from a position, or
+   * `around` to fetch the page around a message (`not_found` if it is unknown). With `changes`, the
+   * page also includes changes made after `since`.
    */
   history(
     stream: string,
-    page?: { before?: Position; since?: Position; around?: MessageRef; changes?: false; limit?: number },
+    page?: {
+      before?: Position;
+      since?: Position;
+      around?: MessageRef;
+      changes?: false;
+      limit?: number;
+    },
   ): Promise<History<StoredMessage<Body>>>;
   history(
     stream: string,
     page: { since: Position; changes: true; limit?: number },
-  ): Promise<History<(StoredMessage<Body> & { type: "message" }) | (Changed<Body> & { type: "changed" })>>;
+  ): Promise<
+    History<(StoredMessage<Body> & { type: "message" }) | (Changed<Body> & { type: "changed" })>
+  >;
   /**
-   * Calls a method of your backend and returns its result. A call is never repeated; `definite` of the error
-   * says whether it certainly failed.
+   * Calls a method on your backend and returns its result. Calls are never retried. On failure, the
+   * error's `definite` indicates whether the call is known to have had no effect.
    */
   call(method: string, body?: unknown): Promise<unknown>;
   /**
-   * Like `presence`, and also reports changes with `presence_change`, until `unsubscribe`. To cover a new member of a
-   * room, subscribe again after its event `member`.
+   * Like `presence`, but also emits `presence_change` events until `unsubscribe` is called. A
+   * subscription to a room's members covers only the current members, so subscribe again after a
+   * `member` event.
    */
   subscribe(of: Users): Promise<Record<string, boolean>>;
   subscribe(of: { room: string }): Promise<RoomPage>;
   unsubscribe(of: Users | { room: string }): Promise<void>;
   /**
-   * Sends a new token. Needed only if the option `token` is not a function. A refused token (`not_allowed`) is dropped.
+   * Sends a new token. Only needed if the `token` option is not a function. If the node rejects the
+   * token (`not_allowed`), the client keeps the previous one.
    */
   auth(token: string): Promise<unknown>;
-  /** Acks all inbox messages up to this one. Needed only if `autoAck` is off. Messages in rooms need no ack. */
+  /**
+   * Acknowledges all inbox messages up to and including this one. Only needed if `autoAck` is off.
+   * Room messages do not need to be acknowledged.
+   */
   ack(position: Position | Message): void;
-  /** Ends the client: waits for receipts, acks the messages that the program has taken, and closes the connection. */
+  /** Waits for pending receipts, acknowledges consumed messages, and closes the connection. */
   close(): Promise<void>;
 }
 
-/** The codes of the protocol, and then those of this client. A later node may have more: decide by `retry` then. */
+/**
+ * Protocol error codes, followed by the codes that this client generates. Newer nodes may add
+ * codes, so fall back on `retry` for unknown ones.
+ */
 export type ErrorCode =
-  | "bad_request" | "unsupported" | "offline" | "id_reused" | "inbox_full" | "unreachable" | "unknown" | "not_found" | "closed"
-  | "too_large" | "rate_limited" | "not_allowed"
-  | "queue_full" | "id_in_use" | "broken" | "bad_url" | "unauthorized" | "no_token" | "session_limit" | "disconnected" | "replaced"
+  | "bad_request"
+  | "unsupported"
+  | "offline"
+  | "id_reused"
+  | "inbox_full"
+  | "unreachable"
+  | "unknown"
+  | "not_found"
+  | "closed"
+  | "too_large"
+  | "rate_limited"
+  | "not_allowed"
+  | "queue_full"
+  | "id_in_use"
+  | "broken"
+  | "bad_url"
+  | "unauthorized"
+  | "no_token"
+  | "session_limit"
+  | "disconnected"
+  | "replaced"
   | "not_understood";
 
-/** The error of a request or of a connection. */
+/** A request or connection error. */
 export declare class RingpostError extends Error {
-  constructor(code: ErrorCode, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number; retryAfterMs?: number; state?: Message["state"] });
+  constructor(
+    code: ErrorCode,
+    message: string,
+    details?: {
+      retry?: boolean;
+      definite?: boolean;
+      closeCode?: number;
+      retryAfterMs?: number;
+      state?: Message["state"];
+    },
+  );
   name: string;
   code: ErrorCode;
-  /** Whether the same request may succeed later. */
+  /** Whether the same request may succeed if retried later. */
   retry: boolean;
-  /** Whether the request certainly had no effect. `false` if an earlier attempt may have succeeded. */
+  /**
+   * Whether the request is known to have had no effect. `false` if an attempt may have succeeded.
+   */
   definite: boolean;
-  /** The close code, if a connection was closed. */
+  /** The WebSocket close code, if the connection was closed. */
   closeCode?: number;
   /**
-   * Set if the node is overloaded: it has done nothing, and wants no request for this time. The client waits and repeats
-   * the request by itself, unless it is a call, has qos 0 or `retry: false`, or the client is
-   * closed meanwhile.
+   * Set if the node is overloaded: it did not process the request, and asks for no further requests
+   * for this long. The client waits and retries automatically, unless the request is a `call`, uses
+   * `qos: 0` or `retry: false`, or the client is closed in the meantime.
    */
   retryAfterMs?: number;
-  /** If an append or a cancel fails with `closed`: the state of its message. Missing if that is complete. */
+  /**
+   * The target message's state, if an append or cancel failed with `closed`. Absent if the message
+   * is complete.
+   */
   state?: Message["state"];
 }
 
 /**
- * Creates a client, which stays connected until it is closed or finally refused.
+ * Creates a client that stays connected until it is closed or permanently rejected.
  * @throws {RingpostError} if an option is invalid
  */
 export declare function connect<Body = any>(options: Options): Client<Body>;

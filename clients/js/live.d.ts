@@ -1,43 +1,64 @@
-// The public types of `ringpost/live`. The type check compares the sources with them.
+// Public types of `ringpost/live`. The sources are type-checked against this file.
 
-import type { Client, Conversation, Member, MessageRef, Position, Reaction, Receipt, RingpostError, StoredMessage } from "./index.js";
+import type {
+  Client,
+  Conversation,
+  Member,
+  MessageRef,
+  Position,
+  Reaction,
+  Receipt,
+  RingpostError,
+  StoredMessage,
+} from "./index.js";
 import type { Storage } from "./storage.js";
 
 /**
- * A value that changes. It is a Svelte store as it is, and fits React's
- * `useSyncExternalStore(store.subscribe, store.snapshot)`. Its functions need no `this`.
+ * An observable value. Works directly as a Svelte store, and with React's
+ * `useSyncExternalStore(store.subscribe, store.snapshot)`. Its functions do not depend on `this`.
  */
 export interface Store<Snapshot> {
-  /** Returns the current value. It is never modified, and is the same object until something changes. */
+  /**
+   * Returns the current value. Snapshots are immutable, and keep their identity until something
+   * changes.
+   */
   snapshot: () => Snapshot;
-  /** Calls the listener at once, and after each change. Returns a function that removes it. */
+  /** Calls the listener immediately and after each change. Returns a function that unsubscribes. */
   subscribe: (listener: (snapshot: Snapshot) => void) => () => void;
 }
 
 /**
- * - `loading`: there is nothing to show yet
- * - `live`: the snapshot follows the cluster
- * - `stale`: it may be old, because there is no connection, it is from the storage, or it is still being loaded
- * - `failed`: see `error`. The node refuses it, and the next connection tries again; or the client has ended, for good
+ * - `loading`: there is nothing to show yet.
+ * - `live`: the snapshot is in sync with the cluster.
+ * - `stale`: the snapshot may be out of date, because the client is disconnected, the data came
+ *   from storage, or it is still loading.
+ * - `failed`: see `error`. Either the node rejected the request, which is retried on the next
+ *   connection, or the client has closed permanently.
  */
 export type Status = "loading" | "live" | "stale" | "failed";
 
-/** A message that the room has. */
+/** A message that is stored in the room. */
 export interface SentMessage<Body = any> extends StoredMessage<Body> {
-  /** By name. `mine`: the user is one of those who have reacted so. */
+  /** Reactions by name. `mine` is set if the current user added the reaction. */
   reactions?: Record<string, Reaction & { mine: boolean }>;
 }
 
-/** A message of the user that the room does not have yet. A `SentMessage` with the same `keyOf` replaces it. */
+/**
+ * An outgoing message that is not in the room yet. Once it is, a `SentMessage` with the same
+ * `keyOf` replaces it.
+ */
 export interface UnsentMessage<Body = any> {
-  /** `pending`: it is on its way, or waits for a connection. `failed`: see `error`; it stays until `retry` or `discard`. */
+  /**
+   * - `pending`: in flight, or waiting for a connection.
+   * - `failed`: see `error`. The message remains until it is retried or discarded.
+   */
   state: "pending" | "failed";
   /** Empty before the first connection, unless there is a storage or a provider with `user`. */
   from: string;
   id: string;
   to: { room: string };
   body: Body;
-  /** When it was written, by the clock of this device. */
+  /** When the message was written, according to this device's clock. */
   ts: number;
   mentions?: string[];
   silent?: boolean;
@@ -51,126 +72,191 @@ export type ChatMessage<Body = any> = SentMessage<Body> | UnsentMessage<Body>;
 
 export interface ListSnapshot<Body = any> {
   readonly status: Status;
-  /** The number for the badge of the application. Each room adds its `unread`, its `mentions` or nothing, as its `prefs.alerts` says. */
+  /**
+   * Total unread count, suitable for an app badge. Each room contributes its `unread`, its
+   * `mentions` or nothing, depending on its `prefs.alerts`.
+   */
   readonly unread: number;
   /**
-   * The conversations, newest first by their last message, or by `added_ts` without one. They
-   * arrive page by page, and are complete once the status is `live`.
+   * The conversations, newest first by last message (or by `added_ts` if there is none). They load
+   * page by page, and the list is complete once the status is `live`.
    */
   readonly rooms: readonly Conversation<Body>[];
-  /** Rooms whose owners do not answer. They stay in `rooms` as they were last known. The list keeps asking. */
+  /**
+   * Rooms whose owner nodes are not responding. They remain in `rooms` with their last known state
+   * while the list retries.
+   */
   readonly unavailable: readonly string[];
-  /** Why there is no connection, or else why the last request has failed. Unless the status is `failed`, it is tried again. */
+  /**
+   * The connection error if disconnected, otherwise the last request error. The request is retried
+   * unless the status is `failed`.
+   */
   readonly error?: RingpostError;
 }
 
 export interface ChatSnapshot<Body = any> {
-  /** `absent`: the user is not a member. The snapshot has only unsent messages until it becomes one. */
+  /**
+   * `absent` means that the user is not a member. Until they are added, the snapshot contains only
+   * unsent messages.
+   */
   readonly status: Status | "absent";
-  /** The room's entry in the list, with its data and the user's rights, counts and settings. */
+  /**
+   * The room's entry in the room list: its data, and the user's permissions, unread counts and
+   * preferences.
+   */
   readonly conversation?: Conversation<Body>;
   /**
-   * The messages as they are now, the oldest first, and behind them the user's unsent ones (unless `hasNewer`). Between two
-   * loads, only one that changes is a new object.
+   * The messages with all changes applied, oldest first, followed by the user's unsent messages
+   * (unless `hasNewer`). Between reloads, a message keeps its object identity unless it changes.
    */
   readonly messages: readonly ChatMessage<Body>[];
   readonly hasOlder: boolean;
   readonly isLoadingOlder: boolean;
-  /** After `jumpTo`: `messages` ends before the latest message, and new ones are not added. */
+  /**
+   * Set when `jumpTo` has moved away from the latest message. New messages are not added meanwhile.
+   */
   readonly hasNewer: boolean;
   readonly isLoadingNewer: boolean;
-  /** The first 100 members, with their data and read positions. In larger rooms nodes do not report the reads of others. */
+  /**
+   * The first 100 members, with their data and read positions. In larger rooms, nodes do not report
+   * other members' reads.
+   */
   readonly members: readonly Member[];
   readonly memberCount: number;
-  /** The members who are connected, sorted. Empty without a connection, above 100 members, and where a rule hides presence. */
+  /**
+   * The members who are online, sorted. Empty while disconnected, in rooms with more than 100
+   * members, and if an access rule hides presence.
+   */
   readonly online: readonly string[];
-  /** The other users who are typing, in the order in which they have begun. */
+  /** The other users who are typing, in the order they started. */
   readonly typing: readonly string[];
-  /** Why there is no connection, or else why the last request has failed. Unless the status is `failed`, it is tried again. */
+  /**
+   * The connection error if disconnected, otherwise the last request error. The request is retried
+   * unless the status is `failed`.
+   */
   readonly error?: RingpostError;
 }
 
 export interface ChatOptions {
-  /** Number of messages at the start, and for each `loadOlder` and `loadNewer`. Default: 50. More than 1000 counts as 1000. */
+  /**
+   * Number of messages to load initially and on each `loadOlder` or `loadNewer`. Capped at 1000.
+   * Default: 50.
+   */
   pageSize?: number;
-  /** With more messages than this, and those of `loadOlder`, a new one drops the oldest from the snapshot. Default: 1000. */
+  /**
+   * Maximum number of messages in the snapshot, not counting those added by `loadOlder`. Beyond
+   * this, each new message evicts the oldest. Default: 1000.
+   */
   messagesMax?: number;
 }
 
 export interface ChatSendOptions {
-  /** A unique id of 1 to 64 bytes. Default: 128 random bits. */
+  /** A unique ID of 1-64 bytes. Default: 128 random bits. */
   id?: string;
-  /** Up to 50 users. */
+  /** Up to 50 users to mention. */
   mentions?: string[];
-  /** The message is never unread, never the `last` of its conversation, and causes no push. */
+  /**
+   * Never count the message as unread, show it as the conversation's `last` message, or trigger a
+   * push notification.
+   */
   silent?: boolean;
 }
 
-/** The live messages and members of one conversation. To edit, delete or stop a message, use the client. */
+/**
+ * A live view of one conversation's messages and members. To edit, delete or cancel a message, use
+ * the client directly.
+ */
 export interface Chat<Body = any> extends Store<ChatSnapshot<Body>> {
   /**
-   * Shows a message at once as `pending`, and returns its id. It is sent behind the user's earlier ones to this room, and
-   * repeated until it is accepted or refused for good, also after `close` of this chat. Goes back to the latest messages.
-   * @throws {RingpostError} `bad_request` if the body is not JSON, `id_in_use`, or `queue_full` if 256 messages are unsent
+   * Queues a message, shows it immediately as `pending`, and returns its ID. Also jumps back to the
+   * latest messages.
+   *
+   * The message is sent after the user's earlier messages to this room. It is retried until it is
+   * accepted or permanently rejected, even if this chat is closed.
+   * @throws {RingpostError} `bad_request` if the body is not JSON, `id_in_use`, or `queue_full` if
+   *   256 messages are unsent
    */
   send: (body: Body, options?: ChatSendOptions) => string;
-  /** Sends a `failed` message again, behind those that are pending. */
+  /** Requeues a `failed` message behind any pending ones. */
   retry: (id: string) => void;
   /**
-   * Removes an unsent message in all tabs. It is never sent again, and if a node has already
-   * received it, it is deleted from the room. If the node rejects that, the snapshot has the `error`
-   * until the user's next message. Do not reuse the id.
-   * @throws {RingpostError} `queue_full` if 1,024 discards are unconfirmed; the message then stays
+   * Discards an unsent message in all tabs. It is never sent again, and is deleted from the room if
+   * a node has already received it. If the node rejects the delete, the snapshot's `error` is set
+   * until the user sends another message. Do not reuse the ID.
+   * @throws {RingpostError} `queue_full` if 1,024 discards are unconfirmed; the message is kept
    */
   discard: (id: string) => void;
   /**
-   * Adds or removes a reaction of the user. Without `on` it does the opposite of the reaction's
-   * `mine`. The snapshot shows the change immediately, and rolls it back if a node rejects it. If
-   * the client ends first, the promise rejects with `definite: false`, and the next one sends it.
+   * Adds or removes one of the user's reactions, toggling it if `on` is omitted. The snapshot
+   * updates optimistically, and rolls back if a node rejects the change. If the client closes
+   * first, the promise rejects with `definite: false`, and the user's next client sends the
+   * reaction.
    */
   react: (message: MessageRef, name: string, on?: boolean) => Promise<Receipt>;
   /**
-   * Tells the others whether the user is typing. Call it for each input: it sends at most one signal in 3 s. They see it for
-   * 6 s, or until `false` or the user's next message.
+   * Reports whether the user is typing. Safe to call on every keystroke, because it is throttled to
+   * one signal every 3 s. Other users see the indicator for 6 s, or until the user sends a message
+   * or this is called with `false`.
    */
   setTyping: (isTyping: boolean) => void;
-  /** Adds a page of older messages, if `hasOlder`. */
+  /** Loads a page of older messages, if `hasOlder` is set. */
   loadOlder: () => void;
-  /** Adds a page of newer messages, if `hasNewer`. */
+  /** Loads a page of newer messages, if `hasNewer` is set. */
   loadNewer: () => void;
   /**
-   * Shows the messages around this one, or without one, the latest. Resolves with `true` when the snapshot has them. With `false`:
-   * the message is not found, the request was refused, or another jump or `close` came first. A malformed message does not make the chat fail.
+   * Jumps to the page around `message`, or to the latest messages if it is omitted.
+   *
+   * Resolves to `true` once the snapshot contains them. Resolves to `false` if the message is not
+   * found, the request is rejected, or another jump or `close` comes first. A malformed `message`
+   * does not put the chat in the `failed` state.
    */
   jumpTo: (message?: MessageRef) => Promise<boolean>;
   /**
-   * Moves the user's read position to a message. Without one, everything that the chat has loaded is read, and so are the
-   * messages that are no longer stored. An answer that has grown is read only by a later position than its own, or without
-   * one. It is cheap to call for each snapshot.
+   * Advances the user's read position to `upTo`. By default, marks everything that the chat has
+   * loaded as read, along with messages that are no longer stored. Cheap enough to call on every
+   * snapshot.
+   *
+   * A streamed message counts from where it ends, so passing its own position does not mark it as
+   * read. Pass a later position, or none.
    */
   markRead: (upTo?: Position) => void;
   /** Stops following the conversation. */
   close: () => void;
 }
 
-/** The live list of a user's conversations. */
+/** A live list of the user's conversations. */
 export interface Conversations<Body = any> extends Store<ListSnapshot<Body>> {
-  /** Begins to follow the messages of a conversation. A room may be open several times. */
+  /** Opens a live view of a conversation. The same room can be opened more than once. */
   open: (room: string, options?: ChatOptions) => Chat<Body>;
-  /** Stops following the list and its open conversations. Unsent messages stay in the outbox. The client stays connected. */
+  /**
+   * Closes the list and its open chats. Unsent messages stay in the outbox, and the client stays
+   * connected.
+   */
   close: () => void;
 }
 
 export interface ConversationsOptions {
-  /** Keeps the unsent messages and the last lists over a reload: see `ringpost/storage`. */
+  /** Persists unsent messages and cached lists across page reloads. See `ringpost/storage`. */
   storage?: Storage;
 }
 
-/** Begins to follow the conversations of the client's user. To change the user's settings in one, use `client.prefs`. */
-export declare function conversations<Body = any>(client: Client<Body>, options?: ConversationsOptions): Conversations<Body>;
+/**
+ * Creates a live list of the user's conversations. To change the user's preferences for a
+ * conversation, use `client.prefs`.
+ */
+export declare function conversations<Body = any>(
+  client: Client<Body>,
+  options?: ConversationsOptions,
+): Conversations<Body>;
 
-/** Returns the members who have read a message, without its sender. */
-export declare function readersOf(chat: Pick<ChatSnapshot, "members">, message: { from: string; offset?: number }): string[];
+/** Returns the members who have read a message, excluding its sender. */
+export declare function readersOf(
+  chat: Pick<ChatSnapshot, "members">,
+  message: { from: string; offset?: number },
+): string[];
 
-/** Returns what identifies a message in its room, before and after it is sent: a key for the rows of a list. */
+/**
+ * Returns a key that identifies a message within its room and does not change when the message is
+ * sent. Use it as the row key when rendering.
+ */
 export declare function keyOf(message: MessageRef): string;

@@ -1,5 +1,5 @@
-# Installs the `devDependencies` of clients/js, which all JavaScript tests use. Other scripts source this file. The tests
-# also need a Chromium, which is not installed here.
+# Installs the `devDependencies` of clients/js, which all JavaScript tests use. Meant to be sourced
+# by other scripts. The tests also need Chromium, which this script does not install.
 
 tools="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
 
@@ -9,7 +9,7 @@ show() {
 }
 
 if [[ $(node -p 'parseInt(process.versions.node)') -lt 22 ]]; then
-    echo "the tests need Node 22 or later, as the AI SDK does, and this is $(node --version). .ci/run provides one" >&2
+    echo "the tests require Node 22 or later (for the AI SDK), found $(node --version). .ci/run provides a suitable version" >&2
     exit 1
 fi
 if ! npm ls --prefix "$tools" >/dev/null 2>&1; then

@@ -1,22 +1,28 @@
-// Waits between attempts: exponential, with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog,
-// 2015).
+// Exponential backoff with full jitter. See "Exponential Backoff and Jitter" (AWS Architecture
+// Blog, 2015).
 
 /**
- * Each wait is random between `min` and an upper bound, which doubles from `first` to `max`. All in milliseconds.
- * @param {number} min @param {number} first @param {number} max
+ * Each delay is random between `min` and a ceiling that starts at `first` and doubles up to `max`.
+ * All values are in milliseconds.
+ * @param {number} min
+ * @param {number} first
+ * @param {number} max
  */
 export function createBackoff(min, first, max) {
   first = Math.max(min, first);
-  let longest = first;
+  let ceiling = first;
   return {
-    /** Returns the next wait. @param {number} random uniform from 0 to 1 */
+    /**
+     * Returns the next delay.
+     * @param {number} random uniformly distributed between 0 and 1
+     */
     next(random) {
-      const wait = min + (longest - min) * random;
-      longest = Math.min(longest * 2, Math.max(first, max));
-      return wait;
+      const delay = min + (ceiling - min) * random;
+      ceiling = Math.min(ceiling * 2, Math.max(first, max));
+      return delay;
     },
 
-    /** Starts over after a success. */
-    reset: () => void (longest = first),
+    /** Resets the ceiling after a success. */
+    reset: () => void (ceiling = first),
   };
 }

@@ -1,243 +1,335 @@
 // Catches up on the user's conversations after a reconnect.
 //
-// A member gets the messages of its rooms without a `join`, but a node replays nothing when it connects. So each
-// connection lists the rooms. After a reconnect the client reads the history of each room from its position, and holds
-// back the room's live entries until it has reached them. It does not `join` for this, because others would see that.
+// Members receive a room's entries (messages and changes) without joining it, but nodes do not
+// replay missed entries on connect. The client therefore lists the user's rooms on every
+// connection. After a reconnect, it pages through each room's history from its last position, and
+// holds back live entries until the history has caught up with them. It does not use `join` for
+// this, because joins are visible to other users.
 //
-// Replies overtake live entries, and the user may read those elsewhere. So neither the top of a room nor its read position
-// says what has arrived. A room begins at the `start` that the node names, in the list or in the event `member`: the session
-// gets everything after it.
+// Replies can overtake live entries, and the user may read those entries on another device, so
+// neither a room's `top` nor its read position shows what this client has received. Tracking begins
+// instead at the `start` position in the room list or in a `member` event. The node delivers
+// everything after `start` to the session.
 
 import { createBackoff } from "./backoff.js";
-import { further, isReached, positionOf } from "./position.js";
+import { advance, hasReached, positionOf } from "./position.js";
 import { newId, take } from "./wire.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
- * A room of which the user is a member, or which has brought entries without a `join`.
- * - `at`: everything up to here has arrived
- * - `start`: the `start` of the first session that has had the membership
- * - `top`: live entries up to here are repeats
- * - `behind`: the entries after `at` have to come from the history first
- * - `wanted`: a request for the history is due or pending. Not so for a room that this connection has not heard of
- * - `held`: live entries that wait
- * - `fresh`: the number of live entries since the last request
+ * A room that the user is a member of, or that has delivered entries without a `join`.
+ * - `cursor`: everything up to this position has been received
+ * - `start`: the `start` reported to the first session that had this membership
+ * - `top`: live entries up to this position are duplicates
+ * - `isBehind`: the entries after `cursor` must be fetched before live entries are delivered
+ * - `isFetching`: a history request is scheduled or in flight. Never set for a room that this
+ *   connection has not seen yet
+ * - `held`: live entries that are being held back
+ * - `liveCount`: number of live entries received since the last history request
  * @typedef {{
- *   name: string, at?: Position, start?: Position, top?: Position, behind?: boolean, wanted?: boolean, held: any[], fresh: number,
+ *   name: string,
+ *   cursor?: Position,
+ *   start?: Position,
+ *   top?: Position,
+ *   isBehind?: boolean,
+ *   isFetching?: boolean,
+ *   held: any[],
+ *   liveCount: number,
  * }} Conversation
  */
 
-/** At most this many requests in `PACE_MS`, so that most of the node's limit of 200 a second is left to the program. */
+/**
+ * Maximum number of requests per `PACE_MS`. Leaves most of the node's limit of 200 requests per
+ * second to the application.
+ */
 const REQUESTS_MAX = 8;
 const PACE_MS = 100;
 const RETRY_MAX_MS = 5_000;
-/** Maximum number of held entries of a room. The oldest is dropped, and comes with another page of the history. */
+/**
+ * Maximum number of held entries per room. On overflow, the oldest is dropped and later fetched
+ * from history.
+ */
 const HELD_MAX = 256;
-/** The longest page that nodes allow. They also bound its bytes. */
+/** The largest page size that nodes allow. Pages are also limited in bytes. */
 const PAGE_ITEMS = 1000;
 
 /**
  * @param {import("./machine.js").Host} host
- * @param {import("./rooms.js").Rooms} joined these rooms catch up by their `join`
- * @param {(entry: any) => boolean} deliver gives a message or a change to the program; `false` if it has no space
+ * @param {import("./rooms.js").Rooms} joined rooms that catch up by rejoining instead
+ * @param {(entry: any) => boolean} deliver queues an entry for the application; returns `false` if
+ *   the buffer is full
  */
 export function createCatchUp(host, joined, deliver) {
   /** @type {Map<string, Conversation>} */
-  const known = new Map();
-  /** Pending requests by id: the room whose history they ask for, or `null` for the list. @type {Map<string, Conversation | null>} */
-  const asked = new Map();
-  const retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
-  /** The next page of the list, and whether an earlier one lacked rooms or starts. @type {{after?: string, partial?: boolean} | undefined} */
-  let list;
-  /** The number of connections so far. */
-  let welcomes = 0;
+  const conversations = new Map();
+  /**
+   * Pending requests by ID. The value is the room for a history request, or `null` for the room
+   * list.
+   * @type {Map<string, Conversation | null>}
+   */
+  const pending = new Map();
+  const backoff = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
+  /**
+   * The next page of the room list, or `undefined` once the list is complete. `partial` is set if
+   * an earlier page omitted a room or its `start`.
+   * @type {{after?: string, partial?: boolean} | undefined}
+   */
+  let nextListPage;
+  let connectionCount = 0;
   let notBefore = 0;
   let dueAt = Infinity;
 
-  const askSoon = () => void (dueAt = notBefore);
+  const scheduleNow = () => void (dueAt = notBefore);
 
-  function askLater() {
-    dueAt = notBefore = host.now() + retry.next(host.random());
+  function scheduleRetry() {
+    dueAt = notBefore = host.now() + backoff.next(host.random());
   }
 
-  /** Begins a room on this connection. @param {string} name @param {Partial<Conversation>} [before] */
-  function add(name, { at, start } = {}, behind = welcomes > 1 && list && !joined.has(name)) {
+  /**
+   * Starts tracking a room on this connection.
+   * @param {string} name
+   * @param {Partial<Conversation>} [existing]
+   */
+  function add(
+    name,
+    { cursor, start } = {},
+    isBehind = connectionCount > 1 && nextListPage && !joined.has(name),
+  ) {
     /** @type {Conversation} */
-    const room = { name, at, start, behind, held: [], fresh: 0 };
-    known.set(name, room);
+    const room = { name, cursor, start, isBehind, held: [], liveCount: 0 };
+    conversations.set(name, room);
     return room;
   }
 
-  /** Asks for the entries that a room lacks, once it has a position. @param {Conversation} room */
-  function want(room) {
-    if (room.wanted || !room.behind || !room.at) return;
-    room.wanted = true;
-    askSoon();
+  /**
+   * Schedules a history request if the room is behind and has a position to fetch from.
+   * @param {Conversation} room
+   */
+  function scheduleFetch(room) {
+    if (room.isFetching || !room.isBehind || !room.cursor) return;
+    room.isFetching = true;
+    scheduleNow();
   }
 
-  /** Returns a room unless the user is known not to be a member. @param {string} name */
+  /**
+   * Returns the room's state, unless the user is known not to be a member.
+   * @param {string} name
+   */
   function memberOf(name) {
-    const room = known.get(name);
-    return list || room?.start || room?.wanted ? room : undefined;
+    const room = conversations.get(name);
+    return nextListPage || room?.start || room?.isFetching ? room : undefined;
   }
 
-  /** Makes a room live: its held entries follow. @param {Conversation} room */
+  /**
+   * Marks a room as caught up and delivers its held entries.
+   * @param {Conversation} room
+   */
   function release(room) {
-    room.behind = room.wanted = false;
-    for (const entry of room.held.splice(0)) if (!isReached(room.at, entry)) deliver(entry);
-    room.top = room.at;
+    room.isBehind = room.isFetching = false;
+    for (const entry of room.held.splice(0)) if (!hasReached(room.cursor, entry)) deliver(entry);
+    room.top = room.cursor;
   }
 
   /** @param {Conversation} room */
-  const tellGap = ({ name }) => host.tell("gap", { stream: `room:${name}` });
+  const emitGap = ({ name }) => host.emit("gap", { stream: `room:${name}` });
 
-  /** Handles a page of the list. @param {any} said */
-  function listed({ rooms = [], unavailable, next }) {
-    const isOnePage = !list?.after;
-    let partial = list?.partial || unavailable?.length > 0;
+  /**
+   * Handles a page of the room list.
+   * @param {any} reply
+   */
+  function onListPage({ rooms = [], unavailable, next }) {
+    const isOnePage = !nextListPage?.after;
+    let partial = nextListPage?.partial || unavailable?.length > 0;
     for (const { room: name, read, top, start } of rooms) {
-      // The session does not listen in this room yet.
+      // Without `start`, the session is not subscribed to this room yet.
       partial ||= !start;
       if (!start) continue;
-      const room = known.get(name) ?? add(name);
+      const room = conversations.get(name) ?? add(name);
       const first = (room.start ??= start);
-      // A room that is new after a break begins with what is unread. Offsets grow across epochs, except after a loss. Either
-      // position is valid then.
-      room.at ??= room.behind && read.offset < first.offset ? read : first;
-      if (!room.behind || room.wanted) continue;
-      if (isReached(room.at, top)) release(room);
-      else room.wanted = true;
+      // A room first seen after a reconnect starts at the read position. Offsets increase across
+      // epochs unless data was lost, in which case either position is valid.
+      room.cursor ??= room.isBehind && read.offset < first.offset ? read : first;
+      if (!room.isBehind || room.isFetching) continue;
+      if (hasReached(room.cursor, top)) release(room);
+      else room.isFetching = true;
     }
-    list = next ? { after: next, partial } : partial ? {} : undefined;
-    if (!next && partial) askLater();
-    if (list) return;
-    for (const [name, room] of known) {
-      if (!room.behind || room.wanted) continue;
-      // A list lacks a room whose membership has begun after it. One of several pages also lacks a room that moves to its
-      // front meanwhile. Then entries of that room come.
-      if (!room.at && room.start) {
-        room.at = room.start;
-        want(room);
+    nextListPage = next ? { after: next, partial } : partial ? {} : undefined;
+    if (!next && partial) scheduleRetry();
+    if (nextListPage) return;
+    for (const [name, room] of conversations) {
+      if (!room.isBehind || room.isFetching) continue;
+      // The list omits a room whose membership began after it was generated. A multi-page list also
+      // omits a room that moves to the front while paging. In both cases, the room shows up in live
+      // frames.
+      if (!room.cursor && room.start) {
+        room.cursor = room.start;
+        scheduleFetch(room);
       } else if (room.held.length) {
-        if (room.fresh > HELD_MAX) tellGap(room);
+        if (room.liveCount > HELD_MAX) emitGap(room);
         release(room);
-      } else if (isOnePage) known.delete(name);
+      } else if (isOnePage) {
+        conversations.delete(name);
+      }
     }
   }
 
-  /** Handles a page of a room's history. @param {Conversation} room @param {any} said */
-  function paged(room, said) {
-    const { messages, more, recovered, error, top } = said;
-    const { held, fresh } = room;
-    retry.reset();
-    if (error || recovered === false) tellGap(room);
+  /**
+   * Handles a page of a room's history.
+   * @param {Conversation} room
+   * @param {any} reply
+   */
+  function onHistoryPage(room, reply) {
+    const { messages, more, recovered, error, top } = reply;
+    const { held, liveCount } = room;
+    backoff.reset();
+    if (error || recovered === false) emitGap(room);
     if (error) return release(room);
     if (!messages.every(deliver)) return;
-    room.at = more ? positionOf(said) : top;
-    // The page covers what came before its request. Later entries can be compared with it only within an epoch.
-    held.splice(0, held.length - fresh);
-    if (!more && fresh <= HELD_MAX && held.every(({ epoch }) => epoch === top.epoch)) release(room);
+    room.cursor = more ? positionOf(reply) : top;
+    // The page covers all entries received before the request was sent. Later entries can only be
+    // compared with it within the same epoch.
+    held.splice(0, held.length - liveCount);
+    if (!more && liveCount <= HELD_MAX && held.every(({ epoch }) => epoch === top.epoch)) {
+      release(room);
+    }
   }
 
   return {
-    /** Returns when `ask` has to be called. */
+    /** Returns when `sendDue` must next be called. */
     dueAt: () => dueAt,
 
-    /** Starts over on a new connection. */
-    welcomed() {
-      welcomes += 1;
-      list = {};
-      for (const [name, room] of known) add(name, room);
-      asked.clear();
-      retry.reset();
+    /** Resets the per-connection state. */
+    onWelcome() {
+      connectionCount += 1;
+      nextListPage = {};
+      for (const [name, room] of conversations) add(name, room);
+      pending.clear();
+      backoff.reset();
       dueAt = notBefore = 0;
     },
 
-    /** Sends the requests that are due. @param {(request: object) => void} write */
-    ask(write) {
-      const pending = new Set(asked.values());
+    /**
+     * Sends the requests that are due.
+     * @param {(request: object) => void} write
+     */
+    sendDue(write) {
+      const inFlight = new Set(pending.values());
       dueAt = Infinity;
-      /** @param {Conversation | null} room @param {object} request */
-      const ask = (room, request) => {
+      /**
+       * @param {Conversation | null} room
+       * @param {object} request
+       */
+      const send = (room, request) => {
         const id = newId();
-        asked.set(id, room);
+        pending.set(id, room);
         write({ ...request, limit: PAGE_ITEMS, id });
       };
-      if (list && !pending.has(null)) ask(null, { type: "rooms", after: list.after });
-      // Rooms whose live entries wait go first.
-      for (const room of [...known.values()].sort((one, other) => other.held.length - one.held.length)) {
-        if (!room.wanted || pending.has(room) || asked.size >= REQUESTS_MAX) continue;
-        room.fresh = 0;
+      if (nextListPage && !inFlight.has(null)) {
+        send(null, { type: "rooms", after: nextListPage.after });
+      }
+      // Prioritize rooms that are holding back live entries.
+      const rooms = [...conversations.values()].sort((a, b) => b.held.length - a.held.length);
+      for (const room of rooms) {
+        if (!room.isFetching || inFlight.has(room) || pending.size >= REQUESTS_MAX) continue;
+        room.liveCount = 0;
         notBefore = host.now() + PACE_MS;
-        ask(room, { type: "history", stream: `room:${room.name}`, since: room.at, changes: true });
+        send(room, {
+          type: "history",
+          stream: `room:${room.name}`,
+          since: room.cursor,
+          changes: true,
+        });
       }
     },
 
-    /** Handles a reply. Returns `false` if it belongs to another request. @param {any} said */
-    reply(said) {
-      const room = take(asked, said.id);
+    /**
+     * Handles a reply. Returns `false` if it is not for a catch-up request.
+     * @param {any} reply
+     */
+    onReply(reply) {
+      const room = take(pending, reply.id);
       if (room === undefined) return false;
-      askSoon();
-      if (said.error?.retry) askLater();
-      else if (!room) listed(said);
-      // The room may have begun anew since the request.
-      else if (room === known.get(room.name)) paged(room, said);
+      scheduleNow();
+      if (reply.error?.retry) {
+        scheduleRetry();
+      } else if (!room) {
+        onListPage(reply);
+      } else if (room === conversations.get(room.name)) {
+        // Ignore the page if the room was restarted after the request was sent.
+        onHistoryPage(room, reply);
+      }
       return true;
     },
 
-    /** Returns whether a live entry of a room must not be delivered now. @param {string} name @param {any} entry */
-    holds(name, entry) {
-      const room = known.get(name) ?? (welcomes && (list || !joined.has(name)) && add(name));
+    /**
+     * Returns `true` if a live entry must not be delivered now, because it is a duplicate or has
+     * been held back.
+     * @param {string} name
+     * @param {any} entry
+     */
+    intercept(name, entry) {
+      const room =
+        conversations.get(name) ??
+        (connectionCount && (nextListPage || !joined.has(name)) && add(name));
       if (!room) return false;
-      if (!room.behind) {
-        if (isReached(room.top, entry)) return true;
-        // Once the live entries have passed the top, all later ones are new.
+      if (!room.isBehind) {
+        if (hasReached(room.top, entry)) return true;
+        // Once live entries have passed `top`, there can be no more duplicates.
         if (room.top?.epoch === entry.epoch) room.top = undefined;
         if (!room.top) return false;
-        // Nothing says whether the history has had an entry of another epoch.
-        room.behind = true;
+        // The entry is from another epoch, so we cannot tell whether the history included it.
+        room.isBehind = true;
       }
-      room.fresh += 1;
+      room.liveCount += 1;
       if (room.held.push(entry) > HELD_MAX) room.held.shift();
-      want(room);
+      scheduleFetch(room);
       return true;
     },
 
-    /** Records that an entry has arrived. @param {string} name @param {Position} position */
+    /**
+     * Advances a room's cursor to a received entry.
+     * @param {string} name
+     * @param {Position} position
+     */
     arrived(name, position) {
-      const room = known.get(name);
-      if (room) room.at = further(room.at, position);
+      const room = conversations.get(name);
+      if (room) room.cursor = advance(room.cursor, position);
     },
 
     memberOf,
 
     /**
-     * Handles a change of the user's own membership, or of its rights.
-     * @param {string} name @param {Position} [start] missing if the user is no member
+     * Handles a change to the user's own membership or permissions.
+     * @param {string} name
+     * @param {Position} [start] absent if the user is not a member
      */
-    member(name, start) {
-      const room = known.get(name) ?? add(name);
+    onMembership(name, start) {
+      const room = conversations.get(name) ?? add(name);
       if (!start) {
-        if (room.behind && memberOf(name)) tellGap(room);
+        if (room.isBehind && memberOf(name)) emitGap(room);
         release(room);
-        return known.delete(name);
+        return conversations.delete(name);
       }
       room.start ??= start;
-      // Otherwise the membership may be from the break, and the list says what is unread.
-      if (!room.behind) room.at ??= start;
-      want(room);
+      // If the room is behind, the membership may have begun while disconnected, so wait for the
+      // room list to supply the read position.
+      if (!room.isBehind) room.cursor ??= start;
+      scheduleFetch(room);
     },
 
     /**
-     * Begins a room anew at a position. If it is `behind`, a member reads on from the history; otherwise a join brings the rest.
-     * @param {string} name @param {Position} at @param {boolean} [behind]
+     * Restarts a room at `cursor`. If `isBehind` is set, a member continues from history. Otherwise
+     * a join replays the remaining entries.
+     * @param {string} name
+     * @param {Position} cursor
+     * @param {boolean} [isBehind]
      */
-    restart(name, at, behind) {
-      const before = known.get(name);
-      if (!before) return;
-      const room = add(name, { ...before, at }, !!(behind && memberOf(name)));
-      // Otherwise the list will tell whether the user is a member.
-      if (room.start) want(room);
+    restart(name, cursor, isBehind) {
+      const existing = conversations.get(name);
+      if (!existing) return;
+      const room = add(name, { ...existing, cursor }, !!(isBehind && memberOf(name)));
+      // Without `start`, wait for the room list to confirm the membership.
+      if (room.start) scheduleFetch(room);
     },
   };
 }

@@ -1,4 +1,5 @@
-// The API for programs.
+// The public `Client` API: a thin layer that turns method calls into inputs to the state machine
+// (machine.js). See index.d.ts for the documentation of each method.
 
 import { RingpostError } from "./errors.js";
 import { Events } from "./events.js";
@@ -9,7 +10,7 @@ import { createShell } from "./shell.js";
 /** @typedef {import("../index.d.ts").Client} Api */
 
 /**
- * Creates a client, which stays connected until it is closed or finally refused.
+ * Creates a client that stays connected until it is closed or permanently rejected.
  * @type {typeof import("../index.d.ts").connect}
  */
 export const connect = (options) => new Client(options);
@@ -27,19 +28,23 @@ class Client {
   /** @param {import("../index.d.ts").Options} options */
   constructor(options) {
     this.#settings = settingsOf(options);
-    this.#events = new Events((item) => this.#do((machine) => machine.taken(item)));
+    this.#events = new Events((item) => this.#run((machine) => machine.onConsumed(item)));
     this.ready = /** @type {Promise<void>} */ (
       new Promise((resolve, reject) => {
-        this.on("state", (now) => {
-          const { state, error } = (this.#state = now);
+        this.on("state", (next) => {
+          const { state, error } = (this.#state = next);
           if (state === "connected") resolve();
-          if (state === "closed") reject(error ?? new RingpostError("closed", "the client was closed"));
+          if (state === "closed") {
+            reject(error ?? new RingpostError("closed", "the client was closed"));
+          }
         });
       })
     );
-    // Programs that do not use `ready` must not get an unhandled rejection.
+    // Avoid an unhandled rejection in applications that never await `ready`.
     this.ready.catch(() => {});
-    this.#closed = /** @type {Promise<void>} */ (new Promise((resolve) => this.on("closed", () => resolve())));
+    this.#closed = /** @type {Promise<void>} */ (
+      new Promise((resolve) => this.on("closed", () => resolve()))
+    );
     this.#shell = createShell(this.#settings, this.#events);
   }
 
@@ -64,7 +69,7 @@ class Client {
   }
 
   get position() {
-    return this.#shell.machine.handed();
+    return this.#shell.machine.position();
   }
 
   get stats() {
@@ -73,7 +78,7 @@ class Client {
 
   /** @type {Api["roomPosition"]} */
   roomPosition(room) {
-    return this.#shell.machine.roomHanded(room);
+    return this.#shell.machine.roomPosition(room);
   }
 
   /** @type {Api["on"]} */
@@ -95,14 +100,29 @@ class Client {
   }
 
   /** @type {Api["send"]} */
-  async send(to, body, { qos = 1, id, retry = true, notify, echo, open, timeoutS, mentions, silent } = {}) {
+  async send(
+    to,
+    body,
+    { qos = 1, id, retry = true, notify, echo, open, timeoutS, mentions, silent } = {},
+  ) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
     if (qos !== 0 && qos !== 1) throw new RingpostError("bad_request", "`qos` must be 0 or 1");
     const isStored = qos === 1 && to !== "everyone";
-    const message = { type: "send", to, body, qos: +isStored, notify, echo, open, timeout_s: timeoutS, mentions, silent };
-    const unechoedIn = echo === false ? Object(to).room : undefined;
-    const repeatable = isStored && retry;
-    return this.#do((machine) => machine.request(message, { id, retry, repeatable, unechoedIn }));
+    const message = {
+      type: "send",
+      to,
+      body,
+      qos: isStored ? 1 : 0,
+      notify,
+      echo,
+      open,
+      timeout_s: timeoutS,
+      mentions,
+      silent,
+    };
+    const noEchoRoom = echo === false ? Object(to).room : undefined;
+    const retryable = isStored && retry;
+    return this.#run((machine) => machine.request(message, { id, retry, retryable, noEchoRoom }));
   }
 
   /** @type {Api["edit"]} */
@@ -129,7 +149,7 @@ class Client {
   /** @type {Api["react"]} */
   async react(to, target, name, { id, retry, author, on, firstSentAt } = {}) {
     const request = { type: "react", to, author, target, name, on };
-    return this.#do((machine) => machine.request(request, { id, retry, firstSentAt }));
+    return this.#run((machine) => machine.request(request, { id, retry, firstSentAt }));
   }
 
   /** @type {Api["prefs"]} */
@@ -154,82 +174,104 @@ class Client {
 
   /** @type {Api["join"]} */
   async join(room, { since } = {}) {
-    return this.#do((machine) => machine.join(room, since));
+    return this.#run((machine) => machine.join(room, since));
   }
 
   /** @type {Api["leave"]} */
   async leave(room) {
-    return this.#do((machine) => machine.leave(room));
+    return this.#run((machine) => machine.leave(room));
   }
 
-  /** @param {any} of */
-  async presence(of) {
-    return this.#presence(of);
+  /** @param {any} target */
+  async presence(target) {
+    return this.#presence(target);
   }
 
-  /** @param {string} stream @param {Record<string, any>} [page] */
+  /**
+   * @param {string} stream
+   * @param {Record<string, any>} [page]
+   */
   async history(stream, { around, ...page } = {}) {
-    // A program may pass the whole message, which can be larger than a request may be.
-    return this.#request({ type: "history", stream, ...page, around: around && { from: around.from, id: around.id } });
+    // Callers may pass an entire message as `around`, which could exceed the request size limit.
+    return this.#request({
+      type: "history",
+      stream,
+      ...page,
+      around: around && { from: around.from, id: around.id },
+    });
   }
 
   /** @type {Api["call"]} */
   async call(method, body = null) {
     const call = { type: "call", method, body };
-    return (await this.#do((machine) => machine.request(call, { repeatable: false }))).body;
+    return (await this.#run((machine) => machine.request(call, { retryable: false }))).body;
   }
 
-  /** @param {any} of */
-  async subscribe(of) {
-    return this.#presence(of, true);
+  /** @param {any} target */
+  async subscribe(target) {
+    return this.#presence(target, true);
   }
 
   /** @type {Api["unsubscribe"]} */
-  async unsubscribe(of) {
-    await this.#presence(of, false);
+  async unsubscribe(target) {
+    await this.#presence(target, false);
   }
 
   /** @type {Api["auth"]} */
   async auth(token) {
     const settings = this.#settings;
-    const before = settings.token;
-    if (typeof before !== "function") settings.token = token;
+    const previous = settings.token;
+    if (typeof previous !== "function") settings.token = token;
     try {
-      return await this.#do((machine) => machine.auth(token));
+      return await this.#run((machine) => machine.auth(token));
     } catch (error) {
       // Keep the previous token for the next connection.
-      if (/** @type {any} */ (error).code === "not_allowed" && settings.token === token) settings.token = before;
+      if (/** @type {any} */ (error).code === "not_allowed" && settings.token === token) {
+        settings.token = previous;
+      }
       throw error;
     }
   }
 
-  /** Messages in rooms need no ack. @param {any} of */
-  ack({ stream = "inbox", ...of }) {
-    const position = positionOf(of);
-    if (position && stream === "inbox") this.#do((machine) => machine.ack(position));
+  /**
+   * Only inbox messages need an ack, so room messages are ignored.
+   * @param {any} target
+   */
+  ack({ stream = "inbox", ...fields }) {
+    const position = positionOf(fields);
+    if (position && stream === "inbox") this.#run((machine) => machine.ack(position));
   }
 
   close() {
-    this.#do((machine) => machine.close());
+    this.#run((machine) => machine.close());
     return this.#closed;
   }
 
   /**
    * Sends a request, which by default is retried after a reconnect.
    * @param {{type: string, [field: string]: any}} request
-   * @param {string} [id] @param {boolean} [retry]
+   * @param {string} [id]
+   * @param {boolean} [retry]
    */
   #request(request, id, retry) {
-    return this.#do((machine) => machine.request(request, { id, retry }));
+    return this.#run((machine) => machine.request(request, { id, retry }));
   }
 
-  /** @param {any} of @param {boolean} [subscribe] */
-  #presence(of, subscribe) {
-    return this.#do((machine) => machine.presence(Array.isArray(of) ? { users: of } : of, subscribe));
+  /**
+   * @param {any} target
+   * @param {boolean} [subscribe]
+   */
+  #presence(target, subscribe) {
+    return this.#run((machine) =>
+      machine.presence(Array.isArray(target) ? { users: target } : target, subscribe),
+    );
   }
 
-  /** @template T @param {(machine: import("./machine.js").Machine) => T} what */
-  #do(what) {
-    return this.#shell.run(() => what(this.#shell.machine));
+  /**
+   * @template T
+   * @param {(machine: import("./machine.js").Machine) => T} action
+   */
+  #run(action) {
+    return this.#shell.run(() => action(this.#shell.machine));
   }
 }

@@ -1,30 +1,38 @@
-// Connects, follows redirects, and reconnects.
+// Connection management: connecting, following redirects and reconnecting.
 //
-// There are up to three connections. The *current* one serves the client. The *trial* is being opened, and becomes the
-// current one with its `welcome`. The *leaving* one is the previous connection after a move; it only brings missing
-// replies.
+// Up to three connections exist at a time:
+// - The *current* connection serves the client.
+// - The *candidate* is still being opened, and becomes current when its `welcome` arrives.
+// - The *previous* connection lingers after a move to another node, only to receive outstanding
+//   replies.
 
-import { broken, closedError, isReconnect, refusal, RingpostError } from "./errors.js";
+import {
+  brokenError,
+  closedError,
+  errorFromWire,
+  RingpostError,
+  shouldReconnect,
+} from "./errors.js";
 import { Heartbeat } from "./heartbeat.js";
 import { Link } from "./link.js";
 import { createRoute } from "./route.js";
 import { locateUrl, resolve, withQuery } from "./urls.js";
-import { textOf } from "./wire.js";
+import { toJson } from "./wire.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
- * Callbacks for changes of the connections.
- * - `position`: returns the position from which a new connection resumes
- * - `said`: a node has sent a message; `late` if it came on the leaving connection
- * - `lost`: a connection is gone, and with it the replies that were missing there
- * - `dependsOn`: returns whether a missing reply can only come on this connection
- * - `offline`: there is no current connection
- * - `end`: the client has ended and does not reconnect
+ * Callbacks into the state machine.
+ * - `position`: returns the inbox position that a new connection resumes from
+ * - `onFrame`: a frame was received; `isLate` is set if it arrived on the previous connection
+ * - `onLinkLost`: a connection is gone, along with any replies still outstanding on it
+ * - `dependsOn`: returns whether an outstanding reply can only arrive on this connection
+ * - `offline`: there is no longer a current connection
+ * - `end`: the client has closed and will not reconnect
  * @typedef {{
  *   position: () => Position | undefined,
- *   welcomed: (welcome: any) => void,
- *   said: (said: any, late: boolean) => void,
- *   lost: (link: Link, error: RingpostError) => void,
+ *   onWelcome: (welcome: any) => void,
+ *   onFrame: (frame: any, isLate: boolean) => void,
+ *   onLinkLost: (link: Link, error: RingpostError) => void,
  *   dependsOn: (link: Link) => boolean,
  *   offline: () => void,
  *   end: (error: RingpostError) => void,
@@ -32,19 +40,22 @@ import { textOf } from "./wire.js";
  */
 /** @typedef {ReturnType<typeof createConnections>} Connections */
 
-/** Maximum number of redirects in a row. Usually there is one, because nodes do not redirect clients with `hop`. */
+/**
+ * Maximum number of consecutive redirects. There is normally just one, because nodes do not
+ * redirect a client whose URL contains `hop`.
+ */
 const REDIRECTS_MAX = 5;
 /** A connection that lasts this long resets the backoff. */
 const STABLE_MS = 10_000;
-/** Minimum time for which the old connection is read after a move. Messages may still be on their way. */
+/** Minimum time to keep the previous connection open after a move, for messages still in flight. */
 const LINGER_MIN_MS = 500;
-/** Maximum time for which the old connection is kept while a reply is missing that can only come there. */
+/** Maximum time to keep the previous connection open for a reply that can only arrive there. */
 const LINGER_MAX_MS = 5_000;
-/** Close code of a session that was replaced by a newer one of the same user. */
+/** Close code: a newer session of the same user replaced this one. */
 const REPLACED = 4511;
-/** Close code of a node that restarts. */
+/** Close code: the node is restarting. */
 const RESTART = 1012;
-/** Close code for a token that is invalid or has expired. */
+/** Close code: the token is invalid or has expired. */
 const UNAUTHORIZED = 4501;
 
 /**
@@ -54,181 +65,219 @@ const UNAUTHORIZED = 4501;
  */
 export function createConnections(settings, host, session) {
   const route = createRoute(settings, host.random);
-  /** Time of the next attempt, unless there is a trial. */
+  /** When to make the next attempt, if none is in progress. */
   let retryAt = host.now();
   /** @type {Link | undefined} */
   let current;
   /** @type {Link | undefined} */
-  let trial;
+  let candidate;
   /** @type {Link | undefined} */
-  let leaving;
+  let previous;
   let redirects = 0;
-  /** Number of connections in a row that have timed out. */
+  /** Number of consecutive connections that timed out. */
   let timeouts = 0;
 
-  /** The next attempt also waits for the time that its node has named. */
-  const nextTryAt = () => (retryAt < Infinity ? Math.max(retryAt, route.freeAt()) : retryAt);
+  /** Returns the time of the next attempt, honoring any retry-after delay from the target node. */
+  const nextAttemptAt = () =>
+    retryAt < Infinity ? Math.max(retryAt, route.availableAt()) : retryAt;
 
-  const leaveAt = () => (leaving ? (session.dependsOn(leaving) ? leaving.by : leaving.notBefore) : Infinity);
+  const closePreviousAt = () =>
+    previous ? (session.dependsOn(previous) ? previous.deadline : previous.notBefore) : Infinity;
 
   const deadAt = () => current?.heartbeat?.deadAt() ?? Infinity;
   const pingAt = () => current?.heartbeat?.pingAt() ?? Infinity;
 
-  /** Scripts cannot see WebSocket pings, so the client sends `ping` messages. @param {Link} link */
+  /**
+   * Sends an application-level `ping`, because browsers do not expose WebSocket pings to scripts.
+   * @param {Link} link
+   */
   function ping(link) {
-    link.heartbeat?.pinged(host.now());
-    host.write(link, textOf({ type: "ping" }));
+    link.heartbeat?.onPing(host.now());
+    host.write(link, toJson({ type: "ping" }));
   }
 
-  function beat() {
+  /** Sends a ping if one is due, or drops the current connection if it has timed out. */
+  function checkHeartbeat() {
     if (!current) return;
-    if (deadAt() > host.now()) return void (pingAt() <= host.now() && ping(current));
+    if (deadAt() > host.now()) {
+      if (pingAt() <= host.now()) ping(current);
+      return;
+    }
     timeouts += 1;
     host.close(current, true);
     route.avoid(current.host);
-    lost(broken(current, "did not answer"), true);
+    onCurrentLost(brokenError(current, "did not respond"), true);
   }
 
-  /** Tries the next of the configured nodes. */
+  /** Starts an attempt on the next configured node. */
   function tryNext() {
     const { user } = settings;
     const link = new Link(withQuery(route.take(), { user }), route.tokenReason());
     start(link);
-    if (route.isDirect) return openGiven(link);
-    // Ask `/locate` even if redirects are not followed: scripts cannot see the HTTP status of a refused handshake.
+    if (route.isDirect) return openConfigured(link);
+    // Call `/locate` even when not following redirects, because browsers hide the HTTP status of a
+    // rejected WebSocket handshake.
     link.located = undefined;
     host.locate(link, locateUrl(link.url), link.reason);
   }
 
   /** @param {Link} link */
-  function openGiven(link) {
+  function openConfigured(link) {
     open(link, { redirect: settings.followRedirects ? "frame" : "never" });
   }
 
   /** @param {Link} link */
   function start(link) {
-    link.by = host.now() + settings.connectTimeoutMs;
+    link.deadline = host.now() + settings.connectTimeoutMs;
     retryAt = Infinity;
-    trial = link;
+    candidate = link;
   }
 
   /**
-   * Opens a connection. `more` has query parameters for a configured node, which may see the token.
-   * @param {Link} link @param {object} [more]
+   * Opens the WebSocket. `query` is passed only for configured nodes, which are trusted with the
+   * token.
+   * @param {Link} link
+   * @param {object} [query]
    */
-  function open(link, more) {
-    host.open(link, withQuery(link.url, { ...more, ...session.position() }), !!more);
+  function open(link, query) {
+    host.open(link, withQuery(link.url, { ...query, ...session.position() }), !!query);
   }
 
-  /** Follows the answer of `/locate` or a redirect. @param {Link} link @param {string} to @param {string} [reason] */
+  /**
+   * Follows a `/locate` response or a redirect.
+   * @param {Link} link
+   * @param {string} to
+   * @param {string} [reason]
+   */
   function follow(link, to, reason) {
     const url = resolve(to, link.url);
     if (!url || ++link.redirects > REDIRECTS_MAX) {
       const where = String(to).split("?")[0];
-      return failed(broken(link, `redirected to ${where}`), false);
+      return onAttemptFailed(brokenError(link, `redirected to ${where}`), false);
     }
     link.url = url;
     link.retryAfterMs = undefined;
-    if (route.freeAt(link.host) > host.now()) {
-      // The ticket in the URL may expire meanwhile, so the client starts again from a configured node.
-      trial = undefined;
-      retryAt = route.freeAt(link.host);
+    if (route.availableAt(link.host) > host.now()) {
+      // The ticket in the URL may expire during the wait, so start over from a configured node.
+      candidate = undefined;
+      retryAt = route.availableAt(link.host);
       return;
     }
     if (reason) {
       redirects += 1;
-      host.tell("redirect", { to: link.host, reason });
+      host.emit("redirect", { to: link.host, reason });
     }
     start(link);
     open(link);
   }
 
-  /** Moves to the node that a `redirect` on this connection has named. @param {Link} from */
+  /**
+   * Starts moving to the target of the `redirect` that was received on `from`.
+   * @param {Link} from
+   */
   function move(from) {
-    const { url, reason } = /** @type {NonNullable<Link["moving"]>} */ (from.moving);
-    from.moving = undefined;
+    const { url, reason } = /** @type {NonNullable<Link["pendingMove"]>} */ (from.pendingMove);
+    from.pendingMove = undefined;
     route.newRound();
     const link = new Link(from.url);
     start(link);
     follow(link, url, reason);
   }
 
-  /** @param {Link} link @param {any} said */
-  function trialSaid(link, said) {
-    if (said?.type === "welcome") return welcome(link, said);
-    if (said?.type === "error") return void (link.rejected = refusal(said));
+  /**
+   * Handles a frame received before the `welcome`.
+   * @param {Link} link
+   * @param {any} frame
+   */
+  function onCandidateFrame(link, frame) {
+    if (frame?.type === "welcome") return promote(link, frame);
+    if (frame?.type === "error") {
+      link.rejection = errorFromWire(frame);
+      return;
+    }
     host.close(link);
-    if (said?.type === "redirect") {
+    if (frame?.type === "redirect") {
       link.located = false;
-      follow(link, said.url, said.reason);
+      follow(link, frame.url, frame.reason);
     } else {
-      failed(broken(link, "sent no welcome"), false);
+      onAttemptFailed(brokenError(link, "sent no welcome"), false);
     }
   }
 
-  /** Makes the trial the current connection. @param {Link} link @param {any} welcome */
-  function welcome(link, welcome) {
-    link.since = host.now();
-    link.heartbeat = new Heartbeat(settings, link.since, welcome.heartbeat_ms, timeouts);
+  /**
+   * Promotes the candidate to the current connection.
+   * @param {Link} link
+   * @param {any} welcome
+   */
+  function promote(link, welcome) {
+    link.connectedAt = host.now();
+    link.heartbeat = new Heartbeat(settings, link.connectedAt, welcome.heartbeat_ms, timeouts);
     link.bytesMax = welcome.max_message_bytes || Infinity;
     link.dedupeMs = welcome.dedupe_window_ms || Infinity;
     if (current) {
-      letGo();
-      leaving = current;
-      leaving.notBefore = host.now() + LINGER_MIN_MS;
-      leaving.by = host.now() + LINGER_MAX_MS;
+      closePrevious();
+      previous = current;
+      previous.notBefore = host.now() + LINGER_MIN_MS;
+      previous.deadline = host.now() + LINGER_MAX_MS;
     }
     current = link;
-    trial = undefined;
-    route.welcomed();
-    session.welcomed(welcome);
+    candidate = undefined;
+    route.onWelcome();
+    session.onWelcome(welcome);
   }
 
   /**
-   * Handles a trial that has failed.
-   * @param {RingpostError} error @param {boolean} definite another attempt would fail in the same way
+   * Handles a failed connection attempt.
+   * @param {RingpostError} error
+   * @param {boolean} definite whether a retry would fail in the same way
    */
-  function failed(error, definite) {
-    const { located, rejected, retryAfterMs, host: node } = /** @type {Link} */ (trial);
+  function onAttemptFailed(error, definite) {
+    const { located, rejection, retryAfterMs, host: node } = /** @type {Link} */ (candidate);
     const isLocated = !!located;
-    error.retryAfterMs = rejected?.retryAfterMs ?? retryAfterMs;
-    if (error.retryAfterMs !== undefined) route.spare(node, host.now(), error.retryAfterMs);
-    trial = undefined;
+    error.retryAfterMs = rejection?.retryAfterMs ?? retryAfterMs;
+    if (error.retryAfterMs !== undefined) route.markBusy(node, host.now(), error.retryAfterMs);
+    candidate = undefined;
     if (route.failed(error, definite) && !current) return session.end(error);
-    // The cluster may not have noticed yet that the located node is down. Skip `/locate` next: any node serves a client
-    // that cannot reach its owner.
+    // The cluster may not have noticed yet that the located node is down. Skip `/locate` on the
+    // next attempt, since any node will serve a client that cannot reach its owner.
     route.isDirect = isLocated;
-    retryAt = host.now() + (isLocated && error.code === "broken" ? 0 : route.onward());
-    if (!current) tellWhy(error);
+    retryAt = host.now() + (isLocated && error.code === "broken" ? 0 : route.advance());
+    if (!current) emitConnecting(error);
   }
 
   /**
-   * Handles the end of the current connection.
-   * @param {RingpostError} error @param {boolean} reconnect @param {number} [wait]
+   * Handles the loss of the current connection.
+   * @param {RingpostError} error
+   * @param {boolean} reconnect
+   * @param {number} [wait]
    */
-  function lost(error, reconnect, wait) {
+  function onCurrentLost(error, reconnect, wait) {
     const link = /** @type {Link} */ (current);
     current = undefined;
-    session.lost(link, error);
+    session.onLinkLost(link, error);
     session.offline();
     if (!reconnect) return session.end(error);
-    if (host.now() - link.since >= STABLE_MS) route.backoff.reset();
-    if (!trial && link.moving) move(link);
-    else if (!trial) retryAt = Math.min(retryAt, host.now() + (wait ?? route.wait()));
-    tellWhy(error);
+    if (host.now() - link.connectedAt >= STABLE_MS) route.backoff.reset();
+    if (!candidate && link.pendingMove) move(link);
+    else if (!candidate) retryAt = Math.min(retryAt, host.now() + (wait ?? route.wait()));
+    emitConnecting(error);
   }
 
   /** @param {RingpostError} error */
-  function tellWhy(error) {
-    host.tell("state", { state: "connecting", error, retryInMs: trial ? 0 : Math.ceil(Math.max(nextTryAt() - host.now(), 0)) });
+  function emitConnecting(error) {
+    host.emit("state", {
+      state: "connecting",
+      error,
+      retryInMs: candidate ? 0 : Math.ceil(Math.max(nextAttemptAt() - host.now(), 0)),
+    });
   }
 
-  function letGo() {
-    const link = leaving;
+  function closePrevious() {
+    const link = previous;
     if (!link) return;
-    leaving = undefined;
+    previous = undefined;
     host.close(link);
-    session.lost(link, broken(link, "was closed"));
+    session.onLinkLost(link, brokenError(link, "was closed"));
   }
 
   return {
@@ -237,121 +286,151 @@ export function createConnections(settings, host, session) {
 
     /**
      * Sends a request on the current connection, which must exist.
-     * @param {string} text @param {{type: string, id?: string, bytes?: number}} request
+     * @param {string} text
+     * @param {{type: string, id?: string, bytes?: number}} request
      */
     write(text, { type, id, bytes = text.length }) {
       const link = /** @type {Link} */ (current);
-      if (link.heartbeat?.requested(type, id, bytes)) ping(link);
+      if (link.heartbeat?.onRequest(type, id, bytes)) ping(link);
       host.write(link, text);
     },
 
-    /** Returns when `tick` has to be called next. */
+    /** Returns when `tick` must next be called. */
     deadline: () =>
       Math.min(
-        trial?.by ?? Math.min(nextTryAt(), current?.moving?.at ?? Infinity),
+        candidate?.deadline ?? Math.min(nextAttemptAt(), current?.pendingMove?.at ?? Infinity),
         pingAt(),
         deadAt(),
-        leaveAt(),
+        closePreviousAt(),
       ),
 
-    /** Does everything that is due. */
+    /** Runs all timers that are due. */
     tick() {
-      if (leaveAt() <= host.now()) letGo();
-      beat();
-      if (trial) {
-        if (trial.by > host.now()) return;
-        // Treat a `/locate` without an answer like a dead node: the next attempt skips `/locate`.
-        trial.located ??= true;
-        host.close(trial, true);
-        failed(broken(trial, "timed out"), false);
-      } else if (current?.moving && current.moving.at <= host.now()) {
+      if (closePreviousAt() <= host.now()) closePrevious();
+      checkHeartbeat();
+      if (candidate) {
+        if (candidate.deadline > host.now()) return;
+        // Treat a `/locate` timeout like a dead node, so that the next attempt skips `/locate`.
+        candidate.located ??= true;
+        host.close(candidate, true);
+        onAttemptFailed(brokenError(candidate, "timed out"), false);
+      } else if (current?.pendingMove && current.pendingMove.at <= host.now()) {
         move(current);
       }
-      if (!trial && nextTryAt() <= host.now()) tryNext();
+      if (!candidate && nextAttemptAt() <= host.now()) tryNext();
     },
 
-    /** The network may be back: pings the current connection now, and shortens the wait for the next attempt. */
+    /**
+     * Called when the network may be back. Pings the current connection immediately, and shortens
+     * any reconnect delay.
+     */
     wake() {
       current?.heartbeat?.wake();
       route.backoff.reset();
       if (retryAt < Infinity) retryAt = Math.min(retryAt, host.now() + route.wait());
     },
 
-    /** Replaces the current connection by a new one, which resumes from the client's position. */
-    renew() {
-      if (!current || trial) return;
+    /** Replaces the current connection with a new one that resumes from the client's position. */
+    reconnect() {
+      if (!current || candidate) return;
       host.close(current);
-      lost(broken(current, "sent too much"), true, 0);
+      onCurrentLost(brokenError(current, "sent too much"), true, 0);
     },
 
     /**
-     * Handles the answer of `/locate`, or its failure if there is no `url`.
-     * @param {Link} link @param {string} [url]
+     * Handles the result of `/locate`. `url` is absent if the request failed.
+     * @param {Link} link
+     * @param {string} [url]
      */
     located(link, url) {
-      if (link !== trial) return;
+      if (link !== candidate) return;
       link.located = url !== undefined && settings.followRedirects;
       if (link.located) follow(link, /** @type {string} */ (url));
-      else openGiven(link);
+      else openConfigured(link);
     },
 
     /**
      * Handles a connection that could not be opened.
-     * @param {Link} link @param {RingpostError} error @param {boolean} definite
+     * @param {Link} link
+     * @param {RingpostError} error
+     * @param {boolean} definite
      */
-    refused(link, error, definite) {
-      if (link === trial) failed(error, definite);
+    openFailed(link, error, definite) {
+      if (link === candidate) onAttemptFailed(error, definite);
     },
 
-    /** Handles a message of a node. @param {Link} link @param {string} text */
+    /**
+     * Handles a text frame from a node.
+     * @param {Link} link
+     * @param {string} text
+     */
     text(link, text) {
-      const said = parse(text);
-      if (link === trial) return trialSaid(link, said);
-      const late = link === leaving;
-      if (!late && link !== current) return;
-      link.heartbeat?.heard(host.now(), said, text.length);
-      if (!late) timeouts = link.heartbeat?.timeouts ?? 0;
-      if (said?.type === "redirect") {
-        link.moving = { at: host.now() + (said.after_ms || 0), url: said.url, reason: said.reason };
-      } else if (said) {
-        session.said(said, late);
+      const frame = parse(text);
+      if (link === candidate) return onCandidateFrame(link, frame);
+      const isLate = link === previous;
+      if (!isLate && link !== current) return;
+      link.heartbeat?.onFrame(host.now(), frame, text.length);
+      if (!isLate) timeouts = link.heartbeat?.timeouts ?? 0;
+      if (frame?.type === "redirect") {
+        link.pendingMove = {
+          at: host.now() + (frame.after_ms || 0),
+          url: frame.url,
+          reason: frame.reason,
+        };
+      } else if (frame) {
+        session.onFrame(frame, isLate);
       } else {
-        host.tell("error", new RingpostError("not_understood", `${link.host}: not understood`));
+        host.emit("error", new RingpostError("not_understood", `${link.host}: not understood`));
       }
     },
 
-    /** Handles the end of a connection. @param {Link} link @param {number} code @param {string} reason */
+    /**
+     * Handles a WebSocket close event.
+     * @param {Link} link
+     * @param {number} code
+     * @param {string} reason
+     */
     closed(link, code, reason) {
       const error = closedError(link, code, reason);
-      const reconnect = isReconnect(code);
+      const reconnect = shouldReconnect(code);
       if (link === current) {
         if (code === RESTART) route.backoff.reset();
-        // The trial may be the newer session that replaced this one, and a token function may give a valid token.
-        const changed = code === REPLACED ? trial : code === UNAUTHORIZED && !route.failed(error, true);
-        lost(error, reconnect || !!changed);
-      } else if (link === trial) {
-        if (link.rejected) error.message = `${link.host} refused: ${link.rejected.message}`;
-        // After a redirect the node checks a ticket. The ticket may be used or expired while the token is still valid.
-        failed(error, !reconnect && !(code === UNAUTHORIZED && link.redirects));
-      } else if (link === leaving) {
-        leaving = undefined;
-        session.lost(link, error);
+        // Two normally final codes are recoverable: the session that replaced this one may be our
+        // own candidate, and a token function may still supply a valid token.
+        const isRecoverable =
+          code === REPLACED ? candidate : code === UNAUTHORIZED && !route.failed(error, true);
+        onCurrentLost(error, reconnect || !!isRecoverable);
+      } else if (link === candidate) {
+        if (link.rejection) {
+          error.message = `${link.host} rejected the connection: ${link.rejection.message}`;
+        }
+        // After a redirect, the node checks a ticket rather than the token. The ticket may be spent
+        // or expired even though the token is still valid.
+        onAttemptFailed(error, !reconnect && !(code === UNAUTHORIZED && link.redirects));
+      } else if (link === previous) {
+        previous = undefined;
+        session.onLinkLost(link, error);
       }
     },
 
-    /** Closes all connections and ignores what they still bring. */
+    /** Closes all connections and ignores any further frames from them. */
     shutDown() {
-      for (const link of [current, leaving, trial]) if (link) host.close(link, link === trial);
-      current = leaving = trial = undefined;
+      for (const link of [current, previous, candidate]) {
+        if (link) host.close(link, link === candidate);
+      }
+      current = previous = candidate = undefined;
     },
   };
 }
 
-/** @param {string} text @returns {any} an object with a type, or `undefined` */
+/**
+ * @param {string} text
+ * @returns {any} the frame, or `undefined` if it is malformed
+ */
 function parse(text) {
   try {
-    const said = JSON.parse(text);
-    if (typeof said?.type === "string") return said;
+    const frame = JSON.parse(text);
+    if (typeof frame?.type === "string") return frame;
   } catch {
     // The caller reports the error.
   }

@@ -1,7 +1,7 @@
-// Errors of connections and requests.
+// `RingpostError`, and helpers that build one from protocol errors and close codes.
 
-/** Error codes for close codes after which the client does not reconnect. */
-export const CLOSE_NAMES = /** @type {Record<number, Code>} */ ({
+/** Maps final close codes, after which the client does not reconnect, to error codes. */
+export const FINAL_CLOSE_CODES = /** @type {Record<number, Code>} */ ({
   4500: "bad_request",
   4501: "unauthorized",
   4503: "not_allowed",
@@ -14,7 +14,7 @@ export const CLOSE_NAMES = /** @type {Record<number, Code>} */ ({
 /** @typedef {import("../index.d.ts").ErrorCode} Code */
 
 /**
- * A request that failed, or the reason why there is no connection.
+ * A request or connection error.
  * @implements {Api}
  */
 export class RingpostError extends Error {
@@ -31,45 +31,66 @@ export class RingpostError extends Error {
   /**
    * @param {Code} code
    * @param {string} message
-   * @param {{retry?: boolean, definite?: boolean, closeCode?: number, retryAfterMs?: number, state?: Api["state"]}} [more]
+   * @param {{retry?: boolean, definite?: boolean, closeCode?: number, retryAfterMs?: number,
+   *   state?: Api["state"]}} [details]
    */
-  constructor(code, message, more) {
+  constructor(code, message, details) {
     super(message);
     this.code = code;
-    Object.assign(this, more);
+    Object.assign(this, details);
   }
 }
 
-/** Returns the error in an `error` message or a failed receipt. @param {any} said */
-export const refusal = ({ code = "unknown", message = "no reason given", retry = false, retry_after_ms: retryAfterMs, state } = {}) =>
+/**
+ * Builds an error from the protocol's error format, as used in `error` frames and failed receipts.
+ * @param {any} fields
+ */
+export const errorFromWire = ({
+  code = "unknown",
+  message = "no reason given",
+  retry = false,
+  retry_after_ms: retryAfterMs,
+  state,
+} = {}) =>
   new RingpostError(code, message, { retry, retryAfterMs, state, definite: code !== "unknown" });
 
 /**
- * Returns the error for a closed connection. Code 1006 means that it broke or was never opened.
- * @param {import("./link.js").Link} link @param {number} closeCode @param {string} reason
+ * Returns the error for a closed connection. Code 1006 means that the connection dropped or was
+ * never established.
+ * @param {import("./link.js").Link} link
+ * @param {number} closeCode
+ * @param {string} reason
  */
-export function closedError({ host, since }, closeCode, reason) {
+export function closedError({ host, connectedAt: connectedAt }, closeCode, reason) {
   const isBroken = closeCode === 1006;
-  // Browsers do not tell scripts why a handshake failed.
-  const unreachable = `${host} cannot be reached: ${reason || "it is down, or refuses this page"}`;
-  const message = isBroken && !since ? unreachable : `${host} closed with ${closeCode} ${reason}`;
-  const code = CLOSE_NAMES[closeCode] ?? (isBroken ? "broken" : "closed");
-  return new RingpostError(code, message, { closeCode, retry: isReconnect(closeCode) });
+  // Browsers do not expose why a handshake failed.
+  const cause = reason || "it is down, or rejects this origin";
+  const unreachable = `${host} cannot be reached: ${cause}`;
+  const message =
+    isBroken && !connectedAt ? unreachable : `${host} closed with ${closeCode} ${reason}`;
+  const code = FINAL_CLOSE_CODES[closeCode] ?? (isBroken ? "broken" : "closed");
+  return new RingpostError(code, message, { closeCode, retry: shouldReconnect(closeCode) });
 }
 
-/** @param {{host: string}} link @param {string} what a verb phrase with the node as its subject */
-export const broken = ({ host }, what) => new RingpostError("broken", `${host} ${what}`, { retry: true });
-
 /**
- * The error of a request whose connection was lost before the reply. The request may have succeeded, so a call must
- * not be repeated.
- * @param {RingpostError} cause @param {string} kind the type of the request
+ * @param {{host: string}} link
+ * @param {string} what a verb phrase with the node as its subject
  */
-export const outcomeUnknown = ({ message }, kind) => refusal({ message: `perhaps delivered: ${message}`, retry: kind !== "call" });
+export const brokenError = ({ host }, what) =>
+  new RingpostError("broken", `${host} ${what}`, { retry: true });
 
 /**
- * Returns whether the client reconnects after this close code. A gateway can send any standard
- * code, so only Ringpost's own codes from 4500 on are final.
+ * Returns the error for a request whose connection was lost before the reply arrived. The request
+ * may have succeeded, so a `call` must not be retried.
+ * @param {RingpostError} cause
+ * @param {string} kind the request type
+ */
+export const outcomeUnknown = ({ message }, kind) =>
+  errorFromWire({ message: `possibly delivered: ${message}`, retry: kind !== "call" });
+
+/**
+ * Returns whether to reconnect after this close code. A gateway can send any standard code, so only
+ * Ringpost's own codes (4500 and up) are final.
  * @param {number} code
  */
-export const isReconnect = (code) => code < 4500;
+export const shouldReconnect = (code) => code < 4500;

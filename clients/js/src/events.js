@@ -1,43 +1,53 @@
-// Events for the program, through listeners and async iterators.
+// Dispatches events to the application's listeners and async iterators.
+//
+// A message is *consumed* once all listeners have returned and every iterator has yielded it.
 
 /** @typedef {import("./errors.js").RingpostError} RingpostError */
 /** @typedef {import("./inbox.js").Item} Item */
 /** @typedef {(detail: any) => void} Listener */
 
-/** Maximum number of queued events of an iterator, except messages and changes. */
-const NOTICES_MAX = 256;
+/** Maximum number of events queued per iterator, other than messages and changes. */
+const QUEUED_EVENTS_MAX = 256;
 
 /**
- * Calls listeners at once, and keeps a queue for each iterator. The machine bounds the queued messages and changes. Of
- * other events a queue keeps the newest `NOTICES_MAX`.
+ * Calls listeners synchronously, and keeps a queue for each iterator. The state machine bounds the
+ * number of queued messages and changes. For other events, each queue keeps the newest
+ * `QUEUED_EVENTS_MAX`.
  */
 export class Events {
-  #taken;
+  #onConsumed;
   /** @type {Map<string, Set<Listener>>} */
   #listeners = new Map();
   /** @type {Set<Queue>} */
   #queues = new Set();
-  /** Messages without a listener or iterator. @type {Item[]} */
+  /**
+   * Messages waiting for a listener or iterator, and the changes queued behind them.
+   * @type {Item[]}
+   */
   #backlog = [];
   /** @type {{error?: RingpostError} | undefined} */
   #end;
 
-  /** @param {(item: Item) => void} taken called when the program has taken a message */
-  constructor(taken) {
-    this.#taken = taken;
+  /** @param {(item: Item) => void} onConsumed called when the application has consumed a message */
+  constructor(onConsumed) {
+    this.#onConsumed = onConsumed;
   }
 
-  /** @param {string} name @param {Listener} listener @returns {() => void} removes the listener */
+  /**
+   * @param {string} name
+   * @param {Listener} listener
+   * @returns {() => void} a function that removes the listener
+   */
   on(name, listener) {
-    const own = this.#listeners.get(name) ?? new Set();
-    this.#listeners.set(name, own.add(listener));
+    const listeners = this.#listeners.get(name) ?? new Set();
+    this.#listeners.set(name, listeners.add(listener));
     queueMicrotask(() => this.#drain());
-    return () => void own.delete(listener);
+    return () => void listeners.delete(listener);
   }
 
   /** @param {string} name */
   iterate(name) {
-    const queue = new Queue(name, (left) => this.#stop(queue, left), this.#taken);
+    const queue = new Queue(name, (queued) => this.#stop(queue, queued), this.#onConsumed);
     this.#queues.add(queue);
     this.#drain();
     if (this.#end) queue.end(this.#end.error);
@@ -45,31 +55,48 @@ export class Events {
   }
 
   /**
-   * Removes an iterator. Its messages go back to the backlog if no other reader gets them.
-   * @param {Queue} queue @param {Shared[]} left
+   * Removes an iterator. Its queued messages return to the backlog unless another reader receives
+   * them.
+   * @param {Queue} queue
+   * @param {Delivery[]} queued
    */
-  #stop(queue, left) {
+  #stop(queue, queued) {
     this.#queues.delete(queue);
-    const unread = left.filter((shared) => (shared.left -= 1) === 0);
-    unread.filter(({ hasRead }) => hasRead).forEach(({ item }) => this.#taken(item));
-    this.#backlog.unshift(...unread.filter(({ hasRead }) => !hasRead).map(({ item }) => item));
+    for (const delivery of queued) delivery.remaining -= 1;
+    const released = queued.filter((delivery) => delivery.remaining === 0);
+    released
+      .filter(({ wasRead: wasRead }) => wasRead)
+      .forEach(({ item }) => this.#onConsumed(item));
+    this.#backlog.unshift(
+      ...released.filter(({ wasRead: wasRead }) => !wasRead).map(({ item }) => item),
+    );
     this.#drain();
   }
 
-  /** Reports an event, unless the client has ended. @param {string} name @param {any} detail */
-  tell(name, detail) {
+  /**
+   * Emits an event, unless the client has closed.
+   * @param {string} name
+   * @param {any} detail
+   */
+  emit(name, detail) {
     if (this.#end) return;
-    for (const listener of this.#listeners.get(name) ?? []) call(listener, detail);
+    for (const listener of this.#listeners.get(name) ?? []) callListener(listener, detail);
     for (const queue of this.#queues) if (queue.name === name) queue.push({ detail });
   }
 
-  /** @param {Item} item */
+  /**
+   * Queues a message or change for delivery in order.
+   * @param {Item} item
+   */
   message(item) {
     this.#backlog.push(item);
     this.#drain();
   }
 
-  /** Ends the iterators after their queued events. @param {RingpostError} [error] */
+  /**
+   * Ends all iterators once they have yielded their queued events.
+   * @param {RingpostError} [error]
+   */
   end(error) {
     this.#end = { error };
     for (const queue of this.#queues) queue.end(error);
@@ -81,23 +108,26 @@ export class Events {
       if (!item) return;
       const listeners = this.#listeners.get(item.name) ?? new Set();
       const queues = [...this.#queues].filter(({ name }) => name === item.name);
-      // A message waits for a reader, and changes wait behind it. A program need not read changes.
+      // A message waits for a reader, blocking the changes behind it. Changes never wait for a
+      // reader, because handling them is optional.
       if (item.name === "message" && !listeners.size && !queues.length) return;
       this.#backlog.shift();
       if (item.dropped) continue;
-      const shared = { item, left: queues.length, hasRead: listeners.size > 0 };
-      for (const queue of queues) queue.push({ detail: item.message, shared });
-      for (const listener of listeners) call(listener, item.message);
-      if (!queues.length) this.#taken(item);
+      const delivery = { item, remaining: queues.length, wasRead: listeners.size > 0 };
+      for (const queue of queues) queue.push({ detail: item.message, delivery });
+      for (const listener of listeners) callListener(listener, item.message);
+      if (!queues.length) this.#onConsumed(item);
     }
   }
 }
 
 /**
- * Calls a listener. An exception becomes an uncaught error of the program and does not stop the client.
- * @param {Listener} listener @param {any} detail
+ * Calls a listener. Exceptions are rethrown asynchronously as uncaught errors, so that they cannot
+ * disrupt the client.
+ * @param {Listener} listener
+ * @param {any} detail
  */
-function call(listener, detail) {
+function callListener(listener, detail) {
   try {
     listener(detail);
   } catch (error) {
@@ -108,20 +138,21 @@ function call(listener, detail) {
 }
 
 /**
- * `left`: number of iterators that still have to take the message. `hasRead`: a listener
- * or an iterator has received it.
- * @typedef {{item: Item, left: number, hasRead: boolean}} Shared
+ * A message being delivered to one or more iterators.
+ * - `remaining`: number of iterators that have yet to yield it
+ * - `wasRead`: at least one listener or iterator has received it
+ * @typedef {{item: Item, remaining: number, wasRead: boolean}} Delivery
  */
-/** @typedef {{detail: any, shared?: Shared}} Entry */
+/** @typedef {{detail: any, delivery?: Delivery}} Entry */
 
 /**
- * One async iterator.
+ * An async iterator over one kind of event.
  * @implements {AsyncIterableIterator<any>}
  */
 class Queue {
   name;
   #stop;
-  #taken;
+  #onConsumed;
   /** @type {Entry[]} */
   #entries = [];
   /** @type {{resolve: (result: IteratorResult<any>) => void, reject: (error: any) => void}[]} */
@@ -129,16 +160,20 @@ class Queue {
   /** @type {{error?: RingpostError} | undefined} */
   #end;
 
-  /** @param {string} name @param {(left: Shared[]) => void} stop @param {(item: Item) => void} taken */
-  constructor(name, stop, taken) {
+  /**
+   * @param {string} name
+   * @param {(remaining: Delivery[]) => void} stop
+   * @param {(item: Item) => void} onConsumed
+   */
+  constructor(name, stop, onConsumed) {
     this.name = name;
     this.#stop = stop;
-    this.#taken = taken;
+    this.#onConsumed = onConsumed;
   }
 
   /** @param {Entry} entry */
   push(entry) {
-    if (this.#entries.push(entry) > NOTICES_MAX && !entry.shared) this.#entries.shift();
+    if (this.#entries.push(entry) > QUEUED_EVENTS_MAX && !entry.delivery) this.#entries.shift();
     this.#settle();
   }
 
@@ -156,9 +191,12 @@ class Queue {
     });
   }
 
-  /** Ends the iterator. @returns {Promise<IteratorResult<any>>} */
+  /**
+   * Ends the iterator.
+   * @returns {Promise<IteratorResult<any>>}
+   */
   async return() {
-    this.#stop(this.#entries.splice(0).flatMap(({ shared }) => shared ?? []));
+    this.#stop(this.#entries.splice(0).flatMap(({ delivery }) => delivery ?? []));
     this.#end = {};
     return this.next();
   }
@@ -167,15 +205,15 @@ class Queue {
     return this;
   }
 
-  /** Answers waiting calls of `next` from the queue. */
+  /** Settles pending `next` calls from the queue. */
   #settle() {
     while (this.#waiting.length && (this.#entries.length || this.#end)) {
-      const { detail, shared } = this.#entries.shift() ?? {};
-      if (shared?.item.dropped) continue;
+      const { detail, delivery } = this.#entries.shift() ?? {};
+      if (delivery?.item.dropped) continue;
       const [{ resolve, reject }] = this.#waiting.splice(0, 1);
-      if (shared) {
-        shared.hasRead = true;
-        if (--shared.left === 0) this.#taken(shared.item);
+      if (delivery) {
+        delivery.wasRead = true;
+        if (--delivery.remaining === 0) this.#onConsumed(delivery.item);
       }
       if (detail !== undefined) resolve({ value: detail, done: false });
       else if (this.#end?.error) reject(this.#end.error);

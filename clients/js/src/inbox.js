@@ -1,126 +1,175 @@
-// Messages that wait for the program, the positions of the inbox, and cumulative acks.
+// Buffers messages until the application consumes them, tracks the inbox position, and batches
+// cumulative acks.
 
-import { further } from "./position.js";
+import { advance } from "./position.js";
 import { Seen } from "./seen.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
 /** @typedef {import("../index.d.ts").Message} Message */
 /**
- * A message or a change for the program.
- * - `name`: the name of its event
- * - `position`: the inbox position that the program reaches with this message
- * - `ackable`: whether this position has to be acked
- * - `dropped`: the program no longer wants the message
+ * A message or change waiting to be consumed.
+ * - `name`: the event name
+ * - `position`: the inbox position reached by consuming this item
+ * - `ackable`: whether that position must be acknowledged
+ * - `dropped`: the application no longer wants this item
  * @typedef {{
- *   name: string, message: {stream: string}, position?: Position, ackable?: boolean, done?: boolean, dropped?: boolean,
+ *   name: string,
+ *   message: {stream: string},
+ *   position?: Position,
+ *   ackable?: boolean,
+ *   done?: boolean,
+ *   dropped?: boolean,
  * }} Item
  */
 
-/** An ack waits this long, so that it can cover more messages. */
+/** How long to delay an ack so that it can cover more messages. */
 const ACK_DELAY_MS = 100;
-/** An ack for this many messages is sent at once. */
+/** An ack is sent immediately once it covers this many messages. */
 const ACK_MESSAGES = 64;
 
 export class Inbox {
   /** @type {Item[]} */
-  #waiting = [];
+  #buffer = [];
   #seen;
-  /** Messages that are neither in the inbox nor in a joined room. */
+  /** Deduplicates messages that belong to neither the inbox nor a joined room. */
   #seenElsewhere;
-  #isAutomatic;
+  #autoAck;
   #now;
-  /** The next ack, and the number of messages since the last one. @type {Position | undefined} */
-  #wanted;
-  #wants = 0;
-  /** The last ack. @type {Position | undefined} */
-  #sent;
-  /** Time of the next ack. */
+  /**
+   * The position to acknowledge next.
+   * @type {Position | undefined}
+   */
+  #nextAck;
+  #unackedCount = 0;
+  /**
+   * The last ack sent.
+   * @type {Position | undefined}
+   */
+  #lastAck;
+  /** When the next ack is due. */
   ackAt = Infinity;
-  /** @type {Position | undefined} */
+  /**
+   * Everything up to this position has been received.
+   * @type {Position | undefined}
+   */
   arrived;
-  /** @type {Position | undefined} */
-  handed;
+  /**
+   * Everything up to this position has been consumed.
+   * @type {Position | undefined}
+   */
+  consumed;
 
-  /** @param {import("./options.js").Settings} settings @param {() => number} now */
+  /**
+   * @param {import("./options.js").Settings} settings
+   * @param {() => number} now
+   */
   constructor({ seenMax, resume, autoAck }, now) {
     this.#seen = new Seen(seenMax);
     this.#seenElsewhere = new Seen(seenMax);
-    this.#isAutomatic = autoAck;
+    this.#autoAck = autoAck;
     this.#now = now;
-    this.arrived = this.handed = resume;
+    this.arrived = this.consumed = resume;
   }
 
-  /** Number of waiting messages. */
+  /** Number of buffered items. */
   get size() {
-    return this.#waiting.length;
+    return this.#buffer.length;
   }
 
-  /** Records that everything before this position has arrived. @param {Position} position @param {boolean} [ackable] */
-  adopt(position, ackable = false) {
-    this.arrived = further(this.arrived, position);
-    const last = this.#waiting.at(-1);
-    if (!last) return this.#hand(this.arrived, ackable);
+  /**
+   * Records that everything up to `position` has been received.
+   * @param {Position} position
+   * @param {boolean} [ackable]
+   */
+  advanceTo(position, ackable = false) {
+    this.arrived = advance(this.arrived, position);
+    const last = this.#buffer.at(-1);
+    if (!last) return this.#consumeTo(this.arrived, ackable);
+    // The position counts as consumed only once the items buffered ahead of it are.
     last.position = this.arrived;
     last.ackable ||= ackable;
   }
 
-  /** Remembers a message that is not of a joined room. Returns `false` for a repeat. @param {Message} message */
+  /**
+   * Records a message that is not from a joined room. Returns `false` if it is a duplicate.
+   * @param {Message} message
+   */
   isNew({ stream, from, id }) {
     return (stream === "inbox" ? this.#seen : this.#seenElsewhere).add(stream, from, id);
   }
 
-  /** Adds a new message or change. @param {Item["message"]} message @param {string} name */
+  /**
+   * Buffers a new message or change.
+   * @param {Item["message"]} message
+   * @param {string} name
+   */
   add(message, name) {
     /** @type {Item} */
     const item = { name, message, position: this.arrived };
-    this.#waiting.push(item);
+    this.#buffer.push(item);
     return item;
   }
 
-  /** Marks a message as taken or unwanted. @param {Item} item */
+  /**
+   * Marks an item as consumed or dropped. Items can finish out of order, so the position only
+   * advances past a contiguous prefix.
+   * @param {Item} item
+   */
   done(item) {
     item.done = true;
-    while (this.#waiting[0]?.done) {
-      const { position, ackable } = /** @type {Item} */ (this.#waiting.shift());
-      this.#hand(position, ackable);
+    while (this.#buffer[0]?.done) {
+      const { position, ackable } = /** @type {Item} */ (this.#buffer.shift());
+      this.#consumeTo(position, ackable);
     }
   }
 
-  /** Drops the waiting messages of a stream. @param {string} stream */
-  forget(stream) {
-    for (const item of [...this.#waiting]) {
+  /**
+   * Drops all buffered items of a stream.
+   * @param {string} stream
+   */
+  dropStream(stream) {
+    for (const item of [...this.#buffer]) {
       if (item.message.stream !== stream) continue;
       item.dropped = true;
       this.done(item);
     }
   }
 
-  /** @param {Position} [position] @param {boolean} [ackable] */
-  #hand(position, ackable) {
-    this.handed = position ?? this.handed;
-    if (ackable && this.handed && this.#isAutomatic) this.ack(this.handed);
+  /**
+   * @param {Position} [position]
+   * @param {boolean} [ackable]
+   */
+  #consumeTo(position, ackable) {
+    this.consumed = position ?? this.consumed;
+    if (ackable && this.consumed && this.#autoAck) this.ack(this.consumed);
   }
 
-  /** Schedules an ack of everything up to this position. @param {Position} position */
+  /**
+   * Schedules an ack of everything up to `position`.
+   * @param {Position} position
+   */
   ack(position) {
-    this.#wanted = further(this.#wanted, position);
-    this.#wants += 1;
-    this.ackAt = Math.min(this.ackAt, this.#now() + (this.#wants < ACK_MESSAGES ? ACK_DELAY_MS : 0));
+    this.#nextAck = advance(this.#nextAck, position);
+    this.#unackedCount += 1;
+    this.ackAt = Math.min(
+      this.ackAt,
+      this.#now() + (this.#unackedCount < ACK_MESSAGES ? ACK_DELAY_MS : 0),
+    );
   }
 
   /** Returns the position to ack, and marks it as sent. */
   takeAck() {
-    const wanted = this.#wanted;
-    this.#sent = wanted ?? this.#sent;
-    this.#wanted = undefined;
-    this.#wants = 0;
+    const position = this.#nextAck;
+    this.#lastAck = position ?? this.#lastAck;
+    this.#nextAck = undefined;
+    this.#unackedCount = 0;
     this.ackAt = Infinity;
-    return wanted;
+    return position;
   }
 
-  /** Schedules the last ack again, because the lost connection may not have delivered it. */
-  repeatAck() {
-    this.#wanted ??= this.#sent;
-    if (this.#wanted) this.ackAt = this.#now();
+  /** Reschedules the last ack, which may have been lost with the previous connection. */
+  resendAck() {
+    this.#nextAck ??= this.#lastAck;
+    if (this.#nextAck) this.ackAt = this.#now();
   }
 }

@@ -1,4 +1,4 @@
-// The client of a Ringpost cluster. README.md describes it.
+// Entry point of the Ringpost client. See README.md for usage.
 
 export { connect } from "./client.js";
 export { RingpostError } from "./errors.js";

@@ -1,52 +1,71 @@
-// The state of one connection, from `/locate` to its end.
+// The state of one connection, from the `/locate` request until it closes.
 
 import { hostOf } from "./urls.js";
 
 /** @typedef {import("./errors.js").RingpostError} RingpostError */
 
 export class Link {
-  /** The current target. Redirects change it. */
+  /** The current target, updated by redirects. */
   url;
-  /** Number of redirects so far, including the answer of `/locate`. */
+  /** Number of redirects so far, counting the `/locate` response as one. */
   redirects = 0;
-  /** Whether the URL comes from `/locate`. `undefined` until `/locate` has answered. @type {boolean | undefined} */
-  located = false;
-  /** Deadline for the `welcome`, and after a move for closing the old connection. */
-  by = 0;
-  /** The old connection is not closed before this time. */
-  notBefore = 0;
-  /** Time of the `welcome`, or 0. */
-  since = 0;
   /**
-   * An `error` in place of the `welcome`. The close code that follows says whether to reconnect.
+   * Whether the URL came from `/locate`. `undefined` while that request is pending.
+   * @type {boolean | undefined}
+   */
+  located = false;
+  /** Deadline for the `welcome` or, after a move, for closing this connection. */
+  deadline = 0;
+  /** After a move, the earliest time at which to close this connection. */
+  notBefore = 0;
+  /** When the `welcome` arrived, or 0. */
+  connectedAt = 0;
+  /**
+   * An `error` frame received instead of the `welcome`. The close code that follows determines
+   * whether to reconnect.
    * @type {RingpostError | undefined}
    */
-  rejected;
-  /** If this attempt fails, the node wants no other for this time. @type {number | undefined} */
+  rejection;
+  /**
+   * How long the node asked us to wait before retrying, should this attempt fail.
+   * @type {number | undefined}
+   */
   retryAfterMs;
-  /** Present from the `welcome` on. @type {import("./heartbeat.js").Heartbeat | undefined} */
+  /**
+   * Set once the `welcome` has arrived.
+   * @type {import("./heartbeat.js").Heartbeat | undefined}
+   */
   heartbeat;
-  /** Maximum size of a message to the node. */
+  /** The largest frame that the node accepts. */
   bytesMax = Infinity;
-  /** The time for which the node recognises the repeat of a change. */
+  /** How long the node deduplicates retried changes. */
   dedupeMs = Infinity;
-  /** Target, reason and time of a pending move. @type {{at: number, url: string, reason: string} | undefined} */
-  moving;
+  /**
+   * The time, target and reason of a scheduled move to another node.
+   * @type {{at: number, url: string, reason: string} | undefined}
+   */
+  pendingMove;
 
-  // Used by the shell.
+  // The remaining fields belong to the shell (shell.js).
   /** @type {any} */
   socket;
   abort = new AbortController();
   /** @type {string | undefined} */
   token;
 
-  /** @param {string} url @param {"connect" | "refused"} [reason] why the client needs a token */
+  /**
+   * @param {string} url
+   * @param {"connect" | "refused"} [reason] why the client needs a token
+   */
   constructor(url, reason = "connect") {
     this.url = url;
     this.reason = reason;
   }
 
-  /** The host for error messages. They must not contain the query, which may have secrets. */
+  /**
+   * The host, for use in error messages. They must not include the query, which may contain
+   * secrets.
+   */
   get host() {
     return hostOf(this.url);
   }

@@ -1,64 +1,90 @@
-// The client as a state machine without a clock and without sockets.
+// The core of the client: a state machine that performs no I/O.
 //
-// Its inputs are the program's calls, the events of connections, and the passing of time. Its actions go through the
-// *host*, which also provides the time and random numbers.
+// Its inputs are application calls, connection events and timer ticks. All side effects go through
+// the *host*, which also supplies time and randomness. shell.js implements the host with real
+// sockets and timers, and tests substitute a fake.
+//
+// An *entry* is a message, or a change to one, in a stream.
 
 import { createCatchUp } from "./catchup.js";
 import { createConnections } from "./connections.js";
-import { outcomeUnknown, refusal, RingpostError } from "./errors.js";
+import { errorFromWire, outcomeUnknown, RingpostError } from "./errors.js";
 import { Inbox } from "./inbox.js";
 import { createPace } from "./pace.js";
-import { beginningOf, isReached, positionOf } from "./position.js";
+import { hasReached, joinPositionOf, positionOf } from "./position.js";
 import { Rooms } from "./rooms.js";
 import { Seen } from "./seen.js";
 import { createSubscriptions } from "./subscriptions.js";
 import { keyOf } from "./watches.js";
-import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
+import { byteLength, newId, roomOf, take, toJson, withoutType } from "./wire.js";
 
 /** @typedef {import("./inbox.js").Item} Item */
 /** @typedef {import("./link.js").Link} Link */
 /**
- * A request without a reply.
- * - `kind`, `room`: its type, and the room that the reply changes
- * - `rewinds`: the program gave the position from which the room resumes
- * - `repeatable`: may be sent again on another connection
- * - `keys`: the users or the room whose presence it asks for
+ * A pending request.
+ * - `number`: its position in creation order
+ * - `kind`: the request type
+ * - `room`: the room that it joins or leaves
+ * - `rewinds`: the application specified the position to resume the room from
+ * - `retryable`: it may be resent on another connection
+ * - `keys`: the users or room whose presence it requests
  * - `subscribe`: whether it starts or ends a presence subscription
- * - `unechoedIn`: the room from which this message must not come back to this client
- * - `appendsTo`: names the message to which it appends
- * - `blockedBy`: the error of an earlier append to that message
- * - `written`: the last connection on which it was sent, unless that was its only attempt and was refused for overload
- * - `writtenAt`: the `date` of the first attempt that may have been accepted
- * - `firstSentAt`: the same for the attempts of a program that retries by itself
- * - `repeated`: it was sent before, and the outcome of that attempt is unknown
- * - `sequence`: its number among the written requests
- * - `refused`: the refusal for overload after which it waits for its repeat
+ * - `noEchoRoom`: the room that must not echo this message back to this client
+ * - `appendsTo`: identifies the message that it appends to
+ * - `blockedBy`: the error of an earlier append to the same message
+ * - `sentOn`: the last connection it was sent on. Cleared if its only attempt was rejected due to
+ *   overload
+ * - `sentAt`: wall-clock time of the first attempt that may have been accepted
+ * - `firstSentAt`: overrides `sentAt` for applications that do their own retries
+ * - `isRetry`: an earlier attempt was sent, and its outcome is unknown
+ * - `sequence`: its position in write order, used for pacing
+ * - `overloadError`: the overload rejection after which it is waiting to be retried
  * @typedef {{
- *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
- *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, unechoedIn?: string,
- *   appendsTo?: string, blockedBy?: RingpostError, sequence?: number, writtenAt?: number, refused?: RingpostError,
- *   firstSentAt?: number, resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
+ *   id: string,
+ *   text: string,
+ *   bytes: number,
+ *   retryable: boolean,
+ *   number: number,
+ *   sentOn?: Link,
+ *   isRetry?: boolean,
+ *   kind: string,
+ *   room?: string,
+ *   rewinds?: boolean,
+ *   keys?: string[],
+ *   subscribe?: boolean,
+ *   noEchoRoom?: string,
+ *   appendsTo?: string,
+ *   blockedBy?: RingpostError,
+ *   sequence?: number,
+ *   sentAt?: number,
+ *   overloadError?: RingpostError,
+ *   firstSentAt?: number,
+ *   resolve: (reply?: any) => void,
+ *   reject: (error: RingpostError) => void,
  * }} Request
  */
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
- * The actions of the machine.
- * - `locate`: asks `/locate` for the URL to connect to
- * - `open`: connects; `given` if the program configured this node, which may then see the token
- * - `close`: ignores the connection from now on, and closes it after the queued data, or at once
- * - `renewToken`: gets a new token, because the current one expires
- * - `message`, `tell`, `end`: inform the program once the machine has finished its step
- * - `heard`: likewise, with everything that the current connection brings
- * - `now`, `date`: the monotonic clock, and the wall clock, which also runs while the device sleeps
+ * The state machine's interface to the outside world.
+ * - `locate`: queries `/locate` for the URL to connect to
+ * - `open`: opens a connection. `isConfigured` is set if the application configured this node, in
+ *   which case it is trusted with the token
+ * - `close`: ignores further events from a connection, and closes it either after flushing queued
+ *   data or immediately
+ * - `renewToken`: fetches a new token to replace one that is expiring
+ * - `message`, `emit`, `end`: notify the application after the current step has finished
+ * - `emitFrame`: likewise, for every frame received on the current connection
+ * - `now`: the monotonic clock
+ * - `date`: the wall clock, which keeps running while the device sleeps
  * @typedef {{
  *   locate: (link: Link, url: string, reason: "connect" | "refused") => void,
- *   open: (link: Link, url: string, given: boolean) => void,
+ *   open: (link: Link, url: string, isConfigured: boolean) => void,
  *   write: (link: Link, text: string) => void,
- *   close: (link: Link, atOnce?: boolean) => void,
+ *   close: (link: Link, immediately?: boolean) => void,
  *   renewToken: () => void,
  *   message: (item: Item) => void,
- *   tell: (name: string, detail: any) => void,
- *   heard?: (said: any) => void,
+ *   emit: (name: string, detail: any) => void,
+ *   emitFrame?: (frame: any) => void,
  *   end: (error?: RingpostError) => void,
  *   now: () => number,
  *   date: () => number,
@@ -66,235 +92,306 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * }} Host
  */
 /**
- * - `retry`: `false` if the caller retries. The request is then written immediately or never.
- * @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "unechoedIn">>
- *   & {retry?: boolean, firstSentAt?: number}} RequestOptions
+ * `retry` is `false` if the caller does its own retries. The request is then written immediately or
+ * not at all.
+ * @typedef {Partial<Pick<Request,
+ *   "id" | "retryable" | "room" | "rewinds" | "keys" | "subscribe" | "noEchoRoom"
+ * >> & {retry?: boolean, firstSentAt?: number}} RequestOptions
  */
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 
 const ID_BYTES_MAX = 64;
-/** Begins the id of an anonymous client, which is new on each connection. */
+/** Prefix of anonymous user IDs, which change with every connection. */
 const ANONYMOUS_PREFIX = "~anon-";
-/** The requests that nodes store, and deduplicate by their sender and id. */
-const STORED = ["send", "edit", "delete", "append", "cancel", "react", "prefs"];
-/** What a stream consists of: messages and their changes. */
-const ENTRIES = ["message", "changed", "appended", "reacted"];
-const REPLIES = ["receipt", "history", "result", "rooms", "members"];
+/** Request types that nodes store, and deduplicate by sender and ID. */
+const STORED_TYPES = ["send", "edit", "delete", "append", "cancel", "react", "prefs"];
+/** Frame types that make up a stream: messages and changes to them. */
+const ENTRY_TYPES = ["message", "changed", "appended", "reacted"];
+const REPLY_TYPES = ["receipt", "history", "result", "rooms", "members"];
 
-/** @param {import("./options.js").Settings} settings @param {Host} host */
+/**
+ * @param {import("./options.js").Settings} settings
+ * @param {Host} host
+ */
 export function createMachine(settings, host) {
   const { bufferMax, outstandingMax, closeTimeoutMs } = settings;
-  /** Pending requests by id, in the order of their creation. @type {Map<string, Request>} */
+  /**
+   * Pending requests by ID, in creation order.
+   * @type {Map<string, Request>}
+   */
   const requests = new Map();
   let requestNumber = 0;
-  /** The pending requests that the current connection has yet to get, in their order. @type {Request[]} */
-  let held = [];
+  /**
+   * Pending requests not yet written to the current connection, in creation order.
+   * @type {Request[]}
+   */
+  let queue = [];
   const pace = createPace(host);
-  // A member goes on getting the messages, also those that the replay of a join was to bring.
-  const rooms = new Rooms((name, arrived) => catchUp.restart(name, arrived, true), (name) => host.tell("gap", { stream: `room:${name}` }));
+  // After leaving a room, a member still receives its messages, including any that the join had yet
+  // to replay.
+  const rooms = new Rooms(
+    (name, arrived) => catchUp.restart(name, arrived, true),
+    (name) => host.emit("gap", { stream: `room:${name}` }),
+  );
   const subscriptions = createSubscriptions(host, rooms);
   const { watches } = subscriptions;
   const catchUp = createCatchUp(host, rooms, deliver);
   const inbox = new Inbox(settings, host.now);
   /** @type {"running" | "closing" | "ended"} */
   let phase = "running";
-  let closeBy = Infinity;
-  /** The error for requests after the end. */
-  let why = new RingpostError("closed", "the client was closed");
-  let welcomes = 0;
+  let closeDeadline = Infinity;
+  /** The error for requests made after the client has closed. */
+  let endError = new RingpostError("closed", "the client was closed");
+  let connectionCount = 0;
   let repeatsDropped = 0;
   let user = "";
-  /** The current token expires, and the last attempt to get a new one has failed. */
+  /** The token is about to expire, and the last attempt to renew it failed. */
   let needsToken = false;
-  /** Messages sent with `echo: false`. A node forgets them with the connection, and the next one replays them. */
-  const unechoed = new Seen(settings.seenMax);
-  /** Messages were skipped on the current connection, because too many wait for the program. */
+  /**
+   * Messages sent with `echo: false`. Nodes track this per connection, so a replay after a
+   * reconnect includes them.
+   */
+  const noEcho = new Seen(settings.seenMax);
+  /** The buffer filled up, so messages have been skipped on the current connection. */
   let isFull = false;
 
   const connections = createConnections(settings, host, {
     position: () => inbox.arrived,
-    welcomed,
-    said,
-    lost,
-    dependsOn: (link) => subscriptions.isAsking() || onlyOn(link).length > 0,
+    onWelcome,
+    onFrame,
+    onLinkLost,
+    dependsOn: (link) => subscriptions.hasPending() || boundTo(link).length > 0,
     offline: subscriptions.offline,
     end,
   });
   const { current } = connections;
 
-  const unanswered = () => [...requests.values()];
+  const pendingRequests = () => [...requests.values()];
 
-  /** Handles a new current connection. @param {any} welcome */
-  function welcomed(welcome) {
+  /**
+   * Handles a new current connection.
+   * @param {any} welcome
+   */
+  function onWelcome(welcome) {
     const { node, recovered } = welcome;
     if (user && user !== welcome.user) {
-      const error = new RingpostError("unauthorized", "another user");
-      // The position, the ack and the requests are those of the previous user. An anonymous client has no inbox.
+      const error = new RingpostError("unauthorized", "reconnected as another user");
+      // The position, pending ack and requests all belong to the previous user. Only an anonymous
+      // client, which has no inbox, can continue.
       inbox.takeAck();
       if (!user.startsWith(ANONYMOUS_PREFIX)) return end(error);
-      // Nodes recognise a repeat by its sender.
-      for (const { id, kind, written, reject } of unanswered()) {
-        if (written && STORED.includes(kind) && requests.delete(id)) reject(outcomeUnknown(error, kind));
+      // Nodes deduplicate by sender, so a retry under the new user ID could create a duplicate.
+      for (const { id, kind, sentOn, reject } of pendingRequests()) {
+        if (sentOn && STORED_TYPES.includes(kind) && requests.delete(id)) {
+          reject(outcomeUnknown(error, kind));
+        }
       }
     }
     user = welcome.user;
     needsToken = false;
-    welcomes += 1;
+    connectionCount += 1;
     isFull = false;
     subscriptions.offline();
     // Anonymous users are never members.
-    if (settings.catchUp && !user.startsWith(ANONYMOUS_PREFIX)) catchUp.welcomed();
-    host.heard?.(welcome);
-    host.tell("state", { state: "connected", node, recovered });
+    if (settings.catchUp && !user.startsWith(ANONYMOUS_PREFIX)) catchUp.onWelcome();
+    host.emitFrame?.(welcome);
+    host.emit("state", { state: "connected", node, recovered });
     const position = positionOf(welcome);
-    if (position) inbox.adopt(position);
-    if (recovered === false) host.tell("gap", { stream: "inbox" });
+    if (position) inbox.advanceTo(position);
+    if (recovered === false) host.emit("gap", { stream: "inbox" });
     pace.reset();
-    askAgain();
-    // Repeat everything except requests that may be sent only once.
-    held = unanswered().filter(({ repeatable, written }) => repeatable || !written);
-    writeHeld();
-    inbox.repeatAck();
-    ackDue();
+    restoreSession();
+    // Resend every pending request, except at-most-once requests that were already sent.
+    queue = pendingRequests().filter(({ retryable, sentOn }) => retryable || !sentOn);
+    flushQueue();
+    inbox.resendAck();
+    ackIfDue();
   }
 
   /**
-   * Handles a message from a node. `late` means that it came on the old connection after a move. The new connection
-   * brings stored messages and repeated requests again, in order.
-   * @param {any} said @param {boolean} late
+   * Dispatches a frame from a node. `isLate` is set if it arrived on the previous connection after
+   * a move. Most late frames can be ignored, because the new connection redelivers stored messages
+   * and replies to retried requests, in order.
+   * @param {any} frame
+   * @param {boolean} isLate
    */
-  function said(said, late) {
-    const { type, id, room } = said;
-    if (!late && type !== "welcome") host.heard?.(said);
-    const waitMs = (type === "error" ? said : said.error)?.retry_after_ms;
-    if (!late && waitMs >= 0) pace.pause(waitMs);
-    if (ENTRIES.includes(type)) entry(said, late);
-    else if (REPLIES.includes(type)) {
-      // The new connection decides about rooms, and about requests that failed on the old one but were repeated.
-      const request = late && requests.get(id);
-      if (!request || !(request.room !== undefined || (request.repeatable && said.error))) receipt(said);
-    } else if (type === "presence") presence(said);
-    else if (type === "delivered") host.tell(type, untyped(said));
-    else if (type === "joined" || type === "left") {
-      const known = rooms.get(room);
-      if (known && !(late && known.stage === "in")) host.tell(type, untyped(said));
-    } else if (late || type === "welcome" || type === "pong") return;
-    else if (type === "presence_change") {
-      watches.learn(keyOf(said), said.online ?? said.count);
-      watches.learnOfMember(said.user, said.online);
-      host.tell(type, untyped(said));
+  function onFrame(frame, isLate) {
+    const { type, id, room } = frame;
+    if (!isLate && type !== "welcome") host.emitFrame?.(frame);
+    const waitMs = (type === "error" ? frame : frame.error)?.retry_after_ms;
+    if (!isLate && waitMs >= 0) pace.pause(waitMs);
+    if (ENTRY_TYPES.includes(type)) {
+      onEntry(frame, isLate);
+    } else if (REPLY_TYPES.includes(type)) {
+      // Defer to the new connection for joins and leaves, and for requests that failed on the
+      // previous connection but have been retried.
+      const request = isLate && requests.get(id);
+      if (!request || !(request.room !== undefined || (request.retryable && frame.error))) {
+        onReply(frame);
+      }
+    } else if (type === "presence") {
+      onPresence(frame);
+    } else if (type === "delivered") {
+      host.emit(type, withoutType(frame));
+    } else if (type === "joined" || type === "left") {
+      const joinedRoom = rooms.get(room);
+      if (joinedRoom && !(isLate && joinedRoom.stage === "active")) {
+        host.emit(type, withoutType(frame));
+      }
+    } else if (isLate || type === "welcome" || type === "pong") {
+      return;
+    } else if (type === "presence_change") {
+      watches.update(keyOf(frame), frame.online ?? frame.count);
+      watches.updateMember(frame.user, frame.online);
+      host.emit(type, withoutType(frame));
     } else if (["member", "read", "room", "prefs"].includes(type)) {
-      if (type === "member" && said.user === user && settings.catchUp) catchUp.member(room, said.start);
-      host.tell(type, untyped(said));
+      if (type === "member" && frame.user === user && settings.catchUp) {
+        catchUp.onMembership(room, frame.start);
+      }
+      host.emit(type, withoutType(frame));
     } else if (type === "token_expiring") {
-      host.tell(type, { inMs: said.in_ms });
+      host.emit(type, { inMs: frame.in_ms });
       host.renewToken();
-    } else if (type !== "error") host.tell("other", said);
-    else if (room === undefined) {
-      // The node has ended a subscription.
-      if (said.presence) subscriptions.ended(watches, keyOf(said.presence), said.retry);
-      if (said.presence && said.retry) subscriptions.renew([said.presence.user]);
-      host.tell(type, refusal(said));
-    } else if (said.code === "not_allowed" || said.code === "unreachable") {
-      // The node has removed the client from the room.
-      subscriptions.ended(rooms, room, said.retry);
-      host.tell("not_rejoined", { room, error: refusal(said) });
-    } else host.tell("gap", { stream: `room:${room}` });
-    writeHeld();
+    } else if (type !== "error") {
+      host.emit("other", frame);
+    } else if (room === undefined) {
+      // The node may have ended a presence subscription.
+      if (frame.presence) subscriptions.ended(watches, keyOf(frame.presence), frame.retry);
+      if (frame.presence && frame.retry) subscriptions.renew([frame.presence.user]);
+      host.emit(type, errorFromWire(frame));
+    } else if (frame.code === "not_allowed" || frame.code === "unreachable") {
+      // The node removed the client from the room.
+      subscriptions.ended(rooms, room, frame.retry);
+      host.emit("not_rejoined", { room, error: errorFromWire(frame) });
+    } else {
+      host.emit("gap", { stream: `room:${room}` });
+    }
+    flushQueue();
   }
 
   /**
-   * Rejects requests that only the lost connection could answer. Their outcome is unknown.
-   * @param {Link} link @param {RingpostError} error
+   * Fails the requests whose reply could only arrive on the lost connection. Their outcome is
+   * unknown.
+   * @param {Link} link
+   * @param {RingpostError} error
    */
-  function lost(link, error) {
-    for (const { id, kind, reject } of onlyOn(link)) {
+  function onLinkLost(link, error) {
+    for (const { id, kind, reject } of boundTo(link)) {
       requests.delete(id);
       reject(outcomeUnknown(error, kind));
     }
   }
 
-  /** Returns the requests that can be answered only on this connection. @param {Link} link */
-  function onlyOn(link) {
-    return unanswered().filter(({ repeatable, written }) => !repeatable && written === link);
-  }
-
-  /** Returns whether a later request leaves this room. @param {number} after @param {string} left */
-  function leavesAfter(after, left) {
-    return unanswered().some(({ number, kind, room }) => number > after && kind === "leave" && room === left);
+  /**
+   * Returns the requests whose reply can only arrive on this connection.
+   * @param {Link} link
+   */
+  function boundTo(link) {
+    return pendingRequests().filter(({ retryable, sentOn }) => !retryable && sentOn === link);
   }
 
   /**
-   * Returns whether a later request has been written that a repeat of this one would undo: a `leave` after a `join`, the
-   * end of a subscription after its start, or the other way round.
+   * Returns whether a pending request numbered higher than `after` leaves the room.
+   * @param {number} after
+   * @param {string} name
+   */
+  function hasLaterLeave(after, name) {
+    return pendingRequests().some(
+      ({ number, kind, room }) => number > after && kind === "leave" && room === name,
+    );
+  }
+
+  /**
+   * Returns whether retrying this request would undo a later one that has already been sent: a
+   * `join` followed by a `leave`, a subscribe followed by an unsubscribe, or vice versa.
    * @param {Request} request
    */
-  function isOvertaken({ number, kind, room, keys, subscribe }) {
+  function isSuperseded({ number, kind, room, keys, subscribe }) {
     const isOpposite = (/** @type {Request} */ later) =>
       room !== undefined
         ? later.room === room && later.kind !== kind
         : later.subscribe === !subscribe && later.keys?.some((key) => keys?.includes(key));
     const changesState = room !== undefined || subscribe !== undefined;
-    return changesState && unanswered().some((later) => later.number > number && later.written && isOpposite(later));
+    return (
+      changesState &&
+      pendingRequests().some((later) => later.number > number && later.sentOn && isOpposite(later))
+    );
   }
 
   /**
-   * Ends the client: sends the last ack, closes all connections and settles all requests.
+   * Shuts down the client: sends the final ack, closes all connections and rejects pending
+   * requests.
    * @param {RingpostError} [error]
    */
   function end(error) {
     if (phase === "ended") return;
     phase = "ended";
-    why = error ?? why;
+    endError = error ?? endError;
     ack();
     connections.shutDown();
-    for (const { refused, written, kind, reject } of unanswered()) reject(refused ?? (written ? outcomeUnknown(why, kind) : why));
+    for (const { overloadError, sentOn, kind, reject } of pendingRequests()) {
+      reject(overloadError ?? (sentOn ? outcomeUnknown(endError, kind) : endError));
+    }
     requests.clear();
-    host.tell("state", { state: "closed", error });
-    host.tell("closed", { error });
+    host.emit("state", { state: "closed", error });
+    host.emit("closed", { error });
     host.end(error);
   }
 
-  /** Handles a message or a change from a connection. @param {any} said @param {boolean} late */
-  function entry(said, late) {
-    const name = roomOf(said);
-    if (!positionOf(said)) {
-      // The old connection may still bring messages of a room that the client has left on the new one.
-      if (!late || name === undefined || rooms.has(name) || catchUp.memberOf(name)) deliver(said);
-    } else if (!late) {
-      // A member gets live entries before the receipt of its `join`. They come again in their order.
-      const isEarly = (rooms.get(name ?? "")?.stage ?? "in") !== "in";
-      if (!isEarly && !(name !== undefined && catchUp.holds(name, said))) deliver(said);
+  /**
+   * Handles a live message or change.
+   * @param {any} frame
+   * @param {boolean} isLate
+   */
+  function onEntry(frame, isLate) {
+    const name = roomOf(frame);
+    if (!positionOf(frame)) {
+      // The previous connection may still deliver messages from a room that the client has left on
+      // the new one.
+      if (!isLate || name === undefined || rooms.has(name) || catchUp.memberOf(name)) {
+        deliver(frame);
+      }
+    } else if (!isLate) {
+      // A member can receive live entries before the receipt for its `join`. Skip them, because the
+      // join redelivers them in order.
+      const isEarly = (rooms.get(name ?? "")?.stage ?? "active") !== "active";
+      if (!isEarly && !(name !== undefined && catchUp.intercept(name, frame))) deliver(frame);
     }
   }
 
   /**
-   * Queues a message or a change for the program, unless it is a repeat. Returns `false` if the program takes no more.
-   * @param {any} said
+   * Queues an entry for the application, unless it is a duplicate. Returns `false` if the buffer is
+   * full or the client is closing.
+   * @param {any} frame
    */
-  function deliver(said) {
-    // After `close` the program takes no more messages. The node keeps those without an ack.
+  function deliver(frame) {
+    // Nothing is delivered after `close`. The node retains unacknowledged messages.
     if (phase !== "running") return false;
-    // Skipped messages that are stored come again on the next connection.
+    // Once a message is skipped, skip all later ones. Stored messages are redelivered on the next
+    // connection.
     isFull ||= inbox.size >= bufferMax;
     if (isFull) return false;
-    const { type, stream, from, id } = said;
-    const name = roomOf(said) ?? "";
+    const { type, stream, from, id } = frame;
+    const name = roomOf(frame) ?? "";
     const room = rooms.get(name);
-    const position = positionOf(said);
-    // Accept messages of unknown rooms, because a node may have added the client, but not while it leaves the room.
-    if (name && !room && !catchUp.memberOf(name) && leavesAfter(0, name)) return true;
+    const position = positionOf(frame);
+    // Accept messages from unknown rooms, since a node may have added the client to one, unless a
+    // `leave` is pending.
+    if (name && !room && !catchUp.memberOf(name) && hasLaterLeave(0, name)) return true;
     let isNew;
-    if (type === "message") isNew = (room ? room.seen.add(from, id) : inbox.isNew(said)) && !unechoed.has(name, from, id);
-    else {
-      // A change has no id. A `changed` at the very position does no harm twice.
+    if (type === "message") {
+      isNew = (room ? room.seen.add(from, id) : inbox.isNew(frame)) && !noEcho.has(name, from, id);
+    } else {
+      // Changes have no ID, so deduplicate them by position. Delivering a `changed` at the current
+      // position twice is harmless.
       const arrived = stream === "inbox" ? inbox.arrived : room?.arrived;
-      isNew = !isReached(arrived, said) || (type === "changed" && arrived?.offset === said.offset);
+      isNew =
+        !hasReached(arrived, frame) || (type === "changed" && arrived?.offset === frame.offset);
     }
-    const item = isNew ? inbox.add(untyped(said), type) : undefined;
+    const item = isNew ? inbox.add(withoutType(frame), type) : undefined;
     if (position) {
-      if (room) rooms.arrive(room, position, isNew);
-      if (stream === "inbox") inbox.adopt(position, true);
+      if (room) rooms.onReceived(room, position, isNew);
+      if (stream === "inbox") inbox.advanceTo(position, true);
       catchUp.arrived(name, position);
     }
     if (item) host.message(item);
@@ -302,38 +399,43 @@ export function createMachine(settings, host) {
     return true;
   }
 
-  /** @param {any} said */
-  function receipt(said) {
-    const { id, status, error, recovered } = said;
-    if (subscriptions.receipt(said) || catchUp.reply(said)) return;
+  /** @param {any} frame */
+  function onReply(frame) {
+    const { id, status, error, recovered } = frame;
+    if (subscriptions.onReceipt(frame) || catchUp.onReply(frame)) return;
     const request = requests.get(id);
-    // The request is unknown or already has its reply.
+    // The request is unknown or already settled.
     if (!request) return;
-    pace.answered(request.sequence ?? 0);
-    const { kind, room = "", rewinds, number, repeated, resolve } = request;
-    const position = positionOf(said);
+    pace.onReply(request.sequence ?? 0);
+    const { kind, room = "", rewinds, number, isRetry, resolve } = request;
+    const position = positionOf(frame);
     if (status === "failed" || error || (kind === "join" && !position)) {
-      const failure = refusal(error);
+      const failure = errorFromWire(error);
       // An earlier attempt may have been accepted although its receipt was lost.
-      failure.definite &&= !repeated;
-      if (failure.retryAfterMs !== undefined && request.repeatable && !isOvertaken(request)) return hold(request, failure);
-      // The client may have lost a room that it was in.
+      failure.definite &&= !isRetry;
+      if (failure.retryAfterMs !== undefined && request.retryable && !isSuperseded(request)) {
+        return requeue(request, failure);
+      }
+      // The failed join may have removed the client from a room that it was already in.
       if (kind === "join" && failure.retry) subscriptions.ended(rooms, room, true);
       return fail(request, failure);
     }
     requests.delete(id);
     if (kind === "leave") {
-      // Entries that were on their way have left a position.
-      if (!catchUp.memberOf(room)) catchUp.member(room);
+      // Entries that were in flight during the leave may have created catch-up state. Clear it.
+      if (!catchUp.memberOf(room)) catchUp.onMembership(room);
       return resolve();
     }
-    if (kind !== "join" || !position) return resolve(untyped(said));
-    if (!leavesAfter(number, room)) {
-      // A plain join replays nothing, so a member stays at its position and goes on catching up from there.
+    if (kind !== "join" || !position) return resolve(withoutType(frame));
+    if (!hasLaterLeave(number, room)) {
+      // A join without `since` replays nothing, so a member keeps its position and continues
+      // catching up from there.
       const member = !rewinds && !rooms.has(room) && catchUp.memberOf(room);
-      rooms.join(room, (member && (member.at ??= member.start)) || beginningOf(said), settings.seenMax, rewinds);
+      if (member) member.cursor ??= member.start;
+      const resumeFrom = (member && member.cursor) || joinPositionOf(frame);
+      rooms.join(room, resumeFrom, settings.seenMax, rewinds);
       if (rewinds) {
-        inbox.forget(`room:${room}`);
+        inbox.dropStream(`room:${room}`);
         catchUp.restart(room, position);
       }
     }
@@ -341,36 +443,43 @@ export function createMachine(settings, host) {
   }
 
   /**
-   * Keeps a request that was refused for overload, to repeat it in its place among the others.
-   * @param {Request} request @param {RingpostError} error
+   * Requeues a request that was rejected due to overload, preserving its original order.
+   * @param {Request} request
+   * @param {RingpostError} error
    */
-  function hold(request, error) {
-    request.refused = error;
-    if (!request.repeated) request.written = undefined;
-    held.push(request);
-    held.sort((one, other) => one.number - other.number);
+  function requeue(request, error) {
+    request.overloadError = error;
+    if (!request.isRetry) request.sentOn = undefined;
+    queue.push(request);
+    queue.sort((a, b) => a.number - b.number);
   }
 
   /**
-   * Rejects a request. A node refuses the appends behind a failed one, but only in the same session. So these are not
-   * sent on another connection, where they would leave a hole in the text.
-   * @param {Request} request @param {RingpostError} error
+   * Rejects a request. After a failed append, a node rejects later appends to the same message, but
+   * only within that session. Block them here so that they are not sent on another connection,
+   * where they would leave a hole in the text.
+   * @param {Request} request
+   * @param {RingpostError} error
    */
   function fail({ id, number, appendsTo, reject }, error) {
     requests.delete(id);
-    for (const later of unanswered()) if (appendsTo && later.appendsTo === appendsTo && later.number > number) later.blockedBy = error;
+    for (const later of pendingRequests()) {
+      if (appendsTo && later.appendsTo === appendsTo && later.number > number) {
+        later.blockedBy = error;
+      }
+    }
     reject(error);
   }
 
-  /** @param {any} said */
-  function presence(said) {
-    const request = take(requests, said.id);
-    if (request) pace.answered(request.sequence ?? 0);
-    subscriptions.presence(said, request?.subscribe ? request.keys : undefined);
+  /** @param {any} frame */
+  function onPresence(frame) {
+    const request = take(requests, frame.id);
+    if (request) pace.onReply(request.sequence ?? 0);
+    subscriptions.onPresence(frame, request?.subscribe ? request.keys : undefined);
     // The reply to an earlier request may have restored a subscription that this request ends.
     unwatch(request ?? {});
-    if (request?.subscribe === false) subscriptions.renew(Object.keys(said.online ?? {}));
-    const { id, ...page } = untyped(said);
+    if (request?.subscribe === false) subscriptions.renew(Object.keys(frame.online ?? {}));
+    const { id, ...page } = withoutType(frame);
     request?.resolve(page.online ?? page);
   }
 
@@ -379,202 +488,262 @@ export function createMachine(settings, host) {
     if (subscribe === false) keys?.forEach((key) => watches.delete(key));
   }
 
-  /** Sends the requests that wait, as far as the node's load allows. */
-  function writeHeld() {
-    while (held.length && current() && pace.mayWrite()) {
-      const request = /** @type {Request} */ (held.shift());
-      // The previous connection may have brought its receipt.
+  /** Writes queued requests as fast as overload pacing allows. */
+  function flushQueue() {
+    while (queue.length && current() && pace.canWrite()) {
+      const request = /** @type {Request} */ (queue.shift());
+      // Skip requests that were settled by a receipt on the previous connection.
       if (requests.get(request.id) === request) write(request);
     }
   }
 
-  /** Sends a request if there is a current connection. @param {Request} request */
+  /**
+   * Writes a request to the current connection, if there is one.
+   * @param {Request} request
+   */
   function write(request) {
     const link = current();
     if (!link) return;
-    const { id, kind, text, bytes, written, blockedBy } = request;
+    const { id, kind, text, bytes, sentOn, blockedBy } = request;
     if (blockedBy || bytes > link.bytesMax) {
-      const failure = refusal(blockedBy ?? { code: "too_large", message: `${bytes} bytes exceed ${link.bytesMax}` });
-      failure.definite = !written;
+      const failure = errorFromWire(
+        blockedBy ?? { code: "too_large", message: `${bytes} bytes exceed ${link.bytesMax}` },
+      );
+      failure.definite = !sentOn;
       return fail(request, failure);
     }
-    if (!written) request.writtenAt = host.date();
-    const ageMs = host.date() - (request.firstSentAt ?? request.writtenAt ?? 0);
-    // Nodes recognise a message as long as they have it, but would carry out an old change again.
-    if (kind !== "send" && STORED.includes(kind) && ageMs >= link.dedupeMs) {
-      return fail(request, refusal({ message: "perhaps carried out, and too old to repeat" }));
+    if (!sentOn) request.sentAt = host.date();
+    const ageMs = host.date() - (request.firstSentAt ?? request.sentAt ?? 0);
+    // Nodes deduplicate a message for as long as they store it, but would apply a change again once
+    // the dedupe window has passed.
+    if (kind !== "send" && STORED_TYPES.includes(kind) && ageMs >= link.dedupeMs) {
+      return fail(request, errorFromWire({ message: "possibly applied, and too old to retry" }));
     }
-    if (request.unechoedIn) unechoed.add(request.unechoedIn, user, id);
-    request.repeated = !!written;
-    request.written = link;
-    request.sequence = pace.wrote();
-    request.refused = undefined;
+    if (request.noEchoRoom) noEcho.add(request.noEchoRoom, user, id);
+    request.isRetry = !!sentOn;
+    request.sentOn = link;
+    request.sequence = pace.onWrite();
+    request.overloadError = undefined;
     connections.write(text, { type: kind, id, bytes });
   }
 
-  /** Sends a message of the client's own on the current connection, which must exist. @param {any} message */
-  function post(message) {
-    connections.write(textOf(message), message);
+  /**
+   * Sends a frame that is not tracked in `requests`. There must be a current connection.
+   * @param {any} message
+   */
+  function sendUntracked(message) {
+    connections.write(toJson(message), message);
   }
 
-  /** Requests what the current connection lacks: rooms, subscriptions, a new token. */
-  function askAgain() {
+  /**
+   * Requests whatever the current connection is missing: rooms, subscriptions and a fresh token.
+   */
+  function restoreSession() {
     const link = current();
     if (!link || phase !== "running") return;
     if (needsToken) host.renewToken();
     needsToken = false;
-    subscriptions.ask(link.bytesMax, post);
+    subscriptions.restore(link.bytesMax, sendUntracked);
   }
 
-  /** Sends the next ack, even if it is not due. */
+  /** Sends the pending ack, even if it is not due yet. */
   function ack() {
     const position = current() && inbox.takeAck();
-    if (position) post({ type: "ack", stream: "inbox", ...position });
+    if (position) sendUntracked({ type: "ack", stream: "inbox", ...position });
   }
 
-  function ackDue() {
+  function ackIfDue() {
     if (inbox.ackAt <= host.now()) ack();
   }
 
-  /** The program has closed the client, and no request is pending. */
+  /** Returns whether `close` was called and all requests have settled. */
   const isDone = () => phase === "closing" && !requests.size;
 
-  /** Returns when to catch up. With a full buffer every page would be skipped, until the next connection. */
+  /**
+   * Returns when catch-up is due. It is suspended until the next connection if the buffer is full,
+   * because every page would be skipped.
+   */
   const catchUpAt = () => (isFull ? Infinity : catchUp.dueAt());
 
-  /** Reconnects to get skipped messages, once half of the buffer is free. */
-  function renewIfRoom() {
-    if (isFull && inbox.size * 2 <= bufferMax) connections.renew();
+  /** Reconnects to fetch skipped messages once the buffer is half empty. */
+  function reconnectIfDrained() {
+    if (isFull && inbox.size * 2 <= bufferMax) connections.reconnect();
   }
 
   return {
     connections,
 
-    /** The user of the last `welcome`. */
+    /** Returns the user from the last `welcome`. */
     user: () => user || undefined,
-    /** The position of the last message that the program has taken. */
-    handed: () => inbox.handed,
+    /** Returns the inbox position of the last consumed message. */
+    position: () => inbox.consumed,
     /** @param {string} room */
-    roomHanded: (room) => rooms.get(room)?.handed,
-    stats: () => ({ reconnects: Math.max(welcomes - 1, 0), redirects: connections.redirects(), repeatsDropped }),
+    roomPosition: (room) => rooms.get(room)?.consumed,
+    stats: () => ({
+      reconnects: Math.max(connectionCount - 1, 0),
+      redirects: connections.redirects(),
+      repeatsDropped,
+    }),
 
-    /** Returns when `tick` has to be called next. */
+    /** Returns when `tick` must next be called. */
     deadline() {
       if (phase === "ended") return Infinity;
       if (isDone()) return host.now();
-      const again = phase === "running" ? Math.min(subscriptions.retryAt(), catchUpAt()) : Infinity;
-      const connected = current() ? Math.min(inbox.ackAt, pace.pausedUntil() || again) : Infinity;
-      return Math.min(connected, closeBy, connections.deadline());
+      const restoreAt =
+        phase === "running" ? Math.min(subscriptions.retryAt(), catchUpAt()) : Infinity;
+      const connectedDeadline = current()
+        ? Math.min(inbox.ackAt, pace.pausedUntil() || restoreAt)
+        : Infinity;
+      return Math.min(connectedDeadline, closeDeadline, connections.deadline());
     },
 
-    /** Does everything that is due. */
+    /** Runs all timers that are due. */
     tick() {
       if (phase === "ended") return;
-      if (closeBy <= host.now()) return end();
-      // A trial may have prevented this when the program took the messages.
-      renewIfRoom();
+      if (closeDeadline <= host.now()) return end();
+      // A connection attempt in progress may have prevented this when the buffer drained.
+      reconnectIfDrained();
       connections.tick();
       if (pace.pausedUntil() <= host.now()) {
-        // As on a new connection, the rooms go ahead of the program's requests.
-        if (pace.pausedUntil() || subscriptions.retryAt() <= host.now()) askAgain();
+        // As on a new connection, rejoin rooms before sending the application's requests.
+        if (pace.pausedUntil() || subscriptions.retryAt() <= host.now()) restoreSession();
         pace.resume();
-        writeHeld();
-        if (current() && phase === "running" && catchUpAt() <= host.now()) catchUp.ask(post);
+        flushQueue();
+        if (current() && phase === "running" && catchUpAt() <= host.now()) {
+          catchUp.sendDue(sendUntracked);
+        }
       }
-      ackDue();
+      ackIfDue();
       if (isDone()) end();
     },
 
     /**
      * Sends a request, or queues it until there is a connection to a node that is not overloaded.
-     * @param {{type: string, [field: string]: any}} message without its id
+     * @param {{type: string, [field: string]: any}} message the request, without its ID
      * @param {RequestOptions} [options]
      * @returns {Promise<any>} the reply
-     * @throws {RingpostError} the request was refused at once
+     * @throws {RingpostError} if the request is rejected locally
      */
-    request({ type, ...fields }, { id = newId(), retry = true, repeatable = retry, ...rest } = {}) {
+    request({ type, ...fields }, { id = newId(), retry = true, retryable = retry, ...rest } = {}) {
       const { size } = requests;
-      if (phase !== "running") throw why;
+      if (phase !== "running") throw endError;
       if (typeof id !== "string" || !id || byteLength(id) > ID_BYTES_MAX) {
-        throw new RingpostError("bad_request", "an id is a string of 1 to 64 bytes");
+        throw new RingpostError("bad_request", "id must be a string of 1 to 64 bytes");
       }
       if (requests.has(id)) throw new RingpostError("id_in_use", "this id has a pending request");
       if (size >= outstandingMax) {
-        throw new RingpostError("queue_full", `${size} requests wait for a reply`, { retry: true });
+        throw new RingpostError("queue_full", `${size} requests are pending`, { retry: true });
       }
       if (!retry && !current()) throw new RingpostError("broken", "no connection", { retry: true });
-      if (!retry && (held.length || !pace.mayWrite())) {
+      if (!retry && (queue.length || !pace.canWrite())) {
         const retryAfterMs = Math.max(Math.ceil(pace.pausedUntil() - host.now()), 0);
-        throw new RingpostError("rate_limited", "the node is overloaded", { retry: true, retryAfterMs });
+        throw new RingpostError("rate_limited", "the node is overloaded", {
+          retry: true,
+          retryAfterMs,
+        });
       }
-      const text = textOf({ type, id, ...fields });
+      const text = toJson({ type, id, ...fields });
       return new Promise((resolve, reject) => {
         const bytes = byteLength(text);
-        const appendsTo = type === "append" ? textOf([fields.to, fields.target]) : undefined;
-        const request = { ...rest, appendsTo, id, text, bytes, repeatable, number: ++requestNumber, kind: type, resolve, reject };
+        const appendsTo = type === "append" ? toJson([fields.to, fields.target]) : undefined;
+        const request = {
+          ...rest,
+          appendsTo,
+          id,
+          text,
+          bytes,
+          retryable,
+          number: ++requestNumber,
+          kind: type,
+          resolve,
+          reject,
+        };
         requests.set(id, request);
-        // The session would end if its new token waited for too long.
+        // Bypass the queue, because the session ends if its new token is delayed too long.
         if (type === "auth") return write(request);
-        held.push(request);
-        writeHeld();
+        queue.push(request);
+        flushQueue();
       });
     },
 
-    /** Sends a new token. @param {string} token */
+    /**
+     * Sends a new token.
+     * @param {string} token
+     */
     auth(token) {
-      return this.request({ type: "auth", token }, { repeatable: false });
+      return this.request({ type: "auth", token }, { retryable: false });
     },
 
-    /** Schedules another attempt to get a new token. */
+    /** Schedules another attempt to renew the token. */
     renewLater() {
       needsToken = true;
       subscriptions.retryLater();
     },
 
-    /** Joins a room, or resumes it. @param {string} room @param {Position} [since] */
+    /**
+     * Joins a room, resuming from `since` or from the last received position.
+     * @param {string} room
+     * @param {Position} [since]
+     */
     join(room, since) {
       const from = since ?? rooms.get(room)?.arrived;
-      return this.request({ type: "join", room, since: from }, { room, rewinds: since !== undefined });
+      return this.request(
+        { type: "join", room, since: from },
+        { room, rewinds: since !== undefined },
+      );
     },
 
-    /** Leaves a room, and drops its waiting messages. @param {string} room */
+    /**
+     * Leaves a room. Drops its buffered messages unless the user is a member.
+     * @param {string} room
+     */
     leave(room) {
       const reply = this.request({ type: "leave", room }, { room });
       rooms.delete(room);
-      if (!catchUp.memberOf(room)) inbox.forget(`room:${room}`);
+      if (!catchUp.memberOf(room)) inbox.dropStream(`room:${room}`);
       return reply;
     },
 
     /**
-     * Asks for presence. `subscribe` starts or ends a subscription to changes.
-     * @param {{users?: string[], room?: string, members?: boolean, after?: string}} of
+     * Requests presence. If given, `subscribe` also starts or ends a subscription.
+     * @param {{users?: string[], room?: string, members?: boolean, after?: string}} target
      * @param {boolean} [subscribe]
      */
     presence({ users, room, members, after }, subscribe) {
-      const keys = room === undefined ? users?.map((user) => keyOf({ user })) : [keyOf({ room, members })];
-      const reply = this.request({ type: "presence", users, room, members, after, subscribe }, { keys, subscribe });
+      const keys =
+        room === undefined ? users?.map((user) => keyOf({ user })) : [keyOf({ room, members })];
+      const reply = this.request(
+        { type: "presence", users, room, members, after, subscribe },
+        { keys, subscribe },
+      );
       unwatch({ keys, subscribe });
       return reply;
     },
 
-    /** Acks everything up to this position. @param {Position} position */
+    /**
+     * Acknowledges everything up to this position.
+     * @param {Position} position
+     */
     ack: (position) => inbox.ack(position),
 
-    /** Records that the program has taken a message. @param {Item} item */
-    taken(item) {
+    /**
+     * Records that the application has consumed a message.
+     * @param {Item} item
+     */
+    onConsumed(item) {
       if (item.done) return;
       inbox.done(item);
       const room = rooms.get(roomOf(item.message) ?? "");
       const position = positionOf(item.message);
-      if (room && position) rooms.hand(room, position);
-      renewIfRoom();
+      if (room && position) rooms.onConsumed(room, position);
+      reconnectIfDrained();
     },
 
-    /** Ends the client once all requests have their replies, or after `closeTimeoutMs`. */
+    /** Closes the client once all requests have settled, or after `closeTimeoutMs`. */
     close() {
       if (phase !== "running") return;
       phase = "closing";
-      closeBy = host.now() + closeTimeoutMs;
+      closeDeadline = host.now() + closeTimeoutMs;
     },
   };
 }

@@ -1,4 +1,4 @@
-// The client's options with their defaults.
+// Validates the client's options and applies defaults.
 
 import { RingpostError } from "./errors.js";
 import { nodeUrl } from "./urls.js";
@@ -24,6 +24,7 @@ const DEFAULTS = {
 /** @param {import("../index.d.ts").Options} options */
 export function settingsOf(options) {
   const { url, user, token } = options;
+  // An empty list leaves `first` undefined, which `nodeUrl` rejects.
   const [first, ...others] = [url].flat();
   const nodes = [first, ...others].map(nodeUrl);
   if (user === undefined && token === undefined && !options.tokenless) {
@@ -32,8 +33,8 @@ export function settingsOf(options) {
   if (!(options.WebSocket ?? globalThis.WebSocket)) {
     throw new RingpostError("unsupported", "no WebSocket: pass one as an option");
   }
-  const given = Object.entries(options).filter(([, value]) => value !== undefined);
+  const overrides = Object.entries(options).filter(([, value]) => value !== undefined);
   /** @type {typeof options & typeof DEFAULTS & {nodes: string[]}} */
-  const settings = { url, ...DEFAULTS, ...Object.fromEntries(given), nodes };
+  const settings = { url, ...DEFAULTS, ...Object.fromEntries(overrides), nodes };
   return settings;
 }

@@ -1,62 +1,76 @@
-// Decides when requests may be written to a node that has said that it is overloaded.
+// Paces requests to a node that has reported overload.
 //
-// A refusal with `retry_after_ms` begins a pause. After it the client sends one request, and one more at a time for each
-// reply, so that its backlog does not overload the node again.
+// A rejection with `retry_after_ms` starts a pause. Afterward, the client ramps up as in TCP slow
+// start, so that its backlog does not overload the node again: the window starts at one request and
+// grows by one with each reply.
 //
-// A node refuses requests as it reads them. So a reply shows that no earlier request of the connection will be refused for
-// overload any more, and only the later ones count against the window.
+// A node rejects requests as it reads them. A reply therefore proves that no earlier request on the
+// connection can still be rejected for overload, and only later requests count against the window.
 
-/** Bounds of the time that a node may name. Without the lower one a client could repeat as fast as it is refused. */
+/** Bounds on `retry_after_ms`. The lower bound prevents a tight retry loop. */
 const WAIT_MIN_MS = 10;
 const WAIT_MAX_MS = 60_000;
 
 /**
- * Returns a wait of at least the time that a node has named, and up to half as long again.
- * @param {number} namedMs @param {number} random uniform from 0 to 1
+ * Returns a random delay of 1 to 1.5 times the delay that the node requested.
+ * @param {number} retryAfterMs
+ * @param {number} random uniformly distributed between 0 and 1
  */
-export const jittered = (namedMs, random) => Math.min(Math.max(namedMs, WAIT_MIN_MS), WAIT_MAX_MS) * (1 + random / 2);
+export const jittered = (retryAfterMs, random) =>
+  Math.min(Math.max(retryAfterMs, WAIT_MIN_MS), WAIT_MAX_MS) * (1 + random / 2);
 
 /** @param {import("./machine.js").Host} host */
 export function createPace(host) {
-  /** The end of the pause, or 0. */
+  /** When the pause ends, or 0 if not paused. */
   let pausedUntil = 0;
-  /** Maximum number of requests that are written after the last one that has a reply. */
+  /** Maximum number of requests that may be written after the latest one with a reply. */
   let windowSize = Infinity;
-  /** The sequence numbers of the last written request, and of the last one that has a reply. */
-  let written = 0;
-  let answered = 0;
-  /** The sequence number of the last request that was written before the pause. */
-  let beforePause = 0;
+  /** Sequence number of the last request written. */
+  let lastWritten = 0;
+  /** Highest sequence number that has received a reply. */
+  let lastReplied = 0;
+  /** Sequence number of the last request written before the pause. */
+  let lastBeforePause = 0;
 
   return {
     pausedUntil: () => pausedUntil,
-    mayWrite: () => !pausedUntil && written - answered < windowSize,
-    /** Counts a written request, and returns its sequence number. */
-    wrote: () => ++written,
+    canWrite: () => !pausedUntil && lastWritten - lastReplied < windowSize,
+    /** Records a written request and returns its sequence number. */
+    onWrite: () => ++lastWritten,
 
-    /** Counts the reply to a request. @param {number} sequence */
-    answered(sequence) {
-      answered = Math.max(answered, sequence);
-      // Replies to earlier requests say nothing about the node's load after the pause. And with a window of one, the first
-      // repeat waits for all requests that may yet be refused.
-      if (sequence > beforePause) windowSize += 1;
+    /**
+     * Records a reply.
+     * @param {number} sequence
+     */
+    onReply(sequence) {
+      lastReplied = Math.max(lastReplied, sequence);
+      // Replies to requests from before the pause say nothing about the node's current load.
+      // Keeping the window at one also makes the first retry wait for all requests that may still
+      // be rejected.
+      if (sequence > lastBeforePause) windowSize += 1;
     },
 
-    /** Begins or extends the pause. @param {number} namedMs */
-    pause(namedMs) {
+    /**
+     * Starts or extends the pause.
+     * @param {number} retryAfterMs
+     */
+    pause(retryAfterMs) {
       windowSize = 1;
-      beforePause = written;
-      // The latest of many random times would be nearly the same for all clients.
-      if (pausedUntil < host.now() + jittered(namedMs, 0)) pausedUntil = host.now() + jittered(namedMs, host.random());
+      lastBeforePause = lastWritten;
+      // Keep the existing deadline if it is late enough. Taking the maximum of many jittered delays
+      // would give all clients nearly the same one.
+      if (pausedUntil < host.now() + jittered(retryAfterMs, 0)) {
+        pausedUntil = host.now() + jittered(retryAfterMs, host.random());
+      }
     },
 
     resume: () => void (pausedUntil = 0),
 
-    /** Starts over on a new connection. */
+    /** Resets pacing for a new connection. */
     reset() {
       pausedUntil = 0;
       windowSize = Infinity;
-      answered = written;
+      lastReplied = lastWritten;
     },
   };
 }

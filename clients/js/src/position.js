@@ -1,31 +1,36 @@
-// Positions in a stream: an epoch, and the offset of the last entry before the position.
+// Stream positions. A position consists of an epoch and the offset of the last entry before it.
 
 /** @typedef {import("../index.d.ts").Position} Position */
 
 /**
- * Returns the position in a node's message, if there is one.
- * @param {any} said
+ * Returns the position in a frame, if it has one.
+ * @param {any} frame
  * @returns {Position | undefined}
  */
 export const positionOf = ({ epoch, offset }) =>
   typeof epoch === "string" && typeof offset === "number" ? { epoch, offset } : undefined;
 
 /**
- * Returns where a join has begun. That is unknown if it had no `since`, and its room was unavailable.
- * @param {any} said the outcome of the join
+ * Returns the position at which a join took effect. It is unknown if the join had no `since` and
+ * the room was unavailable.
+ * @param {any} result
  */
-export const beginningOf = (said) => (said.epoch === "0" && said.recovered === undefined ? undefined : positionOf(said));
+export const joinPositionOf = (result) =>
+  result.epoch === "0" && result.recovered === undefined ? undefined : positionOf(result);
 
 /**
- * Returns the later position within an epoch, and the new one if the epochs differ.
- * @param {Position | undefined} old
- * @param {Position} now
+ * Returns the later of two positions in the same epoch, or `next` if the epochs differ.
+ * @param {Position | undefined} current
+ * @param {Position} next
  */
-export const further = (old, now) => (old && old.epoch === now.epoch && old.offset > now.offset ? old : now);
+export const advance = (current, next) =>
+  current && current.epoch === next.epoch && current.offset > next.offset ? current : next;
 
 /**
- * Returns whether a position is certainly not after another one. Those of different epochs cannot be compared.
- * @param {Position | undefined} limit
- * @param {Record<string, any>} position a position, or something that has one
+ * Returns whether `current` is known to be at or past `position`. Positions in different epochs are
+ * not comparable.
+ * @param {Position | undefined} current
+ * @param {Record<string, any>} position a position, or an object that contains one
  */
-export const isReached = (limit, { epoch, offset = Infinity }) => !!limit && limit.epoch === epoch && offset <= limit.offset;
+export const hasReached = (current, { epoch, offset = Infinity }) =>
+  !!current && current.epoch === epoch && offset <= current.offset;

@@ -1,87 +1,120 @@
-// The program's rooms, with their positions.
+// The rooms that the application has joined, and the client's position in each.
 
-import { further } from "./position.js";
+import { advance } from "./position.js";
 import { Seen } from "./seen.js";
-import { Standing } from "./standing.js";
+import { StandingRequests } from "./standing.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
- * `waiting`: number of stored messages that wait for the program.
- * @typedef {import("./standing.js").Stage & {seen: Seen, arrived: Position | undefined, handed: Position | undefined, waiting: number}} Room
+ * - `arrived`: everything up to this position has been received
+ * - `consumed`: everything up to this position has been consumed by the application
+ * - `buffered`: number of stored entries received but not yet consumed
+ * @typedef {import("./standing.js").Stage & {
+ *   seen: Seen,
+ *   arrived: Position | undefined,
+ *   consumed: Position | undefined,
+ *   buffered: number,
+ * }} Room
  */
 
 /**
- * All rooms by name. Only the nodes limit their number.
- * @extends {Standing<Room>}
+ * Joined rooms by name. Their number is bounded by the nodes, not by the client.
+ * @extends {StandingRequests<Room>}
  */
-export class Rooms extends Standing {
-  #ended;
-  #skipped;
+export class Rooms extends StandingRequests {
+  #onEnded;
+  #onGap;
 
   /**
-   * @param {(name: string, arrived: Position) => void} ended called when a room is left, or lost for good
-   * @param {(name: string) => void} skipped called when a room is joined again without a position to resume from
+   * @param {(name: string, arrived: Position) => void} onEnded called when a room is left or
+   *   permanently lost
+   * @param {(name: string) => void} onGap called when a room is rejoined without a position to
+   *   resume from
    */
-  constructor(ended, skipped) {
+  constructor(onEnded, onGap) {
     super();
-    this.#ended = ended;
-    this.#skipped = skipped;
+    this.#onEnded = onEnded;
+    this.#onGap = onGap;
   }
 
   /** @param {string} name */
   delete(name) {
     const room = this.get(name);
-    if (room?.arrived) this.#ended(name, room.arrived);
+    if (room?.arrived) this.#onEnded(name, room.arrived);
     return super.delete(name);
   }
 
   /**
-   * Records a joined room. A room that was joined before keeps its state, unless the program `rewinds` it.
-   * @param {string} name @param {Position | undefined} position @param {number} seenMax @param {boolean} [rewinds]
+   * Records a successful join. An already joined room keeps its state unless `rewinds` is set.
+   * @param {string} name
+   * @param {Position | undefined} position
+   * @param {number} seenMax
+   * @param {boolean} [rewinds]
    */
   join(name, position, seenMax, rewinds) {
-    const before = rewinds ? undefined : this.get(name);
-    const room = before ?? { seen: new Seen(seenMax), arrived: position, handed: position, waiting: 0, stage: "in" };
+    const existing = rewinds ? undefined : this.get(name);
+    const room = existing ?? {
+      seen: new Seen(seenMax),
+      arrived: position,
+      consumed: position,
+      buffered: 0,
+      stage: "active",
+    };
     this.set(name, room);
     this.#enter(name, room, position);
   }
 
-  /** @param {string} name @param {Room} room @param {Position | undefined} position */
+  /**
+   * @param {string} name
+   * @param {Room} room
+   * @param {Position | undefined} position
+   */
   #enter(name, room, position) {
-    // The room was unavailable at its first join.
-    if (room.stage !== "in" && !room.arrived) this.#skipped(name);
-    room.stage = "in";
-    reach(room, position);
+    // There was no position to resume from, because the room was unavailable when first joined.
+    if (room.stage !== "active" && !room.arrived) this.#onGap(name);
+    room.stage = "active";
+    advanceTo(room, position);
   }
 
   /**
-   * Records the position of a message or a change. That of a repeat counts, too.
-   * @param {Room} room @param {Position} position @param {boolean} isNew it waits for the program
+   * Records a received entry. Duplicates also advance the position.
+   * @param {Room} room
+   * @param {Position} position
+   * @param {boolean} isNew whether the entry was buffered for the application
    */
-  arrive(room, position, isNew) {
-    room.waiting += +isNew;
-    reach(room, position);
-  }
-
-  /** Records that the program has taken a message with this position. @param {Room} room @param {Position} position */
-  hand(room, position) {
-    room.waiting = Math.max(room.waiting - 1, 0);
-    room.handed = room.waiting ? position : room.arrived;
+  onReceived(room, position, isNew) {
+    if (isNew) room.buffered += 1;
+    advanceTo(room, position);
   }
 
   /**
-   * Records that a room was joined again. Returns `false` if no request for it was pending.
-   * @param {string} name @param {Position | undefined} position
+   * Records that the application has consumed the entry at `position`.
+   * @param {Room} room
+   * @param {Position} position
    */
-  rejoined(name, position) {
-    const room = this.asked(name);
+  onConsumed(room, position) {
+    room.buffered = Math.max(room.buffered - 1, 0);
+    room.consumed = room.buffered ? position : room.arrived;
+  }
+
+  /**
+   * Records a successful rejoin. Returns `false` if none was pending.
+   * @param {string} name
+   * @param {Position | undefined} position
+   */
+  onRejoined(name, position) {
+    const room = this.getPending(name);
     if (room) this.#enter(name, room, position);
     return !!room;
   }
 }
 
-/** Records that everything up to this position has arrived. @param {Room} room @param {Position | undefined} position */
-function reach(room, position) {
-  if (position) room.arrived = further(room.arrived, position);
-  if (!room.waiting) room.handed = room.arrived;
+/**
+ * Records that everything up to `position` has been received.
+ * @param {Room} room
+ * @param {Position | undefined} position
+ */
+function advanceTo(room, position) {
+  if (position) room.arrived = advance(room.arrived, position);
+  if (!room.buffered) room.consumed = room.arrived;
 }

@@ -1,25 +1,32 @@
-// Selects the next node and the time of the next attempt.
+// Chooses which configured node to try next, and when. Nodes are tried in *rounds* of one attempt
+// each, with a backoff delay between rounds.
 
 import { createBackoff } from "./backoff.js";
 import { jittered } from "./pace.js";
 import { hostOf } from "./urls.js";
 
-/** @param {import("./options.js").Settings} settings @param {() => number} random */
+/**
+ * @param {import("./options.js").Settings} settings
+ * @param {() => number} random
+ */
 export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backoffMaxMs }, random) {
   const backoff = createBackoff(backoffMinMs, backoffFirstMs, backoffMaxMs);
   let next = 0;
-  /** Attempts in this round. A round has one for each node. */
-  let tried = 0;
-  /** Number of final refusals in a row. */
-  let definites = 0;
-  /** Number of refused tokens in a row. */
-  let unauthorized = 0;
-  /** The hosts that have named a time for the next attempt, each with that time. @type {Map<string, number>} */
-  const busy = new Map();
+  /** Number of attempts in the current round. */
+  let attempts = 0;
+  /** Number of consecutive final rejections. */
+  let finalRejections = 0;
+  /** Number of consecutive rejected tokens. */
+  let rejectedTokens = 0;
+  /**
+   * Hosts that sent a retry-after delay, and when it expires.
+   * @type {Map<string, number>}
+   */
+  const busyUntil = new Map();
 
-  const newRound = () => void (tried = 0);
+  const newRound = () => void (attempts = 0);
 
-  /** Starts a new round. Returns the wait before it. */
+  /** Starts a new round and returns the delay before it. */
   function wait() {
     newRound();
     return backoff.next(random());
@@ -30,57 +37,71 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
     newRound,
     wait,
 
-    /** The next attempt skips `/locate`, whose last answer led to an unreachable node. */
+    /** Skip `/locate` on the next attempt, because it last pointed to an unreachable node. */
     isDirect: false,
 
-    /** The reason for requesting a token. @returns {"connect" | "refused"} */
-    tokenReason: () => (unauthorized ? "refused" : "connect"),
+    /**
+     * Returns the reason to pass to the token function.
+     * @returns {"connect" | "refused"}
+     */
+    tokenReason: () => (rejectedTokens ? "refused" : "connect"),
 
-    /** Records that a node wants no attempt for some time. @param {string} host @param {number} now @param {number} namedMs */
-    spare(host, now, namedMs) {
-      for (const [other, until] of busy) if (until <= now) busy.delete(other);
-      busy.set(host, now + jittered(namedMs, random()));
+    /**
+     * Records a node's retry-after delay.
+     * @param {string} host
+     * @param {number} now
+     * @param {number} retryAfterMs
+     */
+    markBusy(host, now, retryAfterMs) {
+      for (const [other, until] of busyUntil) if (until <= now) busyUntil.delete(other);
+      busyUntil.set(host, now + jittered(retryAfterMs, random()));
     },
 
-    /** Returns the time from which a node may be asked, by default the next one. @param {string} [host] */
-    freeAt: (host = hostOf(nodes[next])) => busy.get(host) ?? 0,
+    /**
+     * Returns the earliest time at which a host may be contacted. Defaults to the next node.
+     * @param {string} [host]
+     */
+    availableAt: (host = hostOf(nodes[next])) => busyUntil.get(host) ?? 0,
 
     /** Returns the next node, and counts the attempt. */
     take() {
-      tried += 1;
+      attempts += 1;
       return nodes[next];
     },
 
     /** Resets the state after a successful connection. */
-    welcomed() {
-      tried = definites = unauthorized = 0;
+    onWelcome() {
+      attempts = finalRejections = rejectedTokens = 0;
       this.isDirect = false;
     },
 
     /**
-     * Handles a failed attempt. Returns whether all nodes refuse the client for good. The first refusal of a token from
-     * a function does not count, because the function may give a better one.
+     * Records a failed attempt. Returns whether every node has permanently rejected the client. The
+     * first rejection of a token from a token function does not count, because the function may
+     * supply a valid one next time.
      * @param {import("./errors.js").RingpostError} error
-     * @param {boolean} definite another attempt would fail in the same way
+     * @param {boolean} definite whether a retry would fail in the same way
      */
     failed({ code }, definite) {
-      const renews = code === "unauthorized" && typeof token === "function" && unauthorized++ === 0;
-      definites = definite && !renews ? definites + 1 : 0;
-      return definites >= nodes.length;
+      const canRenewToken =
+        code === "unauthorized" && typeof token === "function" && rejectedTokens++ === 0;
+      finalRejections = definite && !canRenewToken ? finalRejections + 1 : 0;
+      return finalRejections >= nodes.length;
     },
 
     /**
-     * Begins the next round at another node than this silent one, where each attempt would wait for its timeout.
+     * Starts the next round at a different node than this unresponsive one, which would cost a full
+     * connect timeout.
      * @param {string} host
      */
     avoid(host) {
       if (hostOf(nodes[next]) === host) next = (next + 1) % nodes.length;
     },
 
-    /** Selects the next node. Returns the wait before the next attempt. */
-    onward() {
+    /** Advances to the next node and returns the delay before trying it. */
+    advance() {
       next = (next + 1) % nodes.length;
-      return tried < nodes.length ? 0 : wait();
+      return attempts < nodes.length ? 0 : wait();
     },
   };
 }

@@ -1,9 +1,9 @@
-// Finds repeated messages.
+// Message deduplication.
 
-/** A bounded set of names. A new name replaces the oldest one if the set is full. */
+/** A bounded set of composite keys. When it is full, adding a key evicts the oldest. */
 export class Seen {
   /** @type {Set<string>} */
-  #names = new Set();
+  #keys = new Set();
   #max;
 
   /** @param {number} max */
@@ -11,16 +11,19 @@ export class Seen {
     this.#max = max;
   }
 
-  /** @param {string[]} parts the parts of a name */
+  /** @param {string[]} parts the components of the key */
   has(...parts) {
-    return this.#names.has(JSON.stringify(parts));
+    return this.#keys.has(JSON.stringify(parts));
   }
 
-  /** Adds a name. Returns whether it is new. @param {string[]} parts */
+  /**
+   * Adds a key. Returns whether it is new.
+   * @param {string[]} parts
+   */
   add(...parts) {
     if (this.has(...parts)) return false;
-    const [oldest] = this.#names.add(JSON.stringify(parts));
-    if (this.#names.size > this.#max) this.#names.delete(oldest);
+    const [oldest] = this.#keys.add(JSON.stringify(parts));
+    if (this.#keys.size > this.#max) this.#keys.delete(oldest);
     return true;
   }
 }

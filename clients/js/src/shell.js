@@ -1,6 +1,7 @@
-// Connects the machine to sockets, `/locate`, the token and a timer.
+// The I/O shell around the state machine (machine.js). Implements its host with real WebSockets,
+// `/locate` requests, the token source and a timer.
 
-import { CLOSE_NAMES, RingpostError } from "./errors.js";
+import { FINAL_CLOSE_CODES, RingpostError } from "./errors.js";
 import { createMachine } from "./machine.js";
 
 /** @typedef {import("./link.js").Link} Link */
@@ -9,15 +10,21 @@ import { createMachine } from "./machine.js";
 /** @typedef {import("../index.d.ts").TokenReason} TokenReason */
 const now = () => performance.now();
 
-/** Maximum delay of a browser's timer. */
+/** The longest delay that `setTimeout` supports. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
 
 /** @typedef {ReturnType<typeof createShell>} Shell */
 
-/** @param {import("./options.js").Settings} settings @param {Events} events */
+/**
+ * @param {import("./options.js").Settings} settings
+ * @param {Events} events
+ */
 export function createShell(settings, events) {
-  /** Calls to the program that wait until the machine has finished its step. @type {(() => void)[]} */
-  const news = [];
+  /**
+   * Application callbacks, deferred until the state machine has finished its step.
+   * @type {(() => void)[]}
+   */
+  const deferred = [];
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let timer;
   let isFlushing = false;
@@ -27,13 +34,13 @@ export function createShell(settings, events) {
     open,
     close,
     renewToken,
-    tell: soon("tell"),
+    emit: defer("emit"),
     write: ({ socket }, text) => socket.send(text),
-    message: soon("message"),
-    heard: (said) => soon("tell")("frame", said),
+    message: defer("message"),
+    emitFrame: (frame) => defer("emit")("frame", frame),
     end(error) {
       globalThis.removeEventListener?.("online", wake);
-      soon("end")(error);
+      defer("end")(error);
     },
     now,
     date: Date.now,
@@ -45,31 +52,33 @@ export function createShell(settings, events) {
   flushAt(0);
 
   /**
-   * Gives the machine an input, and then does what is due.
-   * @template T @param {() => T} happen
+   * Applies an input to the state machine, then runs any work that is due.
+   * @template T
+   * @param {() => T} input
    */
-  function run(happen) {
+  function run(input) {
     try {
-      return happen();
+      return input();
     } finally {
       flush();
     }
   }
 
   function flush() {
-    // A listener may call the client. The outer call handles what this causes.
+    // Listeners can reenter the client. The outer `flush` handles any resulting work.
     if (isFlushing) return;
     isFlushing = true;
-    // Listeners run first, so that after a `welcome` their requests precede the catch-up's long list.
-    tellNews();
+    // Run listeners first, so that after a `welcome` their requests go out ahead of the potentially
+    // large catch-up room list.
+    runDeferred();
     machine.tick();
-    tellNews();
+    runDeferred();
     isFlushing = false;
     flushAt(machine.deadline());
   }
 
-  function tellNews() {
-    for (let tell = news.shift(); tell; tell = news.shift()) tell();
+  function runDeferred() {
+    for (let callback = deferred.shift(); callback; callback = deferred.shift()) callback();
   }
 
   /** @param {number} deadline */
@@ -84,108 +93,149 @@ export function createShell(settings, events) {
     run(connections.wake);
   }
 
-  /** @template {"message" | "tell" | "end"} T @param {T} what @returns {(...of: Parameters<Events[T]>) => void} */
-  function soon(what) {
-    return (...of) => void news.push(() => /** @type {any} */ (events)[what](...of));
+  /**
+   * Wraps an `Events` method so that calls to it are deferred until the next flush.
+   * @template {"message" | "emit" | "end"} T
+   * @param {T} method
+   * @returns {(...args: Parameters<Events[T]>) => void}
+   */
+  function defer(method) {
+    return (...args) => void deferred.push(() => /** @type {any} */ (events)[method](...args));
   }
 
-  /** @param {Link} link @param {boolean} [atOnce] */
-  function close({ abort, socket }, atOnce) {
+  /**
+   * @param {Link} link
+   * @param {boolean} [immediately]
+   */
+  function close({ abort, socket }, immediately) {
     abort.abort();
     if (!socket) return;
     socket.onmessage = socket.onclose = socket.onerror = () => {};
-    // The package `ws` waits for the peer's Close frame, even if the peer is gone.
-    if (atOnce && socket.terminate) socket.terminate();
+    // The `ws` package waits for the peer's Close frame, even if the peer is gone.
+    if (immediately && socket.terminate) socket.terminate();
     else socket.close(1000);
   }
 
-  /** @param {Link} link @param {string} url @param {TokenReason} reason */
+  /**
+   * @param {Link} link
+   * @param {string} url
+   * @param {TokenReason} reason
+   */
   async function locate(link, url, reason) {
     const { fetch = globalThis.fetch } = settings;
     /** @type {string | undefined} */
     let to;
     try {
-      link.token = await token(reason);
+      link.token = await getToken(reason);
       const headers = link.token ? { authorization: `Bearer ${link.token}` } : undefined;
       const credentials = settings.tokenless ? "include" : "omit";
-      const answer = await fetch(url, { headers, signal: link.abort.signal, cache: "no-store", credentials });
-      const text = await answer.text();
-      // Only a node sends this header. A status without it may be a gateway's, and is not final.
-      const code = CLOSE_NAMES[Number(answer.headers.get("ringpost-close-code"))];
-      if (code) throw new RingpostError(code, `${link.host} answered ${answer.status}: ${text.slice(0, 200).trim()}`);
-      if (answer.ok) to = JSON.parse(text).url;
-      // The node may refuse only lookups, so the client still connects. But scripts cannot see the header of a handshake.
-      const seconds = Number(answer.headers.get("retry-after"));
+      const response = await fetch(url, {
+        headers,
+        signal: link.abort.signal,
+        cache: "no-store",
+        credentials,
+      });
+      const text = await response.text();
+      // Only nodes send this header. An error status without it may come from a gateway, and is not
+      // final.
+      const code = FINAL_CLOSE_CODES[Number(response.headers.get("ringpost-close-code"))];
+      if (code) {
+        throw new RingpostError(
+          code,
+          `${link.host} returned ${response.status}: ${text.slice(0, 200).trim()}`,
+        );
+      }
+      if (response.ok) to = JSON.parse(text).url;
+      // The node may only be rejecting lookups, so try to connect anyway. Save the delay now,
+      // because browsers hide the headers of a failed handshake.
+      const seconds = Number(response.headers.get("retry-after"));
       if (seconds > 0) link.retryAfterMs = seconds * 1000;
     } catch (error) {
-      // Other errors may mean that `/locate` is blocked or the node is down. Connecting to the node shows which.
-      if (error instanceof RingpostError) return refused(link, error);
+      // Any error but a `RingpostError` means that either `/locate` is blocked or the node is down.
+      // Connecting directly will show which.
+      if (error instanceof RingpostError) return openFailed(link, error);
     }
     run(() => connections.located(link, to));
   }
 
-  /** @param {Link} link @param {string} url @param {boolean} given */
-  async function open(link, url, given) {
+  /**
+   * @param {Link} link
+   * @param {string} url
+   * @param {boolean} isConfigured
+   */
+  async function open(link, url, isConfigured) {
     const protocols = ["ringpost.v1.json"];
     try {
       // After a redirect, the ticket in the URL replaces the token.
-      if (given) {
-        const bearer = link.token ?? (await token(link.reason));
+      if (isConfigured) {
+        const bearer = link.token ?? (await getToken(link.reason));
         if (bearer) protocols.push(`ringpost.bearer.${bearer}`);
         if (link.abort.signal.aborted) return;
       }
       const { WebSocket = globalThis.WebSocket } = settings;
       const socket = (link.socket = new WebSocket(url, protocols));
-      socket.onmessage = (/** @type {MessageEvent} */ { data }) => run(() => connections.text(link, data));
+      socket.onmessage = (/** @type {MessageEvent} */ { data }) =>
+        run(() => connections.text(link, data));
       socket.onclose = (/** @type {CloseEvent} */ { code, reason }) =>
         run(() => connections.closed(link, code, reason));
-      // If the connection is refused, sockets of Node 22 emit only `error`. Others also emit
+      // On a refused connection, Node 22 emits only `error`. Other platforms follow it with
       // `close`, which is then ignored.
-      socket.onerror = (/** @type {any} */ { message = "" }) => link.since || socket.onclose({ code: 1006, reason: message });
+      socket.onerror = (/** @type {any} */ { message = "" }) => {
+        if (!link.connectedAt) socket.onclose({ code: 1006, reason: message });
+      };
     } catch (error) {
-      // The platform would reject a configured URL again, for example `ws:` from a page with TLS.
-      // Any other URL may have come from a gateway.
-      refused(link, asError(error, "unsupported", !given));
+      // If the platform rejects a configured URL (such as `ws:` on an HTTPS page), retrying will
+      // not help. Any other URL may have come from a gateway, so it is worth a retry.
+      openFailed(link, asError(error, "unsupported", !isConfigured));
     }
   }
 
   async function renewToken() {
     if (typeof settings.token !== "function") return;
     try {
-      const fresh = await token("expiring");
+      const fresh = await getToken("expiring");
       await run(() => machine.auth(/** @type {string} */ (fresh)));
     } catch (error) {
-      const why = asError(error);
-      // The next connection gets a token anyway.
-      if (why.code === "unknown" || why.code === "closed") return;
-      soon("tell")("error", why);
+      const failure = asError(error);
+      // The next connection fetches a new token anyway.
+      if (failure.code === "unknown" || failure.code === "closed") return;
+      defer("emit")("error", failure);
       run(machine.renewLater);
     }
   }
 
   /** @param {TokenReason} reason */
-  async function token(reason) {
+  async function getToken(reason) {
     const source = settings.token;
     if (source === undefined) return;
     try {
-      const given = typeof source === "function" ? await source({ reason }) : source;
-      // Check the token here, because errors of the platform would contain it. A retry
-      // helps only if a function gives it.
-      if (!/^[\w.~+/=-]+$/.test(given ?? "")) throw new RingpostError("no_token", "invalid token", { retry: source !== given });
-      return given;
+      const value = typeof source === "function" ? await source({ reason }) : source;
+      // Validate the token here, because the platform's error messages would leak it. A retry can
+      // only help if the token came from a function.
+      if (!/^[\w.~+/=-]+$/.test(value ?? "")) {
+        throw new RingpostError("no_token", "invalid token", { retry: source !== value });
+      }
+      return value;
     } catch (error) {
       throw asError(error, "no_token");
     }
   }
 
-  /** @param {Link} link @param {RingpostError} error */
-  function refused(link, error) {
-    run(() => connections.refused(link, error, !error.retry));
+  /**
+   * @param {Link} link
+   * @param {RingpostError} error
+   */
+  function openFailed(link, error) {
+    run(() => connections.openFailed(link, error, !error.retry));
   }
 
   return { machine, run };
 }
 
-/** @param {unknown} error @param {RingpostError["code"]} [code] @param {boolean} [retry] */
+/**
+ * @param {unknown} error
+ * @param {RingpostError["code"]} [code]
+ * @param {boolean} [retry]
+ */
 const asError = (error, code = "broken", retry = true) =>
   error instanceof RingpostError ? error : new RingpostError(code, String(error), { retry });

@@ -1,46 +1,53 @@
-// State that belongs to a connection and has to be requested again on the next one.
+// Standing requests: per-connection state, such as joined rooms and presence subscriptions, that
+// must be requested again on every new connection.
 
 /**
- * `stage`: its state on the current connection.
- * @typedef {{stage: "out" | "asked" | "in"}} Stage
+ * The state of a standing request on the current connection.
+ * @typedef {{stage: "inactive" | "pending" | "active"}} Stage
  */
 
 /**
- * All rooms, or all presence subscriptions, by key.
+ * A set of rooms or presence subscriptions, by key.
  * @template {Stage} T
  * @extends {Map<string, T>}
  */
-export class Standing extends Map {
-  /** Resets all after the end of a connection. */
+export class StandingRequests extends Map {
+  /** Marks all entries inactive after the connection is lost. */
   offline() {
-    for (const one of this.values()) one.stage = "out";
+    for (const entry of this.values()) entry.stage = "inactive";
   }
 
-  /** Returns the keys that have to be requested. */
-  unasked() {
-    return [...this.keys()].filter((key) => this.get(key)?.stage === "out");
+  /** Returns the keys that still need to be requested. */
+  inactiveKeys() {
+    return [...this.keys()].filter((key) => this.get(key)?.stage === "inactive");
   }
 
   /** @param {string} key */
-  asking(key) {
-    const one = this.get(key);
-    if (one) one.stage = "asked";
-  }
-
-  /** Returns an entry with a pending request. @param {string} key */
-  asked(key) {
-    const one = this.get(key);
-    return one?.stage === "asked" ? one : undefined;
+  markPending(key) {
+    const entry = this.get(key);
+    if (entry) entry.stage = "pending";
   }
 
   /**
-   * Handles a refusal: keeps the entry for another request, or deletes it. Returns `false` if no request was pending.
-   * @param {string} key @param {boolean} again
+   * Returns the entry if its request is pending.
+   * @param {string} key
    */
-  refused(key, again) {
-    const one = this.asked(key);
-    if (one) one.stage = "out";
-    if (one && !again) this.delete(key);
-    return !!one;
+  getPending(key) {
+    const entry = this.get(key);
+    return entry?.stage === "pending" ? entry : undefined;
+  }
+
+  /**
+   * Handles a rejected request. Keeps the entry if `retry` is set, and deletes it otherwise.
+   * Returns `false` if no request was pending.
+   * @param {string} key
+   * @param {boolean} retry
+   */
+  reject(key, retry) {
+    const entry = this.getPending(key);
+    if (!entry) return false;
+    entry.stage = "inactive";
+    if (!retry) this.delete(key);
+    return true;
   }
 }

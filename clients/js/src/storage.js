@@ -1,59 +1,83 @@
-// Keeps a user's unsent messages and last lists in IndexedDB, for `ringpost/live`. README.md describes it.
+// Persists a user's outbox and cached lists in IndexedDB, for `ringpost/live`. See README.md for
+// usage.
 //
-// All tabs of a user share one database. Each operation of the outbox is a separate record, so tabs
-// do not overwrite each other's, and each write is broadcast. Of the lists, the last write wins.
+// All of a user's tabs share one database. Each outbox operation is a separate record, so that tabs
+// do not overwrite each other's operations, and every outbox write is broadcast to the other tabs.
+// For the cached lists, the last write wins.
 
 import { clearOutboxes } from "./live/memory.js";
 
-/** The lists are only a cache: they are dropped if the disk is full. The messages in the outbox exist nowhere else. */
-const [OUTBOX, LISTS] = ["outbox", "lists"];
-/** The version of the records. A tab with an older one stops saving when another tab upgrades the database. */
+/** Object store for unsent operations, which exist nowhere else. */
+const OUTBOX = "outbox";
+/** Object store for cached lists, which are dropped if the disk is full. */
+const LISTS = "lists";
+/**
+ * Schema version. A tab on an older version stops saving once another tab upgrades the database.
+ */
 const VERSION = 2;
-/** The key of the list of conversations. That of a chat is the name of its room, which is never empty. */
+/** Key of the room list. Chats are keyed by room name, which is never empty. */
 const LIST = "";
-/** Lists are written at most once in this time, and when the page is hidden. */
+/** Lists are written at most once per interval, and whenever the page is hidden. */
 const SAVE_MS = 1_000;
-/** Only the chats that were saved last are kept, each with its latest messages. */
+/** Only the most recently saved chats are kept, each with its latest messages. */
 const CHATS_MAX = 20;
 const MESSAGES_MAX = 50;
 const ROOMS_MAX = 1_000;
-/** Maximum length of the messages of a chat or of the rooms of the list, as JSON. The oldest are left out. */
+/** Maximum JSON length of a chat's messages or of the room list. The oldest items are omitted. */
 const CHARACTERS_MAX = 1024 * 1024;
 
 /**
- * What tabs tell each other: an operation was saved or dropped, or the user has logged out.
+ * A cross-tab notification that an operation was saved or dropped, or that the user logged out.
  * @typedef {{
  *   saved?: import("../storage.d.ts").SavedOperation,
- *   dropped?: string, outcome?: import("../storage.d.ts").Outcome, isCleared?: boolean,
+ *   dropped?: string,
+ *   outcome?: import("../storage.d.ts").Outcome,
+ *   isCleared?: boolean,
  * }} Change
  */
 
-/** Returns the first items, as many as fit into a record. @template T @param {readonly T[]} items @param {number} max */
-function first(items, max) {
+/**
+ * Returns the longest prefix of `items` that fits in a record.
+ * @template T
+ * @param {readonly T[]} items
+ * @param {number} max
+ */
+function fitting(items, max) {
   let length = 0;
-  return items.slice(0, max).filter((item) => (length += JSON.stringify(item).length) <= CHARACTERS_MAX);
+  return items
+    .slice(0, max)
+    .filter((item) => (length += JSON.stringify(item).length) <= CHARACTERS_MAX);
 }
 
 /** @type {typeof import("../storage.d.ts").indexedStorage} */
 export function indexedStorage({ user, name = "ringpost", onError }) {
-  const title = JSON.stringify([name, user]);
+  const databaseName = JSON.stringify([name, user]);
   const report = (/** @type {unknown} */ error) => void onError?.(error);
-  /** Opened at the first use, so that a server can render a page that makes a storage. @type {Promise<IDBDatabase | void> | undefined} */
+  /**
+   * Opened lazily, so that creating a storage is safe during server rendering.
+   * @type {Promise<IDBDatabase | void> | undefined}
+   */
   let opening;
-  /** The database is deleted or upgraded, by this tab or another. It is not opened again. */
-  let hasEnded = false;
-  /** Lists that wait to be written, by key. Each function makes the value. @type {Map<string, () => unknown>} */
+  /** Set once any tab deletes or upgrades the database. It is never reopened. */
+  let isClosed = false;
+  /**
+   * Lists waiting to be written, by key. Values are computed lazily.
+   * @type {Map<string, () => unknown>}
+   */
   const unsaved = new Map();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let timer;
   /** @type {Set<(change: Change) => void>} */
   const listeners = new Set();
-  /** Open while there are listeners. @type {BroadcastChannel | undefined} */
+  /**
+   * Open while there are listeners.
+   * @type {BroadcastChannel | undefined}
+   */
   let channel;
 
-  // Node has channels but no tabs, and an open channel would keep its process alive.
+  // Node has `BroadcastChannel` but no tabs, and an open channel would keep the process alive.
   const openChannel = () =>
-    globalThis.indexedDB && globalThis.BroadcastChannel && new BroadcastChannel(title);
+    globalThis.indexedDB && globalThis.BroadcastChannel && new BroadcastChannel(databaseName);
 
   /** @param {Change} change */
   function receive(change) {
@@ -61,7 +85,10 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
     for (const listener of listeners) listener(change);
   }
 
-  /** Reports a change to all listeners, in this tab and in the others. @param {Change} change */
+  /**
+   * Notifies the listeners in this tab and all others.
+   * @param {Change} change
+   */
   function broadcast(change) {
     const sender = channel ?? openChannel();
     sender?.postMessage(change);
@@ -82,16 +109,17 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
   }
 
   function end() {
-    hasEnded = true;
+    isClosed = true;
     unsaved.clear();
   }
 
   /** @returns {Promise<IDBDatabase>} */
   function open() {
     return new Promise((resolve, reject) => {
-      const request = indexedDB.open(title, VERSION);
+      const request = indexedDB.open(databaseName, VERSION);
       request.onupgradeneeded = ({ oldVersion }) => {
-        // Version 1 has the same stores, but its tabs would take any operation for a message.
+        // Version 1 has the same stores. The bump only locks out old tabs, which would treat every
+        // operation as a message.
         if (oldVersion) return;
         request.result.createObjectStore(OUTBOX);
         request.result.createObjectStore(LISTS).createIndex("savedAt", "savedAt");
@@ -108,12 +136,15 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
   }
 
   /**
-   * Runs a transaction, and returns the result of the request that `use` returns. Transactions run in the order of the calls.
-   * @param {string} store @param {IDBTransactionMode} mode @param {(store: IDBObjectStore) => IDBRequest | void} use
+   * Runs a transaction and returns the result of the request that `use` returns. Transactions run
+   * in call order.
+   * @param {string} store
+   * @param {IDBTransactionMode} mode
+   * @param {(store: IDBObjectStore) => IDBRequest | void} use
    */
   async function transact(store, mode, use) {
-    const database = hasEnded ? undefined : await (opening ??= open().catch(report));
-    if (!database || hasEnded) return;
+    const database = isClosed ? undefined : await (opening ??= open().catch(report));
+    if (!database || isClosed) return;
     return new Promise((resolve, reject) => {
       const transaction = database.transaction(store, mode);
       const request = use(transaction.objectStore(store));
@@ -124,20 +155,25 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
 
   /** @param {string} key */
   async function load(key) {
-    const waiting = unsaved.get(key);
-    return waiting ? waiting() : (await transact(LISTS, "readonly", (lists) => lists.get(key)).catch(report))?.value;
+    const compute = unsaved.get(key);
+    return compute
+      ? compute()
+      : (await transact(LISTS, "readonly", (lists) => lists.get(key)).catch(report))?.value;
   }
 
-  /** @param {string} key @param {() => unknown} make */
-  function save(key, make) {
-    if (hasEnded) return;
-    unsaved.set(key, make);
+  /**
+   * @param {string} key
+   * @param {() => unknown} compute
+   */
+  function save(key, compute) {
+    if (isClosed) return;
+    unsaved.set(key, compute);
     timer ??= setTimeout(flush, SAVE_MS);
     globalThis.document?.addEventListener("visibilitychange", flush);
   }
 
   function flush() {
-    const values = new Map([...unsaved].map(([key, make]) => [key, make()]));
+    const values = new Map([...unsaved].map(([key, compute]) => [key, compute()]));
     unsaved.clear();
     clearTimeout(timer);
     timer = undefined;
@@ -146,46 +182,60 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
       for (const [key, value] of values) lists.put({ value, savedAt: Date.now() }, key);
       const [keys, list] = [lists.index("savedAt").getAllKeys(), lists.get(LIST)];
       list.onsuccess = () => {
-        // The messages of a room go when it leaves the list: the user may have been removed from it.
-        const rooms = new Set(list.result?.value.map((/** @type {{room: string}} */ { room }) => room));
-        const kept = keys.result.filter((key) => key !== LIST && (!list.result || rooms.has(key))).slice(-CHATS_MAX);
+        // Delete the messages of rooms that are no longer listed, since the user may have been
+        // removed from them.
+        const rooms = new Set(
+          list.result?.value.map((/** @type {{room: string}} */ { room }) => room),
+        );
+        const kept = keys.result
+          .filter((key) => key !== LIST && (!list.result || rooms.has(key)))
+          .slice(-CHATS_MAX);
         for (const key of keys.result) if (key !== LIST && !kept.includes(key)) lists.delete(key);
       };
     }).catch(report);
   }
 
-  /** The ids of the messages that are being saved, each with its latest form. @type {Map<string, object>} */
+  /**
+   * The latest version of each operation that is being saved, by ID.
+   * @type {Map<string, object>}
+   */
   const saving = new Map();
 
   return {
     user,
     loadList: () => load(LIST),
     loadChat: load,
-    loadOutbox: async () => (await transact(OUTBOX, "readonly", (outbox) => outbox.getAll()).catch(report)) ?? [],
-    saveList: (rooms) => save(LIST, () => first(rooms, ROOMS_MAX)),
+    loadOutbox: async () =>
+      (await transact(OUTBOX, "readonly", (outbox) => outbox.getAll()).catch(report)) ?? [],
+    saveList: (rooms) => save(LIST, () => fitting(rooms, ROOMS_MAX)),
 
     saveChat(room, chat) {
       save(room, () => {
-        const messages = first([...chat.messages].reverse(), MESSAGES_MAX).reverse();
-        return { ...chat, messages, hasOlder: chat.hasOlder || messages.length < chat.messages.length };
+        const messages = fitting([...chat.messages].reverse(), MESSAGES_MAX).reverse();
+        return {
+          ...chat,
+          messages,
+          hasOlder: chat.hasOlder || messages.length < chat.messages.length,
+        };
       });
     },
 
-    saveUnsent(message) {
+    saveUnsent(operation) {
       // After a logout, the other tabs may already belong to the next login.
-      if (hasEnded) return;
-      const { id } = message;
-      const put = () => transact(OUTBOX, "readwrite", (outbox) => outbox.put(message, id));
-      saving.set(id, message);
+      if (isClosed) return;
+      const { id } = operation;
+      const put = () => transact(OUTBOX, "readwrite", (outbox) => outbox.put(operation, id));
+      saving.set(id, operation);
       put()
         .catch(async () => {
+          // The disk may be full. Evict the cached lists and try once more.
           await transact(LISTS, "readwrite", (lists) => lists.clear());
-          // A message that was dropped meanwhile must not come back.
-          if (saving.get(id) === message) await put();
+          // Do not resurrect an operation that was dropped in the meantime.
+          if (saving.get(id) === operation) await put();
         })
         .catch(report)
-        .finally(() => saving.get(id) === message && saving.delete(id));
-      broadcast({ saved: message });
+        .finally(() => saving.get(id) === operation && saving.delete(id));
+      broadcast({ saved: operation });
     },
 
     dropUnsent(id, outcome) {
@@ -195,13 +245,14 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
     },
 
     onSaved: (listener) => listen(({ saved }) => saved && listener(saved)),
-    onDropped: (listener) => listen(({ saved, dropped, outcome }) => saved || listener(dropped, outcome)),
+    onDropped: (listener) =>
+      listen(({ saved, dropped, outcome }) => saved || listener(dropped, outcome)),
 
     async clear() {
       clearOutboxes(user);
       broadcast({ isCleared: true });
       if (!globalThis.indexedDB) return;
-      const request = indexedDB.deleteDatabase(title);
+      const request = indexedDB.deleteDatabase(databaseName);
       await new Promise((resolve, reject) => {
         request.onsuccess = resolve;
         request.onerror = () => reject(request.error);

@@ -1,53 +1,62 @@
-// Rooms and presence subscriptions. They outlast connections: each new connection requests them again, in lists. Those
-// that a node refuses temporarily are requested again later.
+// Restores joined rooms and presence subscriptions after a reconnect. Each new connection requests
+// them in batches, and temporary rejections are retried with backoff.
 
 import { createBackoff } from "./backoff.js";
-import { refusal } from "./errors.js";
-import { beginningOf, positionOf } from "./position.js";
+import { errorFromWire } from "./errors.js";
+import { joinPositionOf, positionOf } from "./position.js";
 import { keyOf, Watches } from "./watches.js";
-import { byteLength, newId, take, textOf } from "./wire.js";
+import { byteLength, newId, take, toJson } from "./wire.js";
 
 /** @typedef {import("./machine.js").Host} Host */
 /** @typedef {import("./rooms.js").Rooms} Rooms */
 
-/** Bounds of the wait before the next request, with full jitter. A new owner of a room needs about a second. */
+/** Backoff bounds for retries. A room takes about a second to fail over to a new owner. */
 const RETRY_MIN_MS = 100;
 const RETRY_MAX_MS = 5_000;
-/** Maximum size of a list request without its items, in bytes. */
-const LIST_BYTES = 128;
-/** Initial number of items in a list; halved if a node refuses it. By default nodes accept 256 users. */
-const LIST_ITEMS = 100;
+/** Upper bound on the size of a batch request excluding its items, in bytes. */
+const BATCH_OVERHEAD_BYTES = 128;
+/**
+ * Initial batch size, halved whenever a node rejects a batch as too large. By default, nodes accept
+ * 256 users.
+ */
+const BATCH_SIZE = 100;
 
-/** @param {Host} host @param {Rooms} rooms */
+/**
+ * @param {Host} host
+ * @param {Rooms} rooms
+ */
 export function createSubscriptions(host, rooms) {
   const watches = new Watches();
-  const retry = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
-  /** Maximum number of items in a list. */
-  let listItems = LIST_ITEMS;
+  const backoff = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
+  let batchSize = BATCH_SIZE;
   /**
-   * Users whose list was refused because it has a user who is not allowed. Each is requested separately.
+   * Users from a batch that was rejected with `not_allowed`. Each is retried individually, so that
+   * one forbidden user does not block the rest.
    * @type {Set<string>}
    */
-  const alone = new Set();
-  /** Time of the next attempt for everything that was refused temporarily. */
+  const isolated = new Set();
+  /** When to retry everything that was temporarily rejected. */
   let retryAt = Infinity;
   /**
-   * Pending list requests of the current connection, by id.
-   * @type {Map<string, {of: Rooms | Watches, keys: string[]}>}
+   * Pending batch requests on the current connection, by ID.
+   * @type {Map<string, {registry: Rooms | Watches, keys: string[]}>}
    */
-  const asked = new Map();
+  const pending = new Map();
 
   function retryLater() {
-    retryAt = Math.min(retryAt, host.now() + retry.next(host.random()));
+    retryAt = Math.min(retryAt, host.now() + backoff.next(host.random()));
   }
 
   /**
-   * Handles the end of a room or subscription on the current connection: requests it again later, or forgets it.
-   * @param {Rooms | Watches} of @param {string} key @param {boolean} again
+   * Handles the node ending a room or subscription. Schedules a new request if `again` is set, and
+   * removes the entry otherwise.
+   * @param {Rooms | Watches} registry
+   * @param {string} key
+   * @param {boolean} again
    */
-  function ended(of, key, again) {
-    of.asking(key);
-    if (of.refused(key, again) && again) retryLater();
+  function ended(registry, key, again) {
+    registry.markPending(key);
+    if (registry.reject(key, again) && again) retryLater();
   }
 
   return {
@@ -55,127 +64,166 @@ export function createSubscriptions(host, rooms) {
     ended,
     retryLater,
     /**
-     * Requests the subscriptions again that cover one of these users. A node has only one for each user, so the end of that
-     * to the members of one room also ends it for another room with the same member.
+     * Renews every subscription that covers one of these users. A node keeps only one subscription
+     * per user, so unsubscribing from one room's members also affects other rooms that share a
+     * member.
      * @param {string[]} users
      */
     renew: (users) => watches.covering(users).forEach((key) => ended(watches, key, true)),
     retryAt: () => retryAt,
-    /** Returns whether a list request is pending. */
-    isAsking: () => asked.size > 0,
+    /** Returns whether a batch request is pending. */
+    hasPending: () => pending.size > 0,
 
-    /** Resets everything that belongs to the previous connection. */
+    /** Resets the per-connection state. */
     offline() {
       rooms.offline();
       watches.offline();
-      asked.clear();
-      alone.clear();
+      pending.clear();
+      isolated.clear();
       retryAt = Infinity;
     },
 
     /**
-     * Requests everything that the current connection lacks.
+     * Requests every room and subscription that is inactive on the current connection.
      * @param {number} bytesMax maximum size of a request
      * @param {(request: object) => void} write
      */
-    ask(bytesMax, write) {
+    restore(bytesMax, write) {
       retryAt = Infinity;
-      /** @param {Rooms | Watches} of @param {string[]} keys @param {object} request */
-      const ask = (of, keys, request) => {
+      /**
+       * @param {Rooms | Watches} registry
+       * @param {string[]} keys
+       * @param {object} request
+       */
+      const send = (registry, keys, request) => {
         const id = newId();
-        keys.forEach((key) => of.asking(key));
-        asked.set(id, { of, keys });
+        keys.forEach((key) => registry.markPending(key));
+        pending.set(id, { registry, keys });
         write({ ...request, id });
       };
       const toJoin = (/** @type {string} */ room) => ({ room, since: rooms.get(room)?.arrived });
-      for (const keys of lists(rooms.unasked(), listItems, bytesMax, toJoin)) {
-        ask(rooms, keys, { type: "join", rooms: keys.map(toJoin) });
+      for (const keys of batches(rooms.inactiveKeys(), batchSize, bytesMax, toJoin)) {
+        send(rooms, keys, { type: "join", rooms: keys.map(toJoin) });
       }
       const presence = { type: "presence", subscribe: true };
-      const [users, ofRooms, ofMembers] = ["u", "r", "m"].map((kind) => watches.unasked().filter((key) => key[0] === kind));
-      for (const isAlone of [false, true]) {
-        const some = users.filter((key) => alone.has(key) === isAlone);
-        for (const keys of lists(some, isAlone ? 1 : listItems, bytesMax, nameOf)) ask(watches, keys, { ...presence, users: keys.map(nameOf) });
+      const [users, roomKeys, memberKeys] = ["u", "r", "m"].map((kind) =>
+        watches.inactiveKeys().filter((key) => key[0] === kind),
+      );
+      for (const isIsolated of [false, true]) {
+        const group = users.filter((key) => isolated.has(key) === isIsolated);
+        for (const keys of batches(group, isIsolated ? 1 : batchSize, bytesMax, nameOf)) {
+          send(watches, keys, { ...presence, users: keys.map(nameOf) });
+        }
       }
-      for (const key of ofRooms) ask(watches, [key], { ...presence, room: nameOf(key) });
-      for (const key of ofMembers) ask(watches, [key], { ...presence, room: nameOf(key), members: true });
+      for (const key of roomKeys) send(watches, [key], { ...presence, room: nameOf(key) });
+      for (const key of memberKeys) {
+        send(watches, [key], { ...presence, room: nameOf(key), members: true });
+      }
     },
 
-    /** Handles a receipt. Returns `false` if it does not belong to a list request. @param {any} said */
-    receipt(said) {
-      const list = take(asked, said.id);
-      if (!list) return false;
-      const { of, keys } = list;
+    /**
+     * Handles a receipt. Returns `false` if it is not for a batch request.
+     * @param {any} reply
+     */
+    onReceipt(reply) {
+      const batch = take(pending, reply.id);
+      if (!batch) return false;
+      const { registry, keys } = batch;
       for (const key of keys) {
-        const outcome = said.rooms?.find((/** @type {any} */ { room }) => room === key) ?? said;
+        const outcome = reply.rooms?.find((/** @type {any} */ { room }) => room === key) ?? reply;
         if (outcome.error || !positionOf(outcome)) {
-          const error = refusal(outcome.error);
-          const isTooLong = error.code === "too_large";
-          // A shorter list may be accepted.
-          const isSplit = keys.length > 1 && (isTooLong || (of === watches && error.code === "not_allowed"));
-          if (isSplit) {
-            if (isTooLong) listItems = Math.min(listItems, keys.length >> 1);
-            else alone.add(key);
+          const error = errorFromWire(outcome.error);
+          const isTooLarge = error.code === "too_large";
+          // A smaller batch may be accepted.
+          const shouldSplit =
+            keys.length > 1 &&
+            (isTooLarge || (registry === watches && error.code === "not_allowed"));
+          if (shouldSplit) {
+            if (isTooLarge) batchSize = Math.min(batchSize, keys.length >> 1);
+            else isolated.add(key);
             retryAt = host.now();
-          } else if (error.retry) retryLater();
-          if (!of.refused(key, isSplit || error.retry) || isSplit) continue;
-          // An overloaded node has done nothing, and the client only has to wait.
-          if (error.retryAfterMs !== undefined) continue;
-          if (of === rooms) host.tell("not_rejoined", { room: key, error });
-          else if (!error.retry) {
-            error.message = `${nameOf(key)}: ${error.message}`;
-            host.tell("error", error);
+          } else if (error.retry) {
+            retryLater();
           }
-        } else if (rooms.rejoined(key, beginningOf(outcome))) {
-          retry.reset();
-          if (outcome.recovered === false) host.tell("gap", { stream: `room:${key}` });
+          if (!registry.reject(key, shouldSplit || error.retry) || shouldSplit) continue;
+          // Overload is not reported to the application, because the client only has to wait and
+          // retry.
+          if (error.retryAfterMs !== undefined) continue;
+          if (registry === rooms) {
+            host.emit("not_rejoined", { room: key, error });
+          } else if (!error.retry) {
+            error.message = `${nameOf(key)}: ${error.message}`;
+            host.emit("error", error);
+          }
+        } else if (rooms.onRejoined(key, joinPositionOf(outcome))) {
+          backoff.reset();
+          if (outcome.recovered === false) host.emit("gap", { stream: `room:${key}` });
         }
       }
       return true;
     },
 
     /**
-     * Handles a presence reply. Reports changes that happened while there was no connection.
-     * @param {any} said
+     * Handles a presence reply, and emits any changes that happened while disconnected.
+     * @param {any} reply
      * @param {string[]} [watched] keys that the request subscribes to
      */
-    presence({ id, online, room, count }, watched) {
-      const list = take(asked, id);
-      /** Returns whether the presence is new for a subscribed program. @param {string} key @param {boolean | number} is */
-      const learn = (key, is) =>
-        watched?.includes(key) ? watches.add(key, is) : watches.learn(key, is, list?.keys.includes(key) ? "in" : undefined);
-      const [first = ""] = watched ?? list?.keys ?? [];
+    onPresence({ id, online, room, count }, watched) {
+      const batch = take(pending, id);
+      /**
+       * Records a presence value, and returns whether a subscribed value changed.
+       * @param {string} key
+       * @param {boolean | number} value
+       */
+      const record = (key, value) =>
+        watched?.includes(key)
+          ? watches.add(key, value)
+          : watches.update(key, value, batch?.keys.includes(key) ? "active" : undefined);
+      const [first = ""] = watched ?? batch?.keys ?? [];
       for (const user in online) {
-        const isNew = [learn(keyOf({ user }), online[user]), list && watches.learnOfMember(user, online[user])].includes(true);
-        if (isNew && list) host.tell("presence_change", { user, online: online[user] });
+        const userChanged = record(keyOf({ user }), online[user]);
+        if (!batch) continue;
+        const memberChanged = watches.updateMember(user, online[user]);
+        if (userChanged || memberChanged) {
+          host.emit("presence_change", { user, online: online[user] });
+        }
       }
       if (first[0] === "m") {
-        if (watched || watches.has(first)) watches.add(first, new Map(Object.entries(online ?? {})));
-      } else if (room !== undefined && learn(keyOf({ room }), count) && list) host.tell("presence_change", { room, count, joined: [], left: [] });
-      if (list) retry.reset();
+        if (watched || watches.has(first)) {
+          watches.add(first, new Map(Object.entries(online ?? {})));
+        }
+      } else if (room !== undefined && record(keyOf({ room }), count) && batch) {
+        host.emit("presence_change", { room, count, joined: [], left: [] });
+      }
+      if (batch) backoff.reset();
     },
   };
 }
 
-/** Returns the user or room of a key. @param {string} key */
+/**
+ * Returns the user or room name in a key.
+ * @param {string} key
+ */
 const nameOf = (key) => key.slice(1);
 
 /**
- * Splits keys into lists, bounded in items and in bytes of their JSON.
- * @param {string[]} keys @param {number} itemsMax @param {number} bytesMax
- * @param {(key: string) => any} written returns what the request has for a key
+ * Splits keys into batches that are limited in both item count and JSON size.
+ * @param {string[]} keys
+ * @param {number} itemsMax
+ * @param {number} bytesMax
+ * @param {(key: string) => any} toItem converts a key to its form in the request
  */
-function lists(keys, itemsMax, bytesMax, written) {
+function batches(keys, itemsMax, bytesMax, toItem) {
   /** @type {string[][]} */
   const all = [];
   let bytes = 0;
   for (const key of keys) {
-    const size = byteLength(textOf(written(key))) + 1;
+    const size = byteLength(toJson(toItem(key))) + 1;
     bytes += size;
     let last = all.at(-1);
     if (!last || last.length >= itemsMax || bytes > bytesMax) {
       all.push((last = []));
-      bytes = LIST_BYTES + size;
+      bytes = BATCH_OVERHEAD_BYTES + size;
     }
     last.push(key);
   }

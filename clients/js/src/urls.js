@@ -1,13 +1,15 @@
-// URLs of nodes, from options and redirects.
+// Parses and builds node URLs for options and redirects.
 //
-// These are plain string operations, because React Native's `URL` cannot parse or modify them.
+// This module uses plain string operations, because React Native's `URL` cannot parse or modify
+// these URLs.
 
 import { RingpostError } from "./errors.js";
 
 /** Matches the start of a URL that has a scheme, a host or an absolute path. */
 const ROOTED = /^([a-z][a-z\d+.-]*:)?\//i;
 /** Captures the `s` of a secure scheme, the credentials, the host, the path and the query. */
-const PARTS = /^(?:ws|http)(s?):\/\/([^/?#]*@)?((?:\[[^\]/]+\]|[^\s/?#:@[\]\\]+)(?::\d+)?)(\/[^?#]*)?(\?[^#]*)?(?:#|$)/i;
+const PARTS =
+  /^(?:ws|http)(s?):\/\/([^/?#]*@)?((?:\[[^\]/]+\]|[^\s/?#:@[\]\\]+)(?::\d+)?)(\/[^?#]*)?(\?[^#]*)?(?:#|$)/i;
 
 /**
  * Splits a WebSocket or HTTP URL. Returns `undefined` if it is invalid.
@@ -16,23 +18,29 @@ const PARTS = /^(?:ws|http)(s?):\/\/([^/?#]*@)?((?:\[[^\]/]+\]|[^\s/?#:@[\]\\]+)
  */
 function parse(url, base = "") {
   const [origin = "", scheme = ""] = /^([^/]*)\/\/[^/?#]*/.exec(base) ?? [];
-  const parts = PARTS.exec(url.startsWith("//") ? scheme + url : url.startsWith("/") ? origin + url : url);
+  const parts = PARTS.exec(
+    url.startsWith("//") ? scheme + url : url.startsWith("/") ? origin + url : url,
+  );
   if (!parts) return undefined;
   const [, secure, credentials = "", authority, path = "/", query = ""] = parts;
   const host = authority.toLowerCase().replace(secure ? /:443$/ : /:80$/, "");
   return { origin: `${secure ? "wss" : "ws"}://${credentials}${host}`, host, path, query };
 }
 
-/** Returns the host and the port of a URL. @param {string} url */
+/**
+ * Returns the host and the port of a URL.
+ * @param {string} url
+ */
 export const hostOf = (url) => parse(url)?.host ?? "";
 
 /**
- * Returns the URL of `/ws` at a node. Accepts `ws://host:port`, `https://host/base`, `host:port` and, in a page, `/`.
+ * Returns a node's `/ws` URL. Accepts `ws://host:port`, `https://host/base`, `host:port` and, in a
+ * browser, `/`.
  * @param {string} text
  */
 export function nodeUrl(text) {
-  const given = String(text ?? "").trim();
-  const url = parse(ROOTED.test(given) ? given : `ws://${given}`, globalThis.location?.href);
+  const trimmed = String(text ?? "").trim();
+  const url = parse(ROOTED.test(trimmed) ? trimmed : `ws://${trimmed}`, globalThis.location?.href);
   if (!url) throw new RingpostError("bad_url", `url is ${text}, not ws://host:port or wss://host`);
   return url.origin + url.path.replace(/(\/ws)?\/?$/, "/ws") + url.query;
 }
@@ -44,8 +52,8 @@ export function nodeUrl(text) {
  */
 export function withQuery(url, parameters) {
   const [address] = url.split("?");
-  const given = url.slice(address.length + 1).split("&");
-  const pairs = given.filter((pair) => pair && !Object.hasOwn(parameters, pair.split("=")[0]));
+  const existing = url.slice(address.length + 1).split("&");
+  const pairs = existing.filter((pair) => pair && !Object.hasOwn(parameters, pair.split("=")[0]));
   for (const [name, value] of Object.entries(parameters)) {
     // `encodeURIComponent` throws for a lone surrogate.
     const text = String(value).replace(/[\ud800-\udfff]/gu, "\ufffd");
@@ -55,13 +63,14 @@ export function withQuery(url, parameters) {
 }
 
 /**
- * Returns the URL of `/locate` for a URL of `/ws`.
+ * Converts a `/ws` URL to the corresponding `/locate` URL.
  * @param {string} url
  */
 export const locateUrl = (url) => url.replace(/^ws/, "http").replace(/\/ws(?=\?|$)/, "/locate");
 
 /**
- * Returns the target of a redirect, or `undefined` if it is invalid or leads from TLS to plain text.
+ * Resolves a redirect target. Returns `undefined` if it is invalid or would downgrade from TLS to
+ * plaintext.
  * @param {string} to
  * @param {string} from the URL of the current connection
  */

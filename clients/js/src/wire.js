@@ -1,32 +1,39 @@
-// Parts of the JSON protocol that all requests and messages share.
+// Helpers for the JSON wire protocol.
 
 import { RingpostError } from "./errors.js";
 
-/** Returns the room of a message. @param {{stream: string}} message */
+/**
+ * Returns the room that a message belongs to, if any.
+ * @param {{stream: string}} message
+ */
 export function roomOf({ stream }) {
   return stream.startsWith("room:") ? stream.slice(5) : undefined;
 }
 
-/** Returns a node's message without its type, for the program. @param {any} said @returns {any} */
-export function untyped({ type, ...fields }) {
+/**
+ * Strips `type` from a frame before it is passed to the application.
+ * @param {any} frame
+ * @returns {any}
+ */
+export function withoutType({ type, ...fields }) {
   return fields;
 }
 
 let idCount = 0;
 
-/** Returns a unique id with 128 random bits. */
+/** Returns a unique ID with 128 random bits. */
 export function newId() {
   if (typeof globalThis.crypto?.getRandomValues === "function") {
     return crypto.getRandomValues(new Uint32Array(4)).join("-");
   }
-  // React Native has no `crypto`. An id need not be secret, but `Math.random` may be poorly seeded,
-  // so the time and a counter are added.
+  // React Native has no `crypto`. IDs need not be secret, but `Math.random` may be poorly seeded,
+  // so mix in the time and a counter.
   const words = Array.from({ length: 4 }, () => Math.floor(Math.random() * 2 ** 32));
   return [...words, Date.now(), ++idCount].map((word) => word.toString(36)).join("-");
 }
 
 /** @param {object} message */
-export function textOf(message) {
+export function toJson(message) {
   try {
     return JSON.stringify(message);
   } catch (error) {
@@ -34,7 +41,10 @@ export function textOf(message) {
   }
 }
 
-/** Returns the size in UTF-8. jsdom and older React Native lack `TextEncoder`. @param {string} text */
+/**
+ * Returns a string's UTF-8 length. Avoids `TextEncoder`, which jsdom and older React Native lack.
+ * @param {string} text
+ */
 export function byteLength(text) {
   let bytes = 0;
   for (let index = 0; index < text.length; index += 1) {
@@ -45,9 +55,14 @@ export function byteLength(text) {
   return bytes;
 }
 
-/** Removes an entry and returns it. @template T @param {Map<string, T>} map @param {string} key */
+/**
+ * Removes an entry and returns it.
+ * @template T
+ * @param {Map<string, T>} map
+ * @param {string} key
+ */
 export function take(map, key) {
-  const taken = map.get(key);
+  const value = map.get(key);
   map.delete(key);
-  return taken;
+  return value;
 }

@@ -10,7 +10,7 @@ import { originOfTurn, turnsOf } from "./turns.js";
 const ARRIVAL_MS = 30_000;
 
 /** With this error `useChat` becomes `ready`, reports `isAbort`, and sends nothing automatically. */
-export const stopped = () => new DOMException("The answer was stopped.", "AbortError");
+export const stopped = () => new DOMException("The response was stopped.", "AbortError");
 
 /**
  * Yields the chunks of an answer until it ends. It reads the latest snapshot, and keeps no queue: a slow page gets
@@ -51,7 +51,7 @@ export async function* readAnswer(room, { assistant, id, requestId, signal }) {
         chunks.unshift(...earlier.flatMap(({ body }) => new ChunkReader().read(body)));
       }
       yield* isOwn ? chunks : chunks.map(forOnlooker);
-      if (message.state === "timed_out") throw new Error("The answer has timed out.");
+      if (message.state === "timed_out") throw new Error("The response timed out.");
       if (message.state !== "open") {
         if (message.state || originOfTurn(turn).state === "cancelled") break;
         return;
@@ -60,7 +60,7 @@ export async function* readAnswer(room, { assistant, id, requestId, signal }) {
       // It is deleted or replaced, or the user is no member any more.
       break;
     } else if (isLate) {
-      throw new Error("The answer has not reached this page.", { cause: error });
+      throw new Error("The response was not received.", { cause: error });
     }
     if (status === "failed") throw error;
     await changed;

@@ -82,7 +82,7 @@ async function begin(backend, settings) {
     }
   };
   const ended = backend.pipe((signal) => toParts(chunks(signal)), opening).then(async ({ ended }) => {
-    if (ended === "too_large" || ended === "timed_out") onError(new Error(`an answer in ${room} is cut off: ${ended}`));
+    if (ended === "too_large" || ended === "timed_out") onError(new Error(`a response in ${room} was cut off: ${ended}`));
     // The header of any other answer is needed: it hides turns, or records that an approval is used.
     if (ended === "cancelled" && !continues && !replaces) await deleteIfEmpty(backend, room, opening);
   }).catch(onError);

@@ -26,7 +26,7 @@ export function parse(body) {
   const names = [id, requestId, message?.id, ...(goesOn ? [continues] : [])];
   const hasNames = names.every((name) => typeof name === "string" && name && name.length <= 1024);
   if (!hasNames || !Array.isArray(message.parts)) {
-    throw new Refusal(400, "This is no request of useRoomTransport.");
+    throw new Refusal(400, "This request did not come from useRoomTransport.");
   }
   return { id, requestId, trigger, message, continues };
 }
@@ -38,18 +38,18 @@ export function parse(body) {
 export async function decisionsOf({ message }, turns, user) {
   const turn = turns.at(-1);
   if (!turn?.header || turn.last.id !== originOf(message)?.id) throw movedOn();
-  if (turn.header.askedBy !== user) throw new Refusal(403, "Only the user who has asked may decide this.");
+  if (turn.header.askedBy !== user) throw new Refusal(403, "Only the user who sent the prompt may decide this.");
   const stored = await toMessage(turn, true);
   const waiting = stored.parts.filter(isWaiting);
   // A call that has not run for lack of tokens shows as failed. If its answer went on, it would wait again, and the
   // page could then give the output of a backend's tool.
   const hasAbandonedCalls = (await replay(turn)).parts.filter(isWaiting).length > waiting.length;
   if (originOf(stored)?.state || hasAbandonedCalls) {
-    throw new Refusal(409, "This answer is not complete, so it cannot go on.");
+    throw new Refusal(409, "This response is incomplete and cannot be continued.");
   }
   return waiting.map((call) => {
     const decision = decisionOf(call, copyOf(call, message.parts));
-    if (!decision) throw new Refusal(409, "A tool call still waits for its approval or output.");
+    if (!decision) throw new Refusal(409, "A tool call is still waiting for its approval or output.");
     return decision;
   });
 }
@@ -63,7 +63,7 @@ export function questionOf({ message, trigger }, turns, options) {
   const index = turns.findIndex(({ id }) => id === message.id);
   const later = index < 0 ? [] : turns.slice(index + 1);
   if (later.some(({ last, header }) => (header?.askedBy ?? last.from) !== options.user)) {
-    throw new Refusal(409, "Somebody else has written since then.");
+    throw new Refusal(409, "Another user has sent a message since then.");
   }
   const replaces = later.length ? later.map(({ key }) => key) : undefined;
   if (index >= 0 && (trigger === "regenerate-message" || originOf(message))) return { replaces };
@@ -72,7 +72,7 @@ export function questionOf({ message, trigger }, turns, options) {
 
   const parts = partsOf(message);
   if (message.role !== "user" || message.id.includes("/") || !parts.length) {
-    throw new Refusal(400, "A question needs the role user, an id without a slash, and text, a file or data.");
+    throw new Refusal(400, "A prompt must have the role user, an ID without a slash, and text, a file or data.");
   }
   if (options.answer && parts.some((part) => part.type === "file" && !isAllowedFile(part.url, options))) {
     throw new Refusal(400, "A file must be a data URL in base64, or have a URL that allowFile accepts.");

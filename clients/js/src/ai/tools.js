@@ -7,7 +7,7 @@ import { isToolUIPart } from "ai";
 /** @typedef {UIMessage["parts"][number]} UIPart */
 
 /** The model reads these texts. It must not conclude that an interrupted payment has failed. */
-const NO_RESULT = "The call has ended without a result. It is unknown whether it has had an effect.";
+const NO_RESULT = "The call ended without a result. It is unknown whether it took effect.";
 const NOT_APPROVED = "The user has not approved this call.";
 
 /** Returns whether a part of a complete answer waits for the user's approval or output. @param {UIPart} part */

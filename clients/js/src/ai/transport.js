@@ -58,7 +58,7 @@ export class Transport {
   async sendMessages(options) {
     const { messages, messageId, trigger, abortSignal } = options;
     const message = messages.find(({ id }) => id === messageId) ?? messages.at(-1);
-    if (!message) throw new Error("There is no message to answer.");
+    if (!message) throw new Error("There is no message to respond to.");
     if (!originOf(message)) this.unsent = message;
     if (this.store.snapshot().hasNewer) this.store.actions.jumpTo();
     const requestId = generateId();

@@ -1,55 +1,66 @@
-// The deltas of an answer that wait to be sent, and how they are cut into appends. Sizes count UTF-16 code units.
+// Buffers the deltas of a streaming response and splits them into appends. All sizes are in UTF-16
+// code units.
 
 import { RingpostError } from "../errors.js";
 
 /**
- * A run of text, behind the part that it belongs to. `part` is JSON, and empty if that part is sent already.
+ * A part and the text that follows it. `part` is serialized JSON, or empty if the part has already
+ * been sent.
  * @typedef {{part: string, text: string}} Run
  */
 
 export class Deltas {
-  /** Only the first may lack a part. @type {Run[]} */
+  /**
+   * Only the first run can have an empty `part`.
+   * @type {Run[]}
+   */
   #runs = [];
-  /** The first half of a surrogate pair, until the next delta brings the second. */
-  #half = "";
+  /** A trailing high surrogate, held back until the next delta completes the pair. */
+  #highSurrogate = "";
   #isList;
-  /** Whether the body, with all runs, ends in a text. */
-  #takesText;
-  /** The size of all that waits. */
+  /** Whether the body, including buffered runs, ends in text that a string delta can extend. */
+  #endsInText;
+  /** Total size of the buffered runs. */
   size = 0;
 
-  /** @param {string | readonly {text?: unknown}[]} body what the message begins with */
+  /** @param {string | readonly {text?: unknown}[]} body the initial message body */
   constructor(body) {
     this.#isList = typeof body !== "string";
-    this.#takesText = typeof body === "string" || typeof body.at(-1)?.text === "string";
+    this.#endsInText = typeof body === "string" || typeof body.at(-1)?.text === "string";
   }
 
-  /** Adds a text or a part. Throws if it is neither, or does not fit the form of the body. @param {any} delta */
+  /**
+   * Buffers a string or a part. Throws for any other value, or for a part if the body is a string.
+   * @param {any} delta
+   */
   push(delta) {
     if (delta === "") return;
     if (typeof delta === "string") {
-      if (!this.#takesText) return void this.push({ type: "text", text: delta });
-      const text = this.#half + delta;
-      this.#half = isFirstHalf(text.slice(-1)) ? text.slice(-1) : "";
-      return this.#extend(text.slice(0, text.length - this.#half.length));
+      if (!this.#endsInText) return void this.push({ type: "text", text: delta });
+      const text = this.#highSurrogate + delta;
+      this.#highSurrogate = isHighSurrogate(text.slice(-1)) ? text.slice(-1) : "";
+      return this.#extend(text.slice(0, text.length - this.#highSurrogate.length));
     }
     if (!this.#isList || Object.prototype.toString.call(delta) !== "[object Object]") {
-      throw new RingpostError("bad_request", "pipe takes strings, and objects with `body: []`. Decode bytes first");
+      throw new RingpostError(
+        "bad_request",
+        "pipe accepts strings, or objects if `body` is an array. Decode bytes first",
+      );
     }
     this.endText();
-    this.#takesText = typeof delta.text === "string";
-    const mend = (/** @type {string} */ _, /** @type {unknown} */ value) =>
+    this.#endsInText = typeof delta.text === "string";
+    const replacer = (/** @type {string} */ _, /** @type {unknown} */ value) =>
       typeof value === "string" ? wellFormed(value) : value;
-    const part = JSON.stringify(this.#takesText ? { ...delta, text: "" } : delta, mend);
+    const part = JSON.stringify(this.#endsInText ? { ...delta, text: "" } : delta, replacer);
     this.#runs.push({ part, text: "" });
     this.size += part.length;
-    if (this.#takesText) this.push(delta.text);
+    if (this.#endsInText) this.push(delta.text);
   }
 
-  /** Gives up waiting for the second half of a surrogate pair. */
+  /** Flushes a held-back high surrogate whose pair will never be completed. */
   endText() {
-    this.#extend(this.#half);
-    this.#half = "";
+    this.#extend(this.#highSurrogate);
+    this.#highSurrogate = "";
   }
 
   /** @param {string} text */
@@ -61,28 +72,33 @@ export class Deltas {
   }
 
   /**
-   * Returns the next append. It exceeds `sizeMax` only to keep a part or a character whole.
+   * Returns the next append without consuming it. It exceeds `sizeMax` only to avoid splitting a
+   * part or a surrogate pair.
    * @param {number} sizeMax at least 1
    * @returns {{fields: {text: string} | {parts: Record<string, unknown>[]}, size: number}}
    */
   peek(sizeMax) {
-    // A node adds parts before text, so the text of an earlier part needs an append of its own.
+    // Nodes apply an append's parts before its text, so text that belongs to an already sent part
+    // needs its own append.
     if (!this.#runs[0]?.part) {
-      const text = beginning(this.#runs[0]?.text ?? "", sizeMax);
+      const text = prefix(this.#runs[0]?.text ?? "", sizeMax);
       return { fields: { text }, size: text.length };
     }
     const parts = [];
     let size = 0;
     for (const run of this.#runs) {
       if (size > 0 && size + run.part.length > sizeMax) break;
-      const text = beginning(run.text, Math.max(0, sizeMax - size - run.part.length));
+      const text = prefix(run.text, Math.max(0, sizeMax - size - run.part.length));
       parts.push({ ...JSON.parse(run.part), ...(text && { text }) });
       size += run.part.length + text.length;
     }
     return { fields: { parts }, size };
   }
 
-  /** Removes what `peek` has returned. More may have been pushed since. @param {number} size */
+  /**
+   * Consumes the data that `peek` returned. More may have been pushed in the meantime.
+   * @param {number} size
+   */
   drop(size) {
     this.size -= size;
     while (size > 0) {
@@ -95,10 +111,18 @@ export class Deltas {
   }
 }
 
-const isFirstHalf = (/** @type {string} */ unit) => unit >= "\ud800" && unit <= "\udbff";
+const isHighSurrogate = (/** @type {string} */ unit) => unit >= "\ud800" && unit <= "\udbff";
 
-/** Replaces lone surrogates, which UTF-8 cannot express. @param {string} text */
+/**
+ * Replaces lone surrogates, which cannot be encoded as UTF-8.
+ * @param {string} text
+ */
 const wellFormed = (text) => text.replace(/\p{Surrogate}/gu, "\ufffd");
 
-/** @param {string} text @param {number} size */
-const beginning = (text, size) => text.slice(0, isFirstHalf(text.charAt(size - 1)) ? size + 1 : size);
+/**
+ * Returns the first `size` code units, plus one if needed to complete a surrogate pair.
+ * @param {string} text
+ * @param {number} size
+ */
+const prefix = (text, size) =>
+  text.slice(0, isHighSurrogate(text.charAt(size - 1)) ? size + 1 : size);

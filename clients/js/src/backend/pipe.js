@@ -1,5 +1,6 @@
-// Writes a stream into an open message. One task reads the source, and another sends what has gathered. Only one
-// append is under way at a time, so the order holds whichever nodes take them.
+// Streams a source into an open message. One task reads the source into a buffer while another
+// sends the buffered deltas. Only one append is in flight at a time, which preserves their order no
+// matter which nodes receive them.
 
 import { RingpostError } from "../errors.js";
 import { Deltas } from "./deltas.js";
@@ -7,14 +8,19 @@ import { sleep } from "./sleep.js";
 
 /** @import { Backend, Message, Piped, PipeOptions, Source } from "../../backend.d.ts" */
 
-/** While this many UTF-16 code units wait, the source is not read. */
-const WAITING_MAX = 256 * 1024;
-/** The size of appends until a node refuses one. At 3 bytes for each unit it fits the default `--max-message-bytes`. */
+/** Reading pauses while this many UTF-16 code units are buffered. */
+const BUFFERED_MAX = 256 * 1024;
+/**
+ * Initial append size in UTF-16 code units, reduced if a node rejects it. At 3 bytes per unit, it
+ * fits within the default `--max-message-bytes`.
+ */
 const APPEND_MAX = 16 * 1024;
 
 /**
  * See `Backend.pipe`.
- * @param {Backend["send"]} send @param {Parameters<Backend["pipe"]>[0]} source @param {PipeOptions} options
+ * @param {Backend["send"]} send
+ * @param {Parameters<Backend["pipe"]>[0]} source
+ * @param {PipeOptions} options
  * @returns {Promise<Piped>}
  */
 export async function pipe(send, source, options) {
@@ -24,29 +30,38 @@ export async function pipe(send, source, options) {
   const append = (/** @type {Partial<Message>} */ fields) =>
     send({ ...fields, type: "append", from, to, target: id }, call);
   const reader = new Reader(new Deltas(body), signal);
-  // A stream that exists already is taken at once, so that it is cancelled also if the message cannot be opened.
+  // Start reading an existing stream now, so that it is canceled even if opening the message fails.
   if (typeof source !== "function") reader.start(() => source);
 
   let isOpen = false;
   try {
     const { duplicate } = await send({ ...message, id, body, open: true }, call);
     isOpen = true;
-    // Do not start a model for an answer that has ended before.
+    // Probe with an empty append to avoid starting the model for a message that has already ended.
     if (duplicate) await append({ text: "" });
     if (typeof source === "function") reader.start(source);
-    // An append each third of the timeout leaves time for a repeat.
-    const longestMs = (timeout_s * 1000) / 3;
-    await write(reader, append, Math.min(joinMs, longestMs), Math.min(keepAliveMs, longestMs));
+    // Append at least three times per timeout period, to leave time for a retry.
+    const intervalMaxMs = (timeout_s * 1000) / 3;
+    await write(
+      reader,
+      append,
+      Math.min(joinMs, intervalMaxMs),
+      Math.min(keepAliveMs, intervalMaxMs),
+    );
     if (reader.failure) throw reader.failure.error;
     return { id, ended: "done" };
   } catch (error) {
-    // The source may throw the error of a call of its own, which says nothing about this message.
+    // The source may throw a `RingpostError` from its own request, which is unrelated to this
+    // message.
     const ended = isOpen && error !== reader.failure?.error ? endingOf(error) : undefined;
     reader.stop();
-    // An abort may have come just before the receipt of the opening.
+    // If the abort came just before the receipt, the message may be open even though `isOpen` is
+    // false.
     if ((isOpen || signal?.aborted) && (!ended || ended === "too_large")) {
-      // If this fails too, the message times out.
-      await send({ type: "cancel", from, to, target: id }, { timeoutMs, traceparent }).catch(() => {});
+      // Best effort: if the cancel fails, the message times out instead.
+      await send({ type: "cancel", from, to, target: id }, { timeoutMs, traceparent }).catch(
+        () => {},
+      );
     }
     if (!ended) throw error;
     return { id, ended };
@@ -54,9 +69,11 @@ export async function pipe(send, source, options) {
 }
 
 /**
- * Sends all that the reader gets. Completes the message unless the source has failed.
- * @param {Reader} reader @param {(fields: Partial<Message>) => Promise<unknown>} append
- * @param {number} joinMs @param {number} keepAliveMs
+ * Sends everything that the reader buffers, then completes the message unless the source failed.
+ * @param {Reader} reader
+ * @param {(fields: Partial<Message>) => Promise<unknown>} append
+ * @param {number} joinMs
+ * @param {number} keepAliveMs
  */
 async function write(reader, append, joinMs, keepAliveMs) {
   const { deltas } = reader;
@@ -65,14 +82,14 @@ async function write(reader, append, joinMs, keepAliveMs) {
   for (;;) {
     await reader.until(() => deltas.size > 0, keepAliveMs);
     const { fields, size } = deltas.peek(sizeMax);
-    const isAll = size === deltas.size;
-    const isLast = isAll && reader.hasEnded;
+    const drainsBuffer = size === deltas.size;
+    const isLast = drainsBuffer && reader.hasEnded;
     const sentAt = performance.now();
     try {
       await append({ id, ...fields, ...(isLast && !reader.failure && { done: true }) });
     } catch (error) {
-      // Halving finds the limit of one append and that of the whole message. The id stays: a node accepts no later
-      // append until it has the refused one.
+      // Halving the size finds both the per-append limit and the limit for the whole message. Reuse
+      // the ID, because a node accepts no further appends until the rejected one succeeds.
       sizeMax = Math.max(1, size >> 1);
       if (endingOf(error) === "too_large" && deltas.peek(sizeMax).size < size) continue;
       throw error;
@@ -80,11 +97,17 @@ async function write(reader, append, joinMs, keepAliveMs) {
     if (isLast) return;
     id = crypto.randomUUID();
     reader.drop(size);
-    if (isAll && size > 0) await reader.until(() => deltas.size >= sizeMax, sentAt + joinMs - performance.now());
+    // The buffer was drained, so let more deltas accumulate before the next append.
+    if (drainsBuffer && size > 0) {
+      await reader.until(() => deltas.size >= sizeMax, sentAt + joinMs - performance.now());
+    }
   }
 }
 
-/** Returns how the message has ended, if the error of an append says so. @returns {Piped["ended"] | undefined} */
+/**
+ * Returns how the message ended, if an append's error indicates that it has.
+ * @returns {Piped["ended"] | undefined}
+ */
 function endingOf(/** @type {unknown} */ error) {
   if (!(error instanceof RingpostError)) return undefined;
   if (error.state === "cancelled" || error.state === "timed_out") return error.state;
@@ -95,20 +118,29 @@ function endingOf(/** @type {unknown} */ error) {
 /** Reads a source into `deltas`. */
 class Reader {
   hasEnded = false;
-  /** What the source has thrown. @type {{error: unknown} | undefined} */
+  /**
+   * The error thrown by the source, if any.
+   * @type {{error: unknown} | undefined}
+   */
   failure;
   #stop = new AbortController();
   #stopped;
   #onProgress = () => {};
   #onSpace = () => {};
 
-  /** @param {Deltas} deltas @param {AbortSignal} [signal] */
+  /**
+   * @param {Deltas} deltas
+   * @param {AbortSignal} [signal]
+   */
   constructor(deltas, signal) {
     this.deltas = deltas;
     this.#stopped = signal ? AbortSignal.any([signal, this.#stop.signal]) : this.#stop.signal;
   }
 
-  /** Never rejects. @param {(signal: AbortSignal) => Source | PromiseLike<Source>} open */
+  /**
+   * Reads until the source ends, fails or is stopped. Never rejects.
+   * @param {(signal: AbortSignal) => Source | PromiseLike<Source>} open
+   */
   async start(open) {
     let cancel = () => {};
     const onStop = () => {
@@ -119,7 +151,7 @@ class Reader {
     this.#stopped.addEventListener("abort", onStop);
     try {
       const source = readerOf(await open(this.#stopped));
-      // Nothing waits for this: a generator ends only after its pending `await`, which may take for ever.
+      // Not awaited: a generator only returns after its pending `await`, which may never settle.
       cancel = () => void source.cancel().catch(() => {});
       if (this.#stopped.aborted) cancel();
       while (!this.#stopped.aborted) {
@@ -127,7 +159,7 @@ class Reader {
         if (done) break;
         this.deltas.push(value);
         this.#onProgress();
-        while (this.deltas.size >= WAITING_MAX && !this.#stopped.aborted) {
+        while (this.deltas.size >= BUFFERED_MAX && !this.#stopped.aborted) {
           await new Promise((resolve) => (this.#onSpace = () => resolve(undefined)));
         }
       }
@@ -141,29 +173,39 @@ class Reader {
     this.#onProgress();
   }
 
-  /** Waits for a condition or the end of the source, at most `ms`. @param {() => boolean} holds @param {number} ms */
-  until(holds, ms) {
+  /**
+   * Waits up to `ms` for `condition` to hold or the source to end.
+   * @param {() => boolean} condition
+   * @param {number} ms
+   */
+  until(condition, ms) {
     const woken = new AbortController();
     this.#onProgress = () => {
-      if (holds() || this.hasEnded || this.#stopped.aborted) woken.abort(null);
+      if (condition() || this.hasEnded || this.#stopped.aborted) woken.abort(null);
     };
     this.#onProgress();
     return sleep(ms, woken.signal);
   }
 
-  /** Forgets what is sent. @param {number} size */
+  /**
+   * Removes sent data from the buffer, and resumes reading if it was paused.
+   * @param {number} size
+   */
   drop(size) {
     this.deltas.drop(size);
     this.#onSpace();
   }
 
-  /** Aborts the model, and cancels the source. */
+  /** Aborts the signal passed to the model, and cancels the source. */
   stop() {
     this.#stop.abort();
   }
 }
 
-/** Prefers the reader of a stream to its iterator, which cannot cancel during a read. @param {Source} source */
+/**
+ * Prefers a stream's reader to its async iterator, which cannot be canceled during a read.
+ * @param {Source} source
+ */
 function readerOf(source) {
   if ("getReader" in source) return source.getReader();
   const iterator = source[Symbol.asyncIterator]();

@@ -1,6 +1,6 @@
-// Sends messages, and repeats those that have failed without changing their order.
+// Sends batches of messages, and retries failures without reordering them.
 
-import { RingpostError, refusal } from "../errors.js";
+import { errorFromWire, RingpostError } from "../errors.js";
 import { isTransient } from "./nodes.js";
 
 /** @import { FailedReceipt, Message, Receipt, SendOptions } from "../../backend.d.ts" */
@@ -8,13 +8,16 @@ import { isTransient } from "./nodes.js";
 
 const MESSAGES_MAX = 1000;
 
-/** A message to one recipient, and what has become of it. */
+/** A message to a single recipient, and its outcome so far. */
 class Outgoing {
   /** @type {Receipt | RingpostError | undefined} */
   outcome;
-  /** The preceding message to the same recipient. @type {Outgoing | undefined} */
+  /**
+   * The preceding message to the same recipient.
+   * @type {Outgoing | undefined}
+   */
   previous;
-  /** Whether all failed attempts certainly had no effect. */
+  /** Whether every failed attempt is known to have had no effect. */
   #definite = true;
   #isStored;
 
@@ -27,56 +30,84 @@ class Outgoing {
     this.#isStored = message.qos !== 0;
   }
 
-  /** Whether it is to be sent, or sent again. Nodes do not recognise the repeat of a message with qos 0. */
+  /**
+   * Whether the message should be sent or retried. Nodes cannot deduplicate `qos: 0` messages, so
+   * those are retried only after a definite failure.
+   */
   get isDue() {
     const { outcome } = this;
-    return !outcome || (outcome instanceof RingpostError && isTransient(outcome) && (this.#isStored || this.#definite));
+    return (
+      !outcome ||
+      (outcome instanceof RingpostError &&
+        isTransient(outcome) &&
+        (this.#isStored || this.#definite))
+    );
   }
 
-  /** @param {RingpostError} error may be shared with other messages, so it is copied */
+  /** @param {RingpostError} error copied, because other messages may share it */
   fail(error) {
     this.#definite &&= error.definite;
-    this.outcome = new RingpostError(error.code, error.message, { ...error, definite: this.#definite });
+    this.outcome = new RingpostError(error.code, error.message, {
+      ...error,
+      definite: this.#definite,
+    });
   }
 
-  /** Fails this message if the previous one found the inbox full, so the caller can retry both. */
+  /**
+   * Fails this message if its predecessor hit a full inbox, so that the caller can retry both in
+   * order.
+   */
   holdBackIfBlocked() {
     const blocker = this.previous?.outcome;
     if (blocker instanceof RingpostError && blocker.code === "inbox_full") {
       const message = "not sent, because an earlier message to this recipient must be retried";
-      this.fail(refusal({ code: blocker.code, message, retry: true }));
+      this.fail(errorFromWire({ code: blocker.code, message, retry: true }));
     }
   }
 
   /** @returns {Receipt | FailedReceipt} */
   get receipt() {
-    const outcome = this.outcome ?? refusal({ code: "unreachable", message: "not sent after a failure", retry: true });
+    const outcome =
+      this.outcome ??
+      errorFromWire({ code: "unreachable", message: "not sent after a failure", retry: true });
     if (!(outcome instanceof RingpostError)) return outcome;
     const { code, message, retry, retryAfterMs, state, definite } = outcome;
-    const error = { code: definite ? code : "unknown", message, retry, retry_after_ms: retryAfterMs, state };
+    const error = {
+      code: definite ? code : "unknown",
+      message,
+      retry,
+      retry_after_ms: retryAfterMs,
+      state,
+    };
     return /** @type {FailedReceipt} */ ({ type: "receipt", id: this.id, status: "failed", error });
   }
 }
 
 /**
- * Sends one message or a list. See `Backend.send`.
- * @param {Nodes} nodes @param {Message | readonly Message[]} messages @param {SendOptions} [options]
+ * Sends one message or a batch. See `Backend.send`.
+ * @param {Nodes} nodes
+ * @param {Message | readonly Message[]} messages
+ * @param {SendOptions} [options]
  * @returns {Promise<any>}
  */
 export async function send(nodes, messages, options = {}) {
   const list = [messages].flat();
   const all = list.flatMap((message) => {
     const id = message.id ?? crypto.randomUUID();
-    return (recipientsOf(message) ?? [message.to]).map((to) => new Outgoing({ ...message, id, to }));
+    return (recipientsOf(message) ?? [message.to]).map(
+      (to) => new Outgoing({ ...message, id, to }),
+    );
   });
-  if (all.length > MESSAGES_MAX) throw new RingpostError("too_large", `a list has at most ${MESSAGES_MAX} messages`);
+  if (all.length > MESSAGES_MAX) {
+    throw new RingpostError("too_large", `a batch is limited to ${MESSAGES_MAX} messages`);
+  }
   try {
     for (const round of rounds(all)) {
       for (const message of round) message.holdBackIfBlocked();
-      await nodes.repeat(options, (ask) => attempt(ask, round, options));
+      await nodes.withRetries(options, (request) => attempt(request, round, options));
     }
   } catch (error) {
-    // Once a message is accepted, the caller needs the receipts to know which.
+    // After a partial success, return the receipts so that the caller can tell which were accepted.
     const hasSent = all.some(({ receipt }) => receipt.status !== "failed");
     if (!hasSent || options.signal?.aborted) throw error;
   }
@@ -85,15 +116,21 @@ export async function send(nodes, messages, options = {}) {
   return all[0].outcome;
 }
 
-/** Returns the single recipients of a message to `users`. Unknown fields stay, for the node to refuse. */
+/**
+ * Expands `to.users` into individual recipients. Unknown fields are kept so that the node rejects
+ * them.
+ */
 function recipientsOf(/** @type {{to: any}} */ { to }) {
   const { users, ...rest } = to ?? {};
-  return Array.isArray(users) && !("user" in rest) ? users.map((user) => ({ ...rest, user })) : undefined;
+  return Array.isArray(users) && !("user" in rest)
+    ? users.map((user) => ({ ...rest, user }))
+    : undefined;
 }
 
 /**
- * Splits messages into requests with at most one per recipient, whoever the senders are. Given two,
- * a node might reject the first and accept the second, and no retry could restore their order.
+ * Splits messages into rounds of at most one message per recipient, regardless of sender. If a
+ * request contained two, the node might reject the first and accept the second, and no retry could
+ * restore their order.
  * @param {Outgoing[]} all
  */
 function rounds(all) {
@@ -113,24 +150,42 @@ function rounds(all) {
 
 /**
  * Sends the messages that are due. Throws if the request fails, or if some need another attempt.
- * @param {(call: import("./nodes.js").Call) => Promise<any>} ask @param {Outgoing[]} round @param {SendOptions} options
+ * @param {(call: import("./nodes.js").Call) => Promise<any>} request
+ * @param {Outgoing[]} round
+ * @param {SendOptions} options
  */
-async function attempt(ask, round, { traceparent }) {
+async function attempt(request, round, { traceparent }) {
   const due = round.filter(({ isDue }) => isDue);
   if (due.length === 0) return;
   const body = `[${due.map(({ json }) => json).join(",")}]`;
-  const receipts = await ask({ method: "POST", path: "/v1/send", headers: { traceparent }, body }).catch((error) => {
+  const receipts = await request({
+    method: "POST",
+    path: "/v1/send",
+    headers: { traceparent },
+    body,
+  }).catch((error) => {
     for (const message of due) message.fail(error);
     throw error;
   });
   for (const [index, message] of due.entries()) {
     const receipt = receipts?.[index];
-    if (receipt?.status && receipt.status !== "failed") message.outcome = receipt;
-    else message.fail(refusal(receipt?.error ?? { message: "the answer has no receipt" }));
+    if (receipt?.status && receipt.status !== "failed") {
+      message.outcome = receipt;
+    } else {
+      message.fail(
+        errorFromWire(receipt?.error ?? { message: "the response contains no receipt" }),
+      );
+    }
   }
-  const errors = due.flatMap(({ isDue, outcome }) => (isDue && outcome instanceof RingpostError ? [outcome] : []));
+  const errors = due.flatMap(({ isDue, outcome }) =>
+    isDue && outcome instanceof RingpostError ? [outcome] : [],
+  );
   if (errors.length === 0) return;
   const retryAfterMs = Math.max(...errors.map((error) => error.retryAfterMs ?? 0)) || undefined;
   const definite = errors.every((error) => error.definite);
-  throw new RingpostError(errors[0].code, errors[0].message, { retry: true, retryAfterMs, definite });
+  throw new RingpostError(errors[0].code, errors[0].message, {
+    retry: true,
+    retryAfterMs,
+    definite,
+  });
 }

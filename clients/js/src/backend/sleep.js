@@ -1,6 +1,8 @@
 /**
- * Resolves after `ms`, or as soon as `signal` has aborted.
- * @param {number} ms @param {AbortSignal} [signal] @returns {Promise<void>}
+ * Resolves after `ms`, or as soon as `signal` aborts.
+ * @param {number} ms
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<void>}
  */
 export function sleep(ms, signal) {
   return new Promise((resolve) => {

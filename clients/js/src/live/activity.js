@@ -1,4 +1,4 @@
-// What the members of one conversation do at this moment: who is online, and who is typing. None of it is stored.
+// Ephemeral activity in a conversation: who is online and who is typing.
 
 import { isLoss } from "./entries.js";
 import { View } from "./view.js";
@@ -6,25 +6,38 @@ import { View } from "./view.js";
 /** @typedef {import("./view.js").Frame} Frame */
 /** @typedef {import("./view.js").Host} Host */
 
-/** A user who types says so again after this time. The others wait twice as long, because a signal can be late. */
+/**
+ * Interval between typing signals. Receivers time out after twice this long, to allow for delays.
+ */
 const SIGNAL_MS = 3_000;
-/** Further users who type at the same time are not shown. */
-const TYPISTS_MAX = 32;
+/** Maximum number of users shown as typing. Any others are ignored. */
+const TYPING_USERS_MAX = 32;
 
-/** The members who are online. It hears the frames of its room, losses without a room, and all changes of presence. */
+/**
+ * Tracks which members are online. Receives its room's frames, connection-wide loss reports, and
+ * all presence changes.
+ */
 export class Presence extends View {
-  /** Whether each member is online. @type {Map<string, boolean>} */
+  /**
+   * Whether each member is online.
+   * @type {Map<string, boolean>}
+   */
   #members = new Map();
   #room;
 
-  /** @param {Host} host @param {string} room */
+  /**
+   * @param {Host} host
+   * @param {string} room
+   */
   constructor(host, room) {
     super(host);
     this.#room = room;
   }
 
   all() {
-    return this.isLive ? [...this.#members.keys()].filter((user) => this.#members.get(user)).sort() : [];
+    return this.isLive
+      ? [...this.#members.keys()].filter((user) => this.#members.get(user)).sort()
+      : [];
   }
 
   clear() {
@@ -40,7 +53,7 @@ export class Presence extends View {
   /** @param {Frame} frame */
   apply(frame) {
     const { type, user, online } = frame;
-    // A subscription covers the members of its moment.
+    // A subscription only covers the users who were members when it was made.
     if (type === "member" || isLoss(frame)) return this.invalidate();
     if (type !== "presence_change" || this.#members.get(user) !== !online) return;
     this.#members.set(user, online);
@@ -48,55 +61,87 @@ export class Presence extends View {
   }
 }
 
-/** The users who are typing. The signal is a message to the room with qos 0 and the body `{"typing":true}` or `{"typing":false}`. */
+/**
+ * Tracks who is typing. A typing signal is a `qos: 0` room message with the body `{"typing":true}`
+ * or `{"typing":false}`.
+ */
 export class Typing {
-  /** Until when each is shown. @type {Map<string, number>} */
-  #until = new Map();
-  /** When the user has last said that it is typing. */
-  #signalledAt = -Infinity;
+  /**
+   * When each user's indicator expires.
+   * @type {Map<string, number>}
+   */
+  #expiresAt = new Map();
+  /** When this user last signaled that they are typing. */
+  #signaledAt = -Infinity;
   #host;
   #room;
   version = 0;
 
-  /** @param {Host} host @param {string} room */
+  /**
+   * @param {Host} host
+   * @param {string} room
+   */
   constructor(host, room) {
     this.#host = host;
     this.#room = room;
   }
 
   all() {
-    return [...this.#until.keys()];
+    return [...this.#expiresAt.keys()];
   }
 
-  /** Tells the others whether the user is typing, unless they know. @param {boolean} typing */
+  /**
+   * Sends a typing signal, unless it would be redundant.
+   * @param {boolean} typing
+   */
   signal(typing) {
     const now = this.#host.now();
-    if (typing ? now < this.#signalledAt + SIGNAL_MS : now > this.#signalledAt + 2 * SIGNAL_MS) return;
-    this.#signalledAt = typing ? now : -Infinity;
-    this.#host.request({ type: "send", to: { room: this.#room }, body: { typing }, options: { qos: 0, echo: false } }, () => {});
+    if (typing ? now < this.#signaledAt + SIGNAL_MS : now > this.#signaledAt + 2 * SIGNAL_MS) {
+      return;
+    }
+    this.#signaledAt = typing ? now : -Infinity;
+    this.#host.request(
+      {
+        type: "send",
+        to: { room: this.#room },
+        body: { typing },
+        options: { qos: 0, echo: false },
+      },
+      () => {},
+    );
   }
 
-  /** Records that the user has sent a message, which ends its signal. */
+  /** Records that the user sent a message, which implicitly ends the typing signal. */
   sent() {
-    this.#signalledAt = -Infinity;
+    this.#signaledAt = -Infinity;
   }
 
   /** @param {Frame} frame */
-  hear({ type, from, epoch, body }) {
+  onFrame({ type, from, epoch, body }) {
     if (type !== "message" || from === this.#host.user()) return;
     const typing = epoch === undefined && body?.typing;
-    const { size } = this.#until;
-    if (typing === false) this.#until.delete(from);
-    else if (typing === true && (size < TYPISTS_MAX || this.#until.has(from))) this.#until.set(from, this.#host.now() + 2 * SIGNAL_MS);
-    this.version += +(size !== this.#until.size);
+    const { size } = this.#expiresAt;
+    if (typing === false) {
+      this.#expiresAt.delete(from);
+    } else if (typing === true && (size < TYPING_USERS_MAX || this.#expiresAt.has(from))) {
+      this.#expiresAt.set(from, this.#host.now() + 2 * SIGNAL_MS);
+    }
+    if (size !== this.#expiresAt.size) this.version += 1;
   }
 
   deadline() {
-    return Math.min(...this.#until.values());
+    return Math.min(...this.#expiresAt.values());
   }
 
-  /** Forgets the users whose signal is too old at this time. @param {number} now */
+  /**
+   * Removes the indicators that have expired by `now`.
+   * @param {number} now
+   */
   expire(now) {
-    for (const [user, until] of this.#until) if (until <= now) this.version += +this.#until.delete(user);
+    for (const [user, expiresAt] of this.#expiresAt) {
+      if (expiresAt > now) continue;
+      this.#expiresAt.delete(user);
+      this.version += 1;
+    }
   }
 }

@@ -1,9 +1,10 @@
-// One open conversation: its views, and the snapshot that they make together.
+// An open conversation. Combines the timeline, member, presence and typing views with the outbox
+// into a single snapshot.
 
-import { isReached } from "../position.js";
+import { hasReached } from "../position.js";
 import { Presence, Typing } from "./activity.js";
 import { keyOf, reactionOf, withReaction } from "./entries.js";
-import { Marker, Readers } from "./readers.js";
+import { Readers, ReadMarker } from "./readers.js";
 import { Timeline } from "./timeline.js";
 import { cached } from "./view.js";
 
@@ -11,50 +12,79 @@ import { cached } from "./view.js";
 /** @typedef {import("../../live.d.ts").SentMessage} SentMessage */
 /** @typedef {import("../../index.d.ts").MessageRef} MessageRef */
 /**
- * What all chats of a client share.
- * - `outage`: why there is no connection
- * - `hasEnded`: no connection will follow
+ * State shared by all of a client's chats.
+ * - `outage`: why the client is disconnected
+ * - `hasEnded`: the client has closed and will not reconnect
  * @typedef {{
- *   host: import("./view.js").Host, list: import("./list.js").List, outbox: import("./outbox.js").Outbox,
- *   isOnline: boolean, outage?: RingpostError, hasEnded: boolean,
+ *   host: import("./view.js").Host,
+ *   list: import("./list.js").List,
+ *   outbox: import("./outbox.js").Outbox,
+ *   isOnline: boolean,
+ *   outage?: RingpostError,
+ *   hasEnded: boolean,
  * }} Shared
  */
 
 export class Chat {
-  /** Its views run, because the list does not rule the membership out. */
+  /**
+   * Set unless the room list shows that the user is not a member. The views only run while it is
+   * set.
+   */
   isMember;
-  /** It stays only until its read position is accepted. */
+  /** A closed chat is kept only until its read position has been accepted. */
   isClosed = false;
   #shared;
   /**
-   * Keeps a message with unconfirmed reactions the same object between snapshots.
+   * Preserves the identity of messages with unconfirmed reactions across snapshots.
    * @type {WeakMap<SentMessage, () => SentMessage>}
    */
   #reacted = new WeakMap();
 
-  /** @param {Shared} shared @param {string} room @param {import("../../live.d.ts").ChatOptions} [options] */
+  /**
+   * @param {Shared} shared
+   * @param {string} room
+   * @param {import("../../live.d.ts").ChatOptions} [options]
+   */
   constructor(shared, room, { pageSize = 50, messagesMax = 1000 } = {}) {
     const { host, list, outbox } = (this.#shared = shared);
     const timeline = (this.timeline = new Timeline(host, room, { pageSize, messagesMax }));
     const readers = (this.readers = new Readers(host, room));
-    const marker = (this.marker = new Marker(host, room));
+    const marker = (this.marker = new ReadMarker(host, room));
     const presence = (this.presence = new Presence(host, room));
     const typing = (this.typing = new Typing(host, room));
     this.room = room;
-    this.isMember = !list.lacks(room);
-    const unsent = () => (timeline.hasNewer ? [] : outbox.to(room).filter((message) => !timeline.get(message)));
+    this.isMember = !list.isNonMember(room);
+    const unsent = () =>
+      timeline.hasNewer ? [] : outbox.to(room).filter((message) => !timeline.get(message));
     const messages = cached(
       () => [timeline.version, ...unsent(), ...outbox.reactionsIn(room)],
       () => [...this.#sent(), ...unsent()],
     );
-    const online = cached(() => [presence.version], () => presence.all());
-    const typists = cached(() => [typing.version], () => typing.all());
+    const online = cached(
+      () => [presence.version],
+      () => presence.all(),
+    );
+    const typingUsers = cached(
+      () => [typing.version],
+      () => typing.all(),
+    );
     const writeError = () => outbox.discardErrorIn(room) ?? marker.error;
     /** @type {() => import("../../live.d.ts").ChatSnapshot} */
     this.snapshot = cached(
-      () => [messages(), online(), typists(), readers.version, writeError(), list.get(room), this.isMember, shared.outage, shared.hasEnded],
+      () => [
+        messages(),
+        online(),
+        typingUsers(),
+        readers.version,
+        writeError(),
+        list.get(room),
+        this.isMember,
+        shared.outage,
+        shared.hasEnded,
+      ],
       () => {
-        const status = this.isMember || shared.hasEnded ? timeline.status(shared.hasEnded) : "absent";
+        const status =
+          this.isMember || shared.hasEnded ? timeline.status(shared.hasEnded) : "absent";
         return {
           status,
           conversation: list.get(room),
@@ -66,7 +96,7 @@ export class Chat {
           members: readers.members,
           memberCount: readers.count,
           online: online(),
-          typing: typists(),
+          typing: typingUsers(),
           error: shared.outage ?? timeline.error ?? readers.error ?? writeError(),
         };
       },
@@ -75,10 +105,15 @@ export class Chat {
   }
 
   get views() {
-    return this.isClosed ? [this.marker] : [this.timeline, this.readers, this.marker, this.presence];
+    return this.isClosed
+      ? [this.marker]
+      : [this.timeline, this.readers, this.marker, this.presence];
   }
 
-  /** Forgets all content. The views start again if the user is a member. @param {boolean} isMember */
+  /**
+   * Clears all content, and restarts the views if the user is a member.
+   * @param {boolean} isMember
+   */
   reset(isMember) {
     this.isMember = isMember;
     this.typing.expire(Infinity);
@@ -91,14 +126,20 @@ export class Chat {
     }
   }
 
-  /** Shows what an earlier page has saved, unless the node has answered first. @param {import("../../storage.d.ts").SavedChat} saved */
+  /**
+   * Shows a chat loaded from storage, unless the node has already responded.
+   * @param {import("../../storage.d.ts").SavedChat} saved
+   */
   restore(saved) {
     if (!this.isMember || this.timeline.isLoaded) return;
     this.timeline.restore(saved);
     this.readers.restore(saved);
   }
 
-  /** @param {unknown} body @param {import("../../live.d.ts").ChatSendOptions} [options] */
+  /**
+   * @param {unknown} body
+   * @param {import("../../live.d.ts").ChatSendOptions} [options]
+   */
   send(body, options) {
     const id = this.#shared.outbox.add(this.room, body, options);
     this.typing.sent();
@@ -106,21 +147,30 @@ export class Chat {
     return id;
   }
 
-  /** @param {MessageRef} message @param {string} name @param {boolean} [on] */
+  /**
+   * @param {MessageRef} message
+   * @param {string} name
+   * @param {boolean} [on]
+   */
   react(message, name, on) {
-    const last = this.#reactionsTo(message).filter((reaction) => reaction.name === name).at(-1);
+    const last = this.#reactionsTo(message)
+      .filter((reaction) => reaction.name === name)
+      .at(-1);
     on ??= !(last ? last.on : reactionOf(this.timeline.get(message), name)?.mine);
     return this.#shared.outbox.react(this.room, message, name, on);
   }
 
   /** Returns the room's messages, with the user's unconfirmed reactions applied. */
   #sent() {
-    const targets = new Set(this.#shared.outbox.reactionsIn(this.room).map(({ target }) => keyOf(target)));
+    const targets = new Set(
+      this.#shared.outbox.reactionsIn(this.room).map(({ target }) => keyOf(target)),
+    );
     return this.timeline.all().map((message) => {
       if (!targets.size || !targets.has(keyOf(message))) return message;
       const reactions = () => this.#reactionsTo(message);
       const ids = () => reactions().map(({ id }) => id);
-      const get = this.#reacted.get(message) ?? cached(ids, () => reactions().reduce(withReaction, message));
+      const get =
+        this.#reacted.get(message) ?? cached(ids, () => reactions().reduce(withReaction, message));
       this.#reacted.set(message, get);
       return get();
     });
@@ -128,10 +178,15 @@ export class Chat {
 
   /** @param {MessageRef} message */
   #reactionsTo(message) {
-    return this.#shared.outbox.reactionsIn(this.room).filter(({ target }) => keyOf(target) === keyOf(message));
+    return this.#shared.outbox
+      .reactionsIn(this.room)
+      .filter(({ target }) => keyOf(target) === keyOf(message));
   }
 
-  /** @param {import("../../index.d.ts").MessageRef | undefined} message @param {(isShown: boolean) => void} done */
+  /**
+   * @param {import("../../index.d.ts").MessageRef | undefined} message
+   * @param {(isShown: boolean) => void} done
+   */
   jumpTo(message, done) {
     if (this.isClosed || !this.isMember) done(false);
     else this.timeline.jumpTo(message, done);
@@ -139,7 +194,7 @@ export class Chat {
 
   /** @param {boolean} isTyping */
   setTyping(isTyping) {
-    // The client would keep the signal for the next connection.
+    // A signal sent while offline could be delivered late, on the next connection.
     if (this.#shared.isOnline && this.isMember && !this.isClosed) this.typing.signal(isTyping);
   }
 
@@ -147,14 +202,19 @@ export class Chat {
   markRead(upTo) {
     const { timeline } = this;
     const { list } = this.#shared;
-    const [row, last] = [list.get(this.room), timeline.all().at(-1)];
+    const row = list.get(this.room);
+    const last = timeline.all().at(-1);
     if (timeline.hasNewer) upTo ??= last;
-    const isRead = upTo ? isReached(row?.read, upTo) : row && !row.unread && (!last || isReached(row.read, last));
-    // The top also covers the end of an answer, and the messages that are no longer stored.
+    const isRead = upTo
+      ? hasReached(row?.read, upTo)
+      : row && !row.unread && (!last || hasReached(row.read, last));
+    // Unlike the last message's position, `top` also covers the end of a streamed message and any
+    // messages that are no longer stored.
     const position = upTo ?? timeline.top;
     if (isRead || !position) return;
     this.marker.mark(position);
-    // A read that moves nothing causes no event, so a count that was wrong would stay.
+    // A read that does not advance the position triggers no event, so an incorrect unread count
+    // would otherwise persist.
     list.verifyRoom(this.room);
   }
 

@@ -1,6 +1,7 @@
-// Live lists of a user's conversations and their messages, for a page to draw. README.md describes them.
+// Entry point of `ringpost/live`: live lists of a user's conversations and messages, ready to
+// render. See README.md for usage.
 //
-// This file connects the model to a client, a timer, the storage and the subscribers.
+// This file connects the model (model.js) to a client, a timer, the storage and subscribers.
 
 import { RingpostError } from "../errors.js";
 import { memoryStorage } from "./memory.js";
@@ -9,7 +10,7 @@ import { createModel } from "./model.js";
 export { keyOf } from "./entries.js";
 
 /**
- * `user` is for `ringpost/react`, which expects a user before a node has confirmed one.
+ * `user` is for `ringpost/react`, which knows the expected user before a node has confirmed it.
  * @typedef {import("../../live.d.ts").ConversationsOptions & {user?: string}} Options
  */
 
@@ -17,20 +18,29 @@ const now = () => performance.now();
 
 /** @type {typeof import("../../live.d.ts").readersOf} */
 export const readersOf = ({ members }, { from, offset = Infinity }) =>
-  members.filter(({ user, read }) => user !== from && read.offset >= offset).map(({ user }) => user);
+  members
+    .filter(({ user, read }) => user !== from && read.offset >= offset)
+    .map(({ user }) => user);
 
 /**
- * @param {import("../../index.d.ts").Client} client @param {Options} [options]
+ * @param {import("../../index.d.ts").Client} client
+ * @param {Options} [options]
  * @returns {import("../../live.d.ts").Conversations}
  */
 export function conversations(client, { storage, user } = {}) {
-  /** Whose saved data the lists have loaded, until a node names somebody else. */
+  /** The user whose saved data was loaded. Cleared if the client connects as someone else. */
   let expectedUser = storage?.user ?? user;
-  /** Each calls one subscriber if its snapshot has changed. @type {Set<() => void>} */
+  /**
+   * One function per subscriber, which notifies it if its snapshot has changed.
+   * @type {Set<() => void>}
+   */
   const subscribers = new Set();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let timer;
-  /** Where the outbox is kept. @type {import("./memory.js").OutboxStorage | undefined} */
+  /**
+   * The outbox's backing store.
+   * @type {import("./memory.js").OutboxStorage | undefined}
+   */
   let outboxStorage;
   let unmirror = () => {};
 
@@ -41,65 +51,79 @@ export function conversations(client, { storage, user } = {}) {
     date: Date.now,
     random: Math.random,
     user: () => client.user ?? expectedUser ?? "",
-    request({ type, room, stream, ...fields }, done) {
-      const { epoch, offset, to, target, name, body, options } = fields;
-      const reply =
-        type === "rooms" ? client.rooms(fields)
-        : type === "members" ? client.members(room, fields)
-        : type === "read" ? client.read(room, { epoch, offset })
-        : type === "send" ? client.send(to, body, { ...options, retry: false })
-        : type === "react" ? client.react(to, target, name, { ...options, retry: false })
-        : type === "delete" ? client.delete(to, target, { ...options, retry: false })
-        : type === "subscribe" ? client.subscribe({ room, members: true })
-        : type === "unsubscribe" ? client.unsubscribe({ room, members: true })
-        : client.history(stream, fields);
-      reply.then((reply) => run(() => done(undefined, reply)), (error) => run(() => done(error)));
+    request(request, done) {
+      sendRequest(client, request).then(
+        (reply) => run(() => done(undefined, reply)),
+        (error) => run(() => done(error)),
+      );
     },
   };
   const model = createModel(host);
 
-  /** Gives the model an input, does what is due, and tells the subscribers. @template T @param {() => T} happen */
-  function run(happen) {
-    const result = happen();
+  /**
+   * Applies an input to the model, runs any work that is due, and notifies subscribers.
+   * @template T
+   * @param {() => T} input
+   */
+  function run(input) {
+    const result = input();
     model.tick();
     clearTimeout(timer);
     const deadline = model.deadline();
     if (deadline < Infinity) timer = setTimeout(() => run(() => {}), Math.ceil(deadline - now()));
-    // Each in a task of its own: a subscriber may throw, or call back.
-    for (const tell of subscribers) queueMicrotask(tell);
+    // Use a separate microtask for each subscriber, because it may throw or reenter the model.
+    for (const notify of subscribers) queueMicrotask(notify);
     return result;
   }
 
-  /** @template T @param {() => T} snapshot @returns {import("../../live.d.ts").Store<T> & {end: () => void}} */
-  function storeOf(snapshot) {
+  /**
+   * @template T
+   * @param {() => T} snapshot
+   * @returns {import("../../live.d.ts").Store<T> & {end: () => void}}
+   */
+  function createStore(snapshot) {
     /** @type {Set<() => void>} */
     const own = new Set();
-    const unsubscribe = (/** @type {() => void} */ tell) => void (own.delete(tell) && subscribers.delete(tell));
+    const unsubscribe = (/** @type {() => void} */ notify) => {
+      if (own.delete(notify)) subscribers.delete(notify);
+    };
     return {
       snapshot,
       subscribe(listener) {
         /** @type {T | undefined} */
-        let told;
-        const tell = () => void (subscribers.has(tell) && told !== snapshot() && listener((told = snapshot())));
-        own.add(tell);
-        subscribers.add(tell);
-        tell();
-        return () => unsubscribe(tell);
+        let lastSnapshot;
+        const notify = () => {
+          if (!subscribers.has(notify) || lastSnapshot === snapshot()) return;
+          lastSnapshot = snapshot();
+          listener(lastSnapshot);
+        };
+        own.add(notify);
+        subscribers.add(notify);
+        notify();
+        return () => unsubscribe(notify);
       },
       end: () => own.forEach(unsubscribe),
     };
   }
 
-  /** Gives the model what the storage has loaded. @template T @param {Promise<T | undefined> | undefined} loading @param {(saved: T) => void} take */
-  function restore(loading, take) {
-    loading?.then((saved) => saved && host.storage && run(() => take(saved)));
+  /**
+   * Passes data to the model once the storage has loaded it.
+   * @template T
+   * @param {Promise<T | undefined> | undefined} loading
+   * @param {(saved: T) => void} apply
+   */
+  function restore(loading, apply) {
+    loading?.then((saved) => saved && host.storage && run(() => apply(saved)));
   }
 
-  /** Shares the outbox with the other tabs and clients. @param {typeof outboxStorage} next */
+  /**
+   * Shares the outbox with other tabs and clients through the given storage.
+   * @param {typeof outboxStorage} next
+   */
   function mirror(next) {
     unmirror();
     model.outbox.use((outboxStorage = next));
-    // Deferred, because a storage may call its listeners in the middle of this outbox's own write.
+    // Deferred, because a storage may call its listeners during this outbox's own write.
     const runSoon = () => queueMicrotask(() => run(() => {}));
     const removers = [
       next?.onSaved?.((operation) => {
@@ -114,43 +138,52 @@ export function conversations(client, { storage, user } = {}) {
     unmirror = () => removers.splice(0).forEach((remove) => remove?.());
   }
 
-  /** Picks up what earlier pages and clients have left. */
+  /** Loads the operations left behind by earlier page loads and clients. */
   function loadOutbox() {
-    const from = outboxStorage;
-    if (!from) return;
+    const source = outboxStorage;
+    if (!source) return;
     model.outbox.awaitRestore();
-    from.loadOutbox().then((saved) => from === outboxStorage && run(() => model.outbox.restore(saved)));
+    source
+      .loadOutbox()
+      .then((saved) => source === outboxStorage && run(() => model.outbox.restore(saved)));
   }
 
   /** @param {import("../../index.d.ts").State} now */
-  function follow({ state, error }) {
-    // Somebody else has logged in. The saved messages must not go out in that user's name.
+  function onState({ state, error }) {
+    // A different user has logged in. The saved messages must not be sent in their name.
     if (expectedUser && expectedUser !== host.user()) {
       expectedUser = host.storage = undefined;
-      model.forget();
+      model.clear();
       mirror(undefined);
     }
     if (!outboxStorage && host.user()) mirror(memoryStorage(client.url, host.user()));
     if (state === "closed") {
       unmirror();
-      run(() => model.end(error ?? new RingpostError("closed", "the program has closed it")));
+      run(() => model.end(error ?? new RingpostError("closed", "closed by the application")));
     } else if (state === "connected") {
       loadOutbox();
       run(model.online);
-    } else run(() => model.offline(error));
+    } else {
+      run(() => model.offline(error));
+    }
   }
 
   const listeners = [
-    // The client also reports the changes of presence that it finds when it subscribes again. Those are no frames.
-    client.on("frame", (frame) => frame.type === "presence_change" || run(() => model.hear(frame))),
-    client.on("presence_change", (change) => run(() => model.hear({ ...change, type: "presence_change" }))),
-    client.on("state", follow),
+    // Use the `presence_change` event instead of the raw frame, because it also covers changes that
+    // the client discovers when it resubscribes.
+    client.on("frame", (frame) => {
+      if (frame.type !== "presence_change") run(() => model.onFrame(frame));
+    }),
+    client.on("presence_change", (change) =>
+      run(() => model.onFrame({ ...change, type: "presence_change" })),
+    ),
+    client.on("state", onState),
   ];
   if (storage) mirror(storage);
-  follow(client);
+  onState(client);
   if (client.state !== "connected") loadOutbox();
 
-  const { snapshot, subscribe } = storeOf(model.snapshot);
+  const { snapshot, subscribe } = createStore(model.snapshot);
   restore(host.storage?.loadList(), (rooms) => model.list.restore(rooms));
   if (storage) subscribe(({ status, rooms }) => status === "live" && host.storage?.saveList(rooms));
 
@@ -159,11 +192,18 @@ export function conversations(client, { storage, user } = {}) {
     subscribe,
     open(room, options) {
       const chat = run(() => model.open(room, options));
-      const { end, ...store } = storeOf(chat.snapshot);
+      const { end, ...store } = createStore(chat.snapshot);
       restore(host.storage?.loadChat(room), (saved) => chat.restore(saved));
       if (storage) {
         store.subscribe(({ status, hasOlder, hasNewer, members, memberCount }) => {
-          if (status === "live" && !hasNewer) host.storage?.saveChat(room, { messages: chat.timeline.all(), hasOlder, members, memberCount });
+          if (status === "live" && !hasNewer) {
+            host.storage?.saveChat(room, {
+              messages: chat.timeline.all(),
+              hasOlder,
+              members,
+              memberCount,
+            });
+          }
         });
       }
       return {
@@ -181,8 +221,12 @@ export function conversations(client, { storage, user } = {}) {
         setTyping: (isTyping) => chat.setTyping(isTyping),
         loadOlder: () => run(() => chat.timeline.loadOlder()),
         loadNewer: () => run(() => chat.timeline.loadNewer()),
-        // It resolves behind the calls of the subscribers, so that a page can scroll to what they have drawn.
-        jumpTo: (message) => new Promise((resolve) => run(() => chat.jumpTo(message, (isShown) => queueMicrotask(() => resolve(isShown))))),
+        // Resolves after subscribers have been notified, so that the caller can scroll to what they
+        // rendered.
+        jumpTo: (message) =>
+          new Promise((resolve) =>
+            run(() => chat.jumpTo(message, (isShown) => queueMicrotask(() => resolve(isShown)))),
+          ),
         markRead: (upTo) => run(() => chat.markRead(upTo)),
         close() {
           end();
@@ -193,7 +237,38 @@ export function conversations(client, { storage, user } = {}) {
     close() {
       subscribers.clear();
       for (const remove of listeners) remove();
-      follow({ state: "closed" });
+      onState({ state: "closed" });
     },
   };
+}
+
+/**
+ * Maps a request from the model to the corresponding client method. Writes make a single attempt,
+ * because the outbox does its own retries.
+ * @param {import("../../index.d.ts").Client} client
+ * @param {import("./view.js").Frame} request
+ * @returns {Promise<any>}
+ */
+function sendRequest(client, { type, room, stream, ...fields }) {
+  const { epoch, offset, to, target, name, body, options } = fields;
+  switch (type) {
+    case "rooms":
+      return client.rooms(fields);
+    case "members":
+      return client.members(room, fields);
+    case "read":
+      return client.read(room, { epoch, offset });
+    case "send":
+      return client.send(to, body, { ...options, retry: false });
+    case "react":
+      return client.react(to, target, name, { ...options, retry: false });
+    case "delete":
+      return client.delete(to, target, { ...options, retry: false });
+    case "subscribe":
+      return client.subscribe({ room, members: true });
+    case "unsubscribe":
+      return client.unsubscribe({ room, members: true });
+    default:
+      return client.history(stream, fields);
+  }
 }

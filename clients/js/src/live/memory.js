@@ -1,4 +1,5 @@
-// Keeps outboxes in memory if there is no storage, so that they outlive their clients.
+// In-memory outbox storage, used when no persistent storage is configured. It lets an outbox
+// outlive its client.
 
 /** @import { Outcome, SavedOperation, Storage } from "../../storage.d.ts" */
 /** @typedef {import("../../index.d.ts").Options["url"]} Url */
@@ -14,15 +15,28 @@
  * }} Entry
  */
 
-/** Maximum number of outboxes without a client. With one more, the least recently used is lost. */
+/** Maximum number of outboxes without a client. Beyond this, the least recently used is dropped. */
 const ABANDONED_MAX = 64;
 
-/** Those with operations or listeners, in the order of use. @type {Map<string, Entry>} */
+/**
+ * Outboxes that have operations or listeners, least recently used first.
+ * @type {Map<string, Entry>}
+ */
 const entries = new Map();
 
-/** @template T @param {string} key @param {(entry: Entry) => T} use */
+/**
+ * Calls `use` with the entry for `key`, marks the entry as recently used, and evicts unused
+ * entries.
+ * @template T
+ * @param {string} key
+ * @param {(entry: Entry) => T} use
+ */
 function withEntry(key, use) {
-  const entry = entries.get(key) ?? { operations: new Map(), onSaved: new Set(), onDropped: new Set() };
+  const entry = entries.get(key) ?? {
+    operations: new Map(),
+    onSaved: new Set(),
+    onDropped: new Set(),
+  };
   entries.delete(key);
   entries.set(key, entry);
   const result = use(entry);
@@ -33,12 +47,17 @@ function withEntry(key, use) {
   return result;
 }
 
-/** @param {Url} url @param {string} user */
+/**
+ * @param {Url} url
+ * @param {string} user
+ */
 const keyOf = (url, user) => JSON.stringify([url, user]);
 
 /**
- * Hands a user's outbox to the clients of another URL of the same cluster.
- * @param {string} user @param {Url} from @param {Url} to
+ * Moves a user's outbox to another URL of the same cluster.
+ * @param {string} user
+ * @param {Url} from
+ * @param {Url} to
  */
 export function moveOutbox(user, from, to) {
   if (keyOf(from, user) === keyOf(to, user)) return;
@@ -48,7 +67,10 @@ export function moveOutbox(user, from, to) {
   }
 }
 
-/** Empties a user's outboxes for all URLs, at logout. @param {string} user */
+/**
+ * Clears a user's outboxes for all URLs. Called on logout.
+ * @param {string} user
+ */
 export function clearOutboxes(user) {
   for (const [key, { operations, onDropped }] of entries) {
     if (JSON.parse(key)[1] !== user) continue;
@@ -58,7 +80,11 @@ export function clearOutboxes(user) {
   }
 }
 
-/** @param {Url} url @param {string} user @returns {OutboxStorage} */
+/**
+ * @param {Url} url
+ * @param {string} user
+ * @returns {OutboxStorage}
+ */
 export function memoryStorage(url, user) {
   const key = keyOf(url, user);
   /** @param {"onSaved" | "onDropped"} event */

@@ -1,4 +1,5 @@
-// The live lists of one client as a state machine without a clock and without a connection.
+// The core of the live lists: a state machine that performs no I/O. It owns one client's room list,
+// outbox and open chats, routes frames to them and drives their timers.
 
 import { roomOf } from "../wire.js";
 import { Chat } from "./chat.js";
@@ -11,18 +12,29 @@ import { cached } from "./view.js";
 
 /** @param {import("./view.js").Host} host */
 export function createModel(host) {
-  const [list, outbox] = [new List(host), new Outbox(host)];
+  const list = new List(host);
+  const outbox = new Outbox(host);
   /** @type {import("./chat.js").Shared} */
   const shared = { host, list, outbox, isOnline: false, hasEnded: false };
   /** @type {Set<Chat>} */
   const chats = new Set();
-  /** The rooms whose members' presence the client may be subscribed to. @type {Set<string>} */
+  /**
+   * Rooms for which the client may hold a member presence subscription.
+   * @type {Set<string>}
+   */
   const watched = new Set();
 
-  /** Returns the views that have work to do. */
-  const views = () => (shared.isOnline ? [list, ...[...chats].flatMap(({ isMember, views }) => (isMember ? views : []))] : []);
-  /** Returns the chats that show a room. @param {string} room */
-  const chatsOf = (room) => [...chats].filter((chat) => chat.room === room && chat.isMember && !chat.isClosed);
+  /** Returns the views that are currently active. */
+  const views = () =>
+    shared.isOnline
+      ? [list, ...[...chats].flatMap(({ isMember, views }) => (isMember ? views : []))]
+      : [];
+  /**
+   * Returns the open chats for a room.
+   * @param {string} room
+   */
+  const chatsOf = (room) =>
+    [...chats].filter((chat) => chat.room === room && chat.isMember && !chat.isClosed);
 
   /** @type {Parameters<Outbox["settle"]>[0]} */
   const areShown = (operation) =>
@@ -32,15 +44,23 @@ export function createModel(host) {
       return !message || !!reactionOf(message, operation.name)?.mine === operation.on;
     });
 
-  /** Empties the chats of rooms that the user has lost, and fills those of rooms that it has got. */
-  function followList() {
+  /**
+   * Clears the chats of rooms that the user was removed from, and loads those of rooms that the
+   * user was added to. Also removes closed chats that have no read position left to send.
+   */
+  function syncMemberships() {
     for (const chat of chats) {
-      if (chat.isClosed && (!chat.marker.isPending || chat.marker.error?.retry === false)) chats.delete(chat);
-      if (chat.isMember === list.lacks(chat.room)) chat.reset(!chat.isMember);
+      if (chat.isClosed && (!chat.marker.isPending || chat.marker.error?.retry === false)) {
+        chats.delete(chat);
+      }
+      if (chat.isMember === list.isNonMember(chat.room)) chat.reset(!chat.isMember);
     }
   }
 
-  /** Ends the subscriptions to presence that no chat needs. The client would renew them on each connection. */
+  /**
+   * Ends presence subscriptions that no chat needs. Otherwise the client would renew them on every
+   * connection.
+   */
   function unwatch() {
     for (const room of watched) {
       if (chatsOf(room).length && !shared.hasEnded) continue;
@@ -49,7 +69,10 @@ export function createModel(host) {
     }
   }
 
-  /** Keeps what is there, until there is a connection again. @param {RingpostError} [error] */
+  /**
+   * Stops all views, keeping their content until the next connection.
+   * @param {RingpostError} [error]
+   */
   function offline(error) {
     for (const view of views()) view.stop();
     for (const { typing } of chats) typing.expire(Infinity);
@@ -66,11 +89,17 @@ export function createModel(host) {
       () => [list.version, shared.outage, shared.hasEnded],
       () => {
         const [rooms, unread] = [list.all(), list.unread()];
-        return { status: list.status(shared.hasEnded), unread, rooms, unavailable: list.unavailable, error: shared.outage ?? list.error };
+        return {
+          status: list.status(shared.hasEnded),
+          unread,
+          rooms,
+          unavailable: list.unavailable,
+          error: shared.outage ?? list.error,
+        };
       },
     ),
 
-    /** Loads everything again, for a new connection. */
+    /** Reloads everything on a new connection. */
     online() {
       shared.isOnline = true;
       shared.outage = undefined;
@@ -80,7 +109,11 @@ export function createModel(host) {
 
     offline,
 
-    /** Keeps what is there for good. All snapshots fail, also those of chats that are opened later. @param {RingpostError} error */
+    /**
+     * Stops permanently, keeping the current content. Every snapshot becomes `failed`, including
+     * those of chats opened later.
+     * @param {RingpostError} error
+     */
     end(error) {
       if (shared.hasEnded) return;
       offline(error);
@@ -88,38 +121,47 @@ export function createModel(host) {
       shared.hasEnded = true;
     },
 
-    /** Forgets all content, because it is another user's. */
-    forget() {
+    /** Clears all content after a different user has logged in. */
+    clear() {
       list.clear();
-      outbox.forget();
+      outbox.clear();
       for (const chat of chats) chat.reset(true);
     },
 
-    /** Handles a frame of the current connection, or a change of presence. @param {import("./view.js").Frame} frame */
-    hear(frame) {
+    /**
+     * Handles a frame from the current connection, or a presence change.
+     * @param {import("./view.js").Frame} frame
+     */
+    onFrame(frame) {
       const room = frame.stream ? roomOf(/** @type {any} */ (frame)) : frame.room;
       const isForAll = room === undefined && (isLoss(frame) || frame.type === "presence_change");
       if (!shared.isOnline || (room === undefined && !isForAll)) return;
-      list.hear(frame);
-      outbox.hear(frame);
-      // The frames of a new membership do not continue those of the last one, and it may hide messages.
+      list.onFrame(frame);
+      outbox.onFrame(frame);
+      // Reload when the user's own membership changes. The new membership's frames do not continue
+      // from the old one's, and it may hide earlier messages.
       const isNew = frame.type === "member" && frame.user === host.user();
       for (const chat of chats) {
         if (!chat.isMember || !(isForAll || chat.room === room)) continue;
-        chat.typing.hear(frame);
-        for (const view of chat.views) isNew ? view.start() : view.hear(frame);
+        chat.typing.onFrame(frame);
+        for (const view of chat.views) {
+          if (isNew) view.start();
+          else view.onFrame(frame);
+        }
       }
     },
 
-    /** Returns when `tick` has to be called next. */
+    /** Returns when `tick` must next be called. */
     deadline() {
-      const timed = shared.isOnline ? [...views(), outbox, ...[...chats].map(({ typing }) => typing)] : [];
-      return timed.reduce((first, one) => Math.min(first, one.deadline()), Infinity);
+      const timed = shared.isOnline
+        ? [...views(), outbox, ...[...chats].map(({ typing }) => typing)]
+        : [];
+      return timed.reduce((first, timer) => Math.min(first, timer.deadline()), Infinity);
     },
 
-    /** Does everything that is due. To be called after each input, and each reply. */
+    /** Runs any work that is due. Must be called after every input and every reply. */
     tick() {
-      followList();
+      syncMemberships();
       unwatch();
       outbox.settle(areShown, shared.isOnline);
       if (shared.isOnline) outbox.tick();
@@ -131,7 +173,11 @@ export function createModel(host) {
       }
     },
 
-    /** Opens a conversation. @param {string} room @param {import("../../live.d.ts").ChatOptions} [options] */
+    /**
+     * Opens a conversation.
+     * @param {string} room
+     * @param {import("../../live.d.ts").ChatOptions} [options]
+     */
     open(room, options) {
       const chat = new Chat(shared, room, options);
       chats.add(chat);

@@ -1,8 +1,9 @@
-// Cuts a live message down to a preview, in the forms that nodes use for `last` (docs/reference/client-protocol.md).
+// Truncates a live message to a preview, following the same rules that nodes use for a
+// conversation's `last` message. See docs/reference/client-protocol.md.
 
 import { byteLength } from "../wire.js";
 
-/** Maximum size of a preview's body, as JSON. */
+/** Maximum JSON size of a preview's body. */
 const BYTES_MAX = 512;
 /** An object keeps its other fields if its `text` starts within this many bytes. */
 const EARLY_TEXT_BYTES = 128;
@@ -10,19 +11,26 @@ const EARLY_TEXT_BYTES = 128;
 /** @param {unknown} value */
 const sizeOf = (value) => byteLength(JSON.stringify(value) ?? "");
 
-/** Returns the message itself if its body is small enough. @template {{body: any}} T @param {T} message @returns {T} */
+/**
+ * Returns a preview of a message, or the message itself if its body is small enough.
+ * @template {{body: any}} T
+ * @param {T} message
+ * @returns {T}
+ */
 export function previewOf(message) {
   if (sizeOf(message.body) <= BYTES_MAX) return message;
-  return { ...message, body: cut(excerptOf(message.body), BYTES_MAX), truncated: true };
+  return { ...message, body: truncate(excerptOf(message.body), BYTES_MAX), truncated: true };
 }
 
 /**
- * Returns the start of a value, with at most `bytes` of JSON, or `undefined` if nothing fits.
- * @param {any} value @param {number} bytes @returns {any}
+ * Truncates a value to at most `bytes` of JSON. Returns `undefined` if nothing fits.
+ * @param {any} value
+ * @param {number} bytes
+ * @returns {any}
  */
-function cut(value, bytes) {
+function truncate(value, bytes) {
   if (sizeOf(value) <= bytes) return value;
-  // Quotes or brackets take two bytes.
+  // Reserve two bytes for the quotes or brackets.
   if ((bytes -= 2) < 0) return undefined;
   if (typeof value === "string") {
     let text = "";
@@ -37,15 +45,18 @@ function cut(value, bytes) {
   const kept = [];
   for (const [key, item] of Object.entries(value)) {
     if (!isList) bytes -= sizeOf(key) + 1;
-    const short = cut(item, bytes);
-    if (short !== undefined) kept.push([key, short]);
-    if (short !== item) break;
+    const truncated = truncate(item, bytes);
+    if (truncated !== undefined) kept.push([key, truncated]);
+    if (truncated !== item) break;
     bytes -= sizeOf(item) + 1;
   }
   return isList ? kept.map(([, item]) => item) : Object.fromEntries(kept);
 }
 
-/** Reduces a body to its text, if that may come too late for a preview. @param {any} body */
+/**
+ * Reduces a body to its text, if other content could push the text out of the preview.
+ * @param {any} body
+ */
 function excerptOf(body) {
   const parts = body.parts ?? body;
   const text = Array.isArray(parts) && textOfParts(parts);
@@ -55,7 +66,10 @@ function excerptOf(body) {
   return start < EARLY_TEXT_BYTES ? body : { text: body.text };
 }
 
-/** Joins the text parts, without the steps that were reset. @param {any[]} parts */
+/**
+ * Concatenates the text parts, omitting steps that were reset.
+ * @param {any[]} parts
+ */
 function textOfParts(parts) {
   let text = "";
   let stepStart = 0;

@@ -1,6 +1,7 @@
-// The read positions in one conversation: those of its members, and the user's requests to move its own.
+// Read positions in a conversation. `Readers` tracks the members' positions, and `ReadMarker`
+// advances the user's own.
 
-import { isReached, positionOf } from "../position.js";
+import { hasReached, positionOf } from "../position.js";
 import { isLoss } from "./entries.js";
 import { View } from "./view.js";
 
@@ -9,41 +10,48 @@ import { View } from "./view.js";
 /** @typedef {import("./view.js").Host} Host */
 /** @typedef {import("./view.js").Job} Job */
 
-/** Nodes report the reads of other members only in rooms of up to this many. */
+/** Nodes only report other members' reads in rooms of up to this size. */
 const MEMBERS_MAX = 100;
 
 /**
- * What the entries say about the messages that are unread for a member. Both are offsets.
- * - `newsAt`: a message that is certainly unread until the member reads it
- * - `doubtAt`: up to here there may be others
- * @typedef {{newsAt: number, doubtAt: number}} Unread
+ * What the entries seen so far reveal about a member's unread messages. Both fields are offsets.
+ * - `unreadAt`: a message that is definitely unread until the member reads it
+ * - `uncertainUpTo`: there may be other unread messages up to this offset
+ * @typedef {{unreadAt: number, uncertainUpTo: number}} Unread
  */
 
 /**
- * The first members of a room. It hears only the frames of that room, and losses without a room.
+ * The first `MEMBERS_MAX` members of a room, with their read positions. Receives only its room's
+ * frames and connection-wide loss reports.
  *
- * A member's own message moves its read position if it is not silent and the member has nothing unread. There is no
- * event for that. The view decides this from the entries that it has seen, and otherwise asks the node.
+ * Sending a non-silent message implicitly advances a member's read position if they have nothing
+ * unread. No event reports this, so the view infers it from the entries that it has seen, and
+ * reloads if it cannot tell.
  */
 export class Readers extends View {
   /** @type {readonly import("../../index.d.ts").Member[]} */
   members = [];
   count = 0;
-  /** By user. @type {Map<string, Unread>} */
+  /**
+   * Unread state by user.
+   * @type {Map<string, Unread>}
+   */
   #unread = new Map();
-  /** The offset of the last message or `changed` that has come. */
+  /** Offset of the last message or `changed` entry received. */
   #top = 0;
-  /** The offset of the last message that was taken not to move its sender's position. */
-  #stayedAt = 0;
+  /** Offset of the last message that was assumed not to advance its sender's read position. */
+  #lastUnmovedAt = 0;
   #room;
 
-  /** @param {Host} host @param {string} room */
+  /**
+   * @param {Host} host
+   * @param {string} room
+   */
   constructor(host, room) {
     super(host);
     this.#room = room;
   }
 
-  /** Forgets all members. */
   clear() {
     this.members = [];
     this.count = 0;
@@ -60,8 +68,12 @@ export class Readers extends View {
 
   /** @returns {Job} */
   *load() {
-    this.#stayedAt = 0;
-    ({ members: this.members, count: this.count } = yield { type: "members", room: this.#room, limit: MEMBERS_MAX });
+    this.#lastUnmovedAt = 0;
+    ({ members: this.members, count: this.count } = yield {
+      type: "members",
+      room: this.#room,
+      limit: MEMBERS_MAX,
+    });
     if (!this.isLive) this.#top = 0;
     this.#unread = new Map([...this.#unread].filter(([user]) => this.isLive && this.#find(user)));
   }
@@ -70,11 +82,11 @@ export class Readers extends View {
   apply(frame) {
     const { type, user, from } = frame;
     const position = positionOf(frame);
-    if (isLoss(frame)) return this.lose();
+    if (isLoss(frame)) return this.markOutOfSync();
     if (type === "member") return this.invalidate();
     if (!position) return;
     if (type === "read") return this.#move(user, position);
-    if (type === "message" && !frame.silent) this.#sent(from, position);
+    if (type === "message" && !frame.silent) this.#onSent(from, position);
     if (type === "message" || type === "changed") this.#track(frame);
   }
 
@@ -83,16 +95,23 @@ export class Readers extends View {
     return this.members.find((member) => member.user === user);
   }
 
-  /** Handles a message that a member may have sent. @param {string} user @param {Position} position */
-  #sent(user, position) {
+  /**
+   * Advances the sender's read position if this message implies it.
+   * @param {string} user
+   * @param {Position} position
+   */
+  #onSent(user, position) {
     const read = this.#find(user)?.read.offset ?? Infinity;
     if (read >= position.offset) return;
-    // A read can overtake the message that it has followed, and a backend's removal of messages has no event.
+    // Verify later, because a `read` event can overtake an earlier message, and no event reports a
+    // backend removing messages.
     this.verify();
-    // A message that is applied again, after a load, comes too late for what is tracked.
-    const { newsAt = 0, doubtAt = Infinity } = (position.offset > this.#top && this.#unread.get(user)) || {};
-    if (newsAt > read) this.#stayedAt = position.offset;
-    else if (doubtAt <= read) this.#move(user, position);
+    // The tracked state does not apply to a message that is replayed after a load, because it
+    // already reflects later entries.
+    const { unreadAt = 0, uncertainUpTo = Infinity } =
+      (position.offset > this.#top && this.#unread.get(user)) || {};
+    if (unreadAt > read) this.#lastUnmovedAt = position.offset;
+    else if (uncertainUpTo <= read) this.#move(user, position);
     else if (this.count <= MEMBERS_MAX) this.invalidate();
   }
 
@@ -102,36 +121,46 @@ export class Readers extends View {
     const { from, state, silent } = message ?? entry;
     if (offset <= this.#top) return;
     this.#top = offset;
-    // A session that reads slowly gets messages as they are now. So one that counted as unread may still have been open.
-    if (message?.offset < this.#stayedAt && !state) this.invalidate();
+    // A slow session receives messages in their current state, so one that we counted as unread may
+    // still have been open at the time.
+    if (message?.offset < this.#lastUnmovedAt && !state) this.invalidate();
     for (const { user } of this.members) {
-      const unread = this.#unread.get(user) ?? { newsAt: 0, doubtAt: offset };
+      const unread = this.#unread.get(user) ?? { unreadAt: 0, uncertainUpTo: offset };
       this.#unread.set(user, unread);
       if (user === from || silent || state === "open") continue;
-      if (!message && !state) unread.newsAt = offset;
-      else Object.assign(unread, { newsAt: 0, doubtAt: offset });
+      if (!message && !state) unread.unreadAt = offset;
+      else Object.assign(unread, { unreadAt: 0, uncertainUpTo: offset });
     }
   }
 
-  /** @param {string} user @param {Position} read */
+  /**
+   * @param {string} user
+   * @param {Position} read
+   */
   #move(user, read) {
     const member = this.#find(user);
-    // Offsets grow across epochs. After a loss they may not, but then the view is loaded again.
+    // Offsets increase across epochs unless data was lost, in which case the view reloads anyway.
     if (!member || read.offset <= member.read.offset) return;
     this.members = this.members.map((other) => (other === member ? { ...member, read } : other));
     this.version += 1;
   }
 }
 
-/** Moves the user's read position. As a view it sends one request at a time, at a bounded rate, and repeats it. */
-export class Marker extends View {
+/**
+ * Advances the user's read position. Extending `View` provides rate limiting, retries, and a single
+ * request in flight.
+ */
+export class ReadMarker extends View {
   #room;
   /** @type {Position | undefined} */
-  #wanted;
+  #target;
   /** @type {Position | undefined} */
   #accepted;
 
-  /** @param {Host} host @param {string} room */
+  /**
+   * @param {Host} host
+   * @param {string} room
+   */
   constructor(host, room) {
     super(host);
     this.#room = room;
@@ -139,26 +168,26 @@ export class Marker extends View {
 
   /** @param {Position} position */
   mark({ epoch, offset }) {
-    if (isReached(this.#wanted, { epoch, offset })) return;
-    this.#wanted = { epoch, offset };
-    // The refusal was about another position.
+    if (hasReached(this.#target, { epoch, offset })) return;
+    this.#target = { epoch, offset };
+    // The rejection applied to an earlier position, so try again with this one.
     if (this.error?.retry === false) this.start();
   }
 
-  /** Returns whether the node has not accepted the position yet. */
+  /** Whether the node has yet to accept the latest position. */
   get isPending() {
-    return this.#wanted !== this.#accepted;
+    return this.#target !== this.#accepted;
   }
 
   clear() {
-    this.#wanted = this.#accepted = undefined;
+    this.#target = this.#accepted = undefined;
   }
 
   /** @returns {Job} */
   *load() {
-    const wanted = this.#wanted;
-    if (this.isPending) yield { type: "read", room: this.#room, ...wanted };
-    this.#accepted = wanted;
+    const target = this.#target;
+    if (this.isPending) yield { type: "read", room: this.#room, ...target };
+    this.#accepted = target;
   }
 
   extension() {

@@ -1,7 +1,16 @@
-// A run of messages of one conversation, as they are now: the latest ones, or after a jump, earlier ones.
+// A contiguous window of a conversation's messages, with all changes applied. It normally ends at
+// the latest message, but a jump can move it back in history.
 
-import { isReached, positionOf } from "../position.js";
-import { changed, isEntry, isLoss, keyOf, REACTED_MAX, shownTo, targetOf } from "./entries.js";
+import { hasReached, positionOf } from "../position.js";
+import {
+  applyChange,
+  isEntry,
+  isLoss,
+  keyOf,
+  REACTION_USERS_MAX,
+  targetOf,
+  toSnapshot,
+} from "./entries.js";
 import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").History} History */
@@ -10,16 +19,25 @@ import { View } from "./view.js";
 /** @typedef {import("../../live.d.ts").SentMessage} SentMessage */
 /** @typedef {import("./view.js").Frame} Frame */
 /** @typedef {import("./view.js").Job} Job */
-/** A message with all its changes up to the offset `asOf`. @typedef {{message: SentMessage, asOf: number}} Line */
+/**
+ * A message with all changes applied up to offset `asOf`.
+ * @typedef {{message: SentMessage, asOf: number}} Line
+ */
 
-/** The longest page that nodes allow. */
+/** The largest page size that nodes allow. */
 const PAGE_MAX = 1000;
 
-/** It hears only the frames of its room, and losses without a room. */
+/** Receives only its room's frames and connection-wide loss reports. */
 export class Timeline extends View {
-  /** By key, the oldest first. @type {Map<string, Line>} */
+  /**
+   * Messages by key, oldest first.
+   * @type {Map<string, Line>}
+   */
   #lines = new Map();
-  /** All messages and changes up to here have come. @type {Position | undefined} */
+  /**
+   * All entries up to this position have been received.
+   * @type {Position | undefined}
+   */
   top;
   #stream;
   #pageSize;
@@ -28,11 +46,15 @@ export class Timeline extends View {
   wantsOlder = false;
   hasNewer = false;
   wantsNewer = false;
-  /** The jump that the next load makes: to a message, or to the latest ones. @type {{to?: MessageRef, done: (isShown: boolean) => void} | undefined} */
+  /**
+   * The jump for the next load to perform: to a specific message, or to the latest ones.
+   * @type {{to?: MessageRef, done: (isShown: boolean) => void} | undefined}
+   */
   #jump;
 
   /**
-   * @param {import("./view.js").Host} host @param {string} room
+   * @param {import("./view.js").Host} host
+   * @param {string} room
    * @param {{pageSize: number, messagesMax: number}} options
    */
   constructor(host, room, { pageSize, messagesMax }) {
@@ -47,12 +69,11 @@ export class Timeline extends View {
     return this.#lines.get(keyOf(message))?.message;
   }
 
-  /** Returns the messages, the oldest first. */
+  /** Returns the messages, oldest first. */
   all() {
     return [...this.#lines.values()].map(({ message }) => message);
   }
 
-  /** Forgets all messages. */
   clear() {
     this.#lines.clear();
     this.top = undefined;
@@ -60,37 +81,48 @@ export class Timeline extends View {
     this.version += 1;
   }
 
-  /** Shows saved messages until the first load. @param {import("../../storage.d.ts").SavedChat} saved */
+  /**
+   * Shows messages from storage until the first load completes.
+   * @param {import("../../storage.d.ts").SavedChat} saved
+   */
   restore({ messages, hasOlder }) {
-    this.#set(messages.map((message) => ({ message, asOf: 0 })), hasOlder);
+    this.#set(
+      messages.map((message) => ({ message, asOf: 0 })),
+      hasOlder,
+    );
     this.isLoaded = true;
     this.version += 1;
   }
 
-  /** Asks for one more page of older messages. */
+  /** Requests one more page of older messages. */
   loadOlder() {
-    // A subscriber may call this for each snapshot. If each call made a new one, they would never end.
-    this.version += +(this.wantsOlder !== this.hasOlder);
+    // A subscriber may call this on every snapshot. Bumping the version unconditionally would cause
+    // an infinite loop.
+    if (this.wantsOlder !== this.hasOlder) this.version += 1;
     this.wantsOlder = this.hasOlder;
   }
 
-  /** Asks for one more page of newer messages. */
+  /** Requests one more page of newer messages. */
   loadNewer() {
-    this.version += +(this.wantsNewer !== this.hasNewer);
+    if (this.wantsNewer !== this.hasNewer) this.version += 1;
     this.wantsNewer = this.hasNewer;
   }
 
-  /** Shows a message, or the latest ones. @param {MessageRef | undefined} to @param {(isShown: boolean) => void} done */
+  /**
+   * Jumps to a message, or to the latest messages if `to` is undefined.
+   * @param {MessageRef | undefined} to
+   * @param {(isShown: boolean) => void} done
+   */
   jumpTo(to, done) {
-    // A chat that has failed gets no new messages, so the jump has to load it again.
+    // A failed chat receives no new messages, so a jump must reload it.
     const isShown = this.top && this.error?.retry !== false && (to ? this.get(to) : !this.hasNewer);
     const wasJumping = this.#jump;
     this.endJump(false);
-    // Otherwise the refusal of an earlier load would end this jump at once.
+    // Otherwise the error from an earlier load would immediately fail this jump.
     if (!isShown) this.error = undefined;
     if (isShown) done(true);
     else this.#jump = { to, done };
-    // A load that is on its way is for another place.
+    // Restart, because any load in flight targets a different position.
     if (!isShown || wasJumping) this.start();
   }
 
@@ -100,13 +132,17 @@ export class Timeline extends View {
     this.#jump = undefined;
   }
 
-  /** Makes the jump. Otherwise it loads the messages that are shown, and those since, so that a reader keeps its place. @returns {Job} */
+  /**
+   * Performs the pending jump, if any. Otherwise reloads the visible messages and any newer ones,
+   * so that the user keeps their scroll position.
+   * @returns {Job}
+   */
   *load() {
     const to = this.#jump?.to;
     /** @type {History | undefined} */
     let page = to && (yield this.#around(to));
     if (to && !page) this.endJump(false);
-    // Messages from the storage may be weeks old, and are no place to keep.
+    // Messages restored from storage may be weeks old, so their position is not worth keeping.
     const shown = this.#jump || !this.top ? [] : this.all();
     const last = this.hasNewer && shown.at(-1);
     if (last) page = yield this.#around(last);
@@ -114,10 +150,10 @@ export class Timeline extends View {
     page ??= /** @type {History} */ (yield { type: "history", stream: this.#stream, limit });
     const { top, newer } = page;
     let lines = this.#linesOf(page);
-    const lacks = () => lines.length < shown.length || lines[0].message.ts > shown[0]?.ts;
-    while (page.more && lines.length && lines.length < this.#messagesMax && lacks()) {
+    const needsMore = () => lines.length < shown.length || lines[0].message.ts > shown[0]?.ts;
+    while (page.more && lines.length && lines.length < this.#messagesMax && needsMore()) {
       const older = yield* this.#before(lines[0], top);
-      // The first page is right by itself.
+      // The pages loaded so far are still valid on their own.
       if (!older) break;
       lines = [...this.#linesOf((page = older)), ...lines];
     }
@@ -145,37 +181,62 @@ export class Timeline extends View {
     const last = /** @type {SentMessage} */ (this.all().at(-1));
     /** @type {History | undefined} */
     const page = yield this.#around(last, 2 * this.#pageSize + 1);
-    if (!page || page.top.epoch !== this.top?.epoch) return this.lose();
+    if (!page || page.top.epoch !== this.top?.epoch) return this.markOutOfSync();
     const later = this.#linesOf(page).filter(({ message }) => message.offset > last.offset);
-    // Messages that have come since the page was made were passed over. They are applied again from here.
+    // Messages that arrived after the page was generated were skipped. Resetting `top` lets the
+    // replay of logged frames add them.
     this.top = page.top;
     this.wantsNewer = false;
     this.#set([...this.#lines.values(), ...later], this.hasOlder, !!page.newer);
     this.#trim();
   }
 
-  /** Returns the request for the page around a message. @param {MessageRef} message */
+  /**
+   * Builds the request for the page around a message.
+   * @param {MessageRef} message
+   */
   #around({ from, id }, limit = this.#pageSize) {
-    return { type: "history", stream: this.#stream, limit: Math.min(limit, PAGE_MAX), around: { from, id } };
+    return {
+      type: "history",
+      stream: this.#stream,
+      limit: Math.min(limit, PAGE_MAX),
+      around: { from, id },
+    };
   }
 
   /**
-   * Asks for the page before a message. Returns nothing, and has the view loaded again, if the page is of another epoch.
-   * @param {Line} line @param {Position} top
+   * Fetches the page before a message. If the page belongs to another epoch, schedules a reload and
+   * returns `undefined`.
+   * @param {Line} line
+   * @param {Position} top
    * @returns {Generator<Frame, History | undefined, History>}
    */
   *#before({ message }, top) {
-    const page = yield { type: "history", stream: this.#stream, limit: this.#pageSize, before: positionOf(message) };
+    const page = yield {
+      type: "history",
+      stream: this.#stream,
+      limit: this.#pageSize,
+      before: positionOf(message),
+    };
     if (page.recovered !== false && page.top.epoch === top.epoch) return page;
     this.invalidate();
   }
 
-  /** @param {History} page @returns {Line[]} */
+  /**
+   * @param {History} page
+   * @returns {Line[]}
+   */
   #linesOf({ messages, top }) {
-    return messages.map((message) => ({ message: shownTo(message, this.host.user()), asOf: top.offset }));
+    return messages.map((message) => ({
+      message: toSnapshot(message, this.host.user()),
+      asOf: top.offset,
+    }));
   }
 
-  /** @param {Line[]} lines @param {boolean} hasOlder */
+  /**
+   * @param {Line[]} lines
+   * @param {boolean} hasOlder
+   */
   #set(lines, hasOlder, hasNewer = this.hasNewer) {
     this.#lines = new Map(lines.map((line) => [keyOf(line.message), line]));
     this.hasOlder = hasOlder;
@@ -187,35 +248,48 @@ export class Timeline extends View {
   /** @param {Frame} frame */
   apply(frame) {
     const { type, epoch, offset } = frame;
-    if (isLoss(frame)) return this.lose();
+    if (isLoss(frame)) return this.markOutOfSync();
     if (!isEntry(frame)) return;
-    if (epoch !== this.top?.epoch) return this.lose();
-    if (type === "message") return this.#add(shownTo(frame, this.host.user()));
-    if (!isReached(this.top, frame)) this.top = positionOf(frame);
+    if (epoch !== this.top?.epoch) return this.markOutOfSync();
+    if (type === "message") return this.#add(toSnapshot(frame, this.host.user()));
+    if (!hasReached(this.top, frame)) this.top = positionOf(frame);
     const line = this.#lines.get(targetOf(frame));
     if (!line || offset <= line.asOf) return;
-    Object.assign(line, { message: changed(line.message, frame, this.host.user()), asOf: offset });
-    // A `changed` that names only the first users may stand for a reaction that the user has removed on another device.
-    if (frame.message && Object.values(line.message.reactions ?? {}).some(({ users }) => users.length > REACTED_MAX)) this.verify();
+    Object.assign(line, {
+      message: applyChange(line.message, frame, this.host.user()),
+      asOf: offset,
+    });
+    // A `changed` lists only the first users of each reaction, so it may hide that the user removed
+    // their reaction on another device.
+    if (
+      frame.message &&
+      Object.values(line.message.reactions ?? {}).some(
+        ({ users }) => users.length > REACTION_USERS_MAX,
+      )
+    ) {
+      this.verify();
+    }
     this.version += 1;
   }
 
   /** @param {SentMessage} message */
   #add(message) {
-    if (isReached(this.top, message)) return;
+    if (hasReached(this.top, message)) return;
     this.top = positionOf(message);
     if (this.hasNewer) return;
     this.#lines.delete(keyOf(message));
     this.#lines.set(keyOf(message), { message, asOf: message.offset });
     this.version += 1;
-    // A page of older messages that is on its way has to fit to the first line.
+    // Do not trim during a load, because a page of older messages must line up with the first
+    // message.
     if (!this.isLoading) this.#trim();
   }
 
   #trim() {
     for (const key of this.#lines.keys()) {
       if (this.#lines.size <= this.#messagesMax) break;
-      this.hasOlder = this.#lines.delete(key);
+      this.#lines.delete(key);
+      this.hasOlder = true;
     }
   }
 }

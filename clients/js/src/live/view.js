@@ -1,56 +1,75 @@
-// What the live lists have in common: they are loaded by requests, and then follow the frames of the connection.
+// The base class of the live lists. A *view* loads its content with requests, then keeps it up to
+// date by applying the connection's frames.
 //
-// A reply and the live frames race. So a view logs the frames that come while it loads, and applies them again to what
-// it has loaded. Positions say which of them the reply has already. Where a view cannot know what a frame means, it does
-// not guess: it loads again.
+// Replies race with live frames, so a view logs the frames that arrive during a load and replays
+// them on top of the result. Positions identify the frames that the reply already reflects. When a
+// view cannot determine a frame's effect, it reloads rather than guessing.
 
 import { createBackoff } from "../backoff.js";
 
 /** @typedef {import("../errors.js").RingpostError} RingpostError */
 /** @typedef {{type: string, [field: string]: any}} Frame */
 /**
- * A series of requests: it yields each, and gets its reply. If a page around a message is refused for good, it gets
- * nothing: the refusal may be about that message alone, so the view does not fail.
+ * A sequence of requests, written as a generator that yields each request and is resumed with its
+ * reply. If an `around` request is permanently rejected, the job is resumed with `undefined`
+ * instead of failing the view, because the error may concern only that message.
  * @typedef {Generator<Frame, void, any>} Job
  */
 /**
- * What the views need of their surroundings.
- * - `now`, `date`: the monotonic clock, and the wall clock
- * - `user`: returns the user; before the first connection, the expected one or an empty string
- * - `request`: sends a request, and calls `done` later with its error or its reply
+ * The views' interface to the outside world.
+ * - `now`: the monotonic clock
+ * - `date`: the wall clock
+ * - `user`: returns the user ID. Before the first connection, returns the expected user or an empty
+ *   string
+ * - `request`: sends a request, and asynchronously calls `done` with the error or reply
  * @typedef {{
- *   now: () => number, date: () => number, random: () => number, user: () => string,
+ *   now: () => number,
+ *   date: () => number,
+ *   random: () => number,
+ *   user: () => string,
  *   storage?: import("../../storage.d.ts").Storage,
- *   request: (request: Frame, done: (error: RingpostError | undefined, reply?: any) => void) => void,
+ *   request: (request: Frame, done: (error: RingpostError | undefined, reply?: any) => void) =>
+ *   void,
  * }} Host
  */
 
-/** Minimum time between two loads of a view on one connection, so that frames cannot cause a flood of requests. */
+/**
+ * Minimum interval between a view's loads on one connection, so that frames cannot trigger a flood
+ * of requests.
+ */
 const PACE_MS = 200;
 const RETRY_MAX_MS = 5_000;
-/** Maximum number of logged frames. With one more the load is abandoned and repeated. */
+/**
+ * Maximum number of frames logged during a load. On overflow, the load is abandoned and retried.
+ */
 const LOG_MAX = 10_000;
 
 /**
- * Unread counts also change without an event, when a backend removes messages. So what was counted here is
- * compared with the node's count within this time.
+ * Locally computed unread counts are checked against the node within this time, because they change
+ * without an event when a backend removes messages.
  */
 export const VERIFY_MS = 60_000;
 
 export class View {
-  /** Why the last load has failed. @type {RingpostError | undefined} */
+  /**
+   * The error from the last load, if it failed.
+   * @type {RingpostError | undefined}
+   */
   error;
-  /** The view has everything that the connection has brought, so it can apply the next frame. */
+  /** The view is in sync with the connection, and can apply the next frame. */
   isLive = false;
-  /** The view has content to show, from the node or from the storage. */
+  /** The view has content to show, either from the node or from storage. */
   isLoaded = false;
-  /** Counts the changes that a snapshot would show. */
+  /** Incremented on every change that affects a snapshot. */
   version = 0;
-  /** @type {{job: Job, log: Frame[], isWhole: boolean} | undefined} */
+  /** @type {{job: Job, log: Frame[], isFullLoad: boolean} | undefined} */
   #running;
   #dueAt = Infinity;
   #notBefore = 0;
-  /** Drawn once for each load: the earliest of many draws would be nearly the same for all clients. */
+  /**
+   * The jittered verification delay. It is drawn once per load, because the minimum of many draws
+   * would be nearly the same for all clients.
+   */
   verifyMs = VERIFY_MS;
   #retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
 
@@ -59,94 +78,124 @@ export class View {
     this.host = host;
   }
 
-  /** Loads the whole view, and replaces its content after the last reply. @returns {Job} */
+  /**
+   * Loads the entire view. Must not replace the content until the last reply has arrived.
+   * @returns {Job}
+   */
   *load() {}
 
-  /** Returns a job that adds to the view, if one is wanted. @returns {Job | undefined} */
+  /**
+   * Returns a job that extends the view incrementally, if one is needed.
+   * @returns {Job | undefined}
+   */
   extension() {
     return undefined;
   }
 
-  /** Returns from when `extension` has a job. */
+  /** Returns when `extension` will next have a job. */
   extensionAt() {
     return this.extension() ? 0 : Infinity;
   }
 
-  /** Applies a frame. It must be harmless if the content has the frame already. @param {Frame} _frame */
+  /**
+   * Applies a frame. Must be harmless if the content already reflects that frame.
+   * @param {Frame} _frame
+   */
   apply(_frame) {}
 
   get isLoading() {
     return !!this.#running;
   }
 
-  /** @param {boolean} hasEnded no connection will follow @returns {import("../../live.d.ts").Status} */
+  /**
+   * @param {boolean} hasEnded whether the client has closed
+   * @returns {import("../../live.d.ts").Status}
+   */
   status(hasEnded) {
-    return this.isLive ? "live" : hasEnded || this.error?.retry === false ? "failed" : this.isLoaded ? "stale" : "loading";
+    if (this.isLive) return "live";
+    if (hasEnded || this.error?.retry === false) return "failed";
+    return this.isLoaded ? "stale" : "loading";
   }
 
-  /** Has the view loaded again. @param {number} [withinMs] */
+  /**
+   * Schedules a reload.
+   * @param {number} [withinMs]
+   */
   invalidate(withinMs = 0) {
     this.#dueAt = Math.min(this.#dueAt, this.host.now() + withinMs);
   }
 
-  /** Has the view compared with the node later. All members get a message at once, so each waits for a random time. */
+  /**
+   * Schedules a later reload to check the view against the node. The delay is jittered, because all
+   * members receive a message at the same time.
+   */
   verify() {
     this.invalidate(this.verifyMs);
   }
 
-  /** Stops applying frames until the view is loaded again, because some are missing. */
-  lose() {
-    this.version += +this.isLive;
+  /** Called when frames were lost. Stops applying frames and schedules a reload. */
+  markOutOfSync() {
+    if (this.isLive) this.version += 1;
     this.isLive = false;
     this.invalidate();
   }
 
-  /** Ends all work until `start`. Replies that are still to come are ignored. */
+  /** Stops all work until `start` is called. Outstanding replies are ignored. */
   stop() {
-    this.lose();
+    this.markOutOfSync();
     this.#running = undefined;
     this.#dueAt = Infinity;
   }
 
-  /** Loads the view at once. */
+  /** Restarts the view with an immediate load. */
   start() {
     this.stop();
     this.#retry.reset();
     this.#dueAt = this.#notBefore = 0;
   }
 
-  /** Handles a frame of the connection. @param {Frame} frame */
-  hear(frame) {
+  /**
+   * Handles a frame from the connection.
+   * @param {Frame} frame
+   */
+  onFrame(frame) {
     if ((this.#running?.log.push(frame) ?? 0) > LOG_MAX) {
       this.#running = undefined;
-      this.lose();
+      this.markOutOfSync();
     }
     if (this.isLive) this.apply(frame);
   }
 
-  /** Returns when `tick` has to be called next. */
+  /** Returns when `tick` must next be called. */
   deadline() {
     const extensionAt = this.isLive ? this.extensionAt() : Infinity;
     return this.#running ? Infinity : Math.max(Math.min(this.#dueAt, extensionAt), this.#notBefore);
   }
 
-  /** Begins the job that is due. */
+  /** Starts the next job if one is due. */
   tick() {
     const now = this.host.now();
     if (this.deadline() > now) return;
-    const isWhole = this.#dueAt <= now;
+    const isFullLoad = this.#dueAt <= now;
     this.#notBefore = now + PACE_MS;
     this.verifyMs = (VERIFY_MS * (1 + this.host.random())) / 2;
-    this.#running = { job: isWhole ? this.load() : /** @type {Job} */ (this.extension()), log: [], isWhole };
+    this.#running = {
+      job: isFullLoad ? this.load() : /** @type {Job} */ (this.extension()),
+      log: [],
+      isFullLoad,
+    };
     this.#step();
   }
 
-  /** Gives the running job a reply, and sends its next request. @param {any} [reply] */
+  /**
+   * Resumes the running job with a reply, and sends its next request.
+   * @param {any} [reply]
+   */
   #step(reply) {
     const running = this.#running;
     if (!running) return;
-    // The load covers all reasons from before its start. The log has the later ones.
-    if (running.isWhole) this.#dueAt = Infinity;
+    // A full load satisfies all earlier invalidations. Replaying the log reproduces any later ones.
+    if (running.isFullLoad) this.#dueAt = Infinity;
     const { done, value } = running.job.next(reply);
     if (!done) {
       return this.host.request(value, (error, reply) => {
@@ -156,10 +205,10 @@ export class View {
       });
     }
     this.#running = this.error = undefined;
-    this.isLive ||= running.isWhole;
+    this.isLive ||= running.isFullLoad;
     this.isLoaded = true;
     this.version += 1;
-    // A job that asks for its own repetition has not had all that it wants.
+    // A job that invalidated its own view did not fully succeed, so back off before the next one.
     if (this.#dueAt <= this.host.now()) this.#backOff();
     else this.#retry.reset();
     for (const frame of running.log) if (this.isLive) this.apply(frame);
@@ -167,14 +216,14 @@ export class View {
 
   /** @param {RingpostError} error */
   #fail(error) {
-    const isWhole = this.#running?.isWhole;
+    const isFullLoad = this.#running?.isFullLoad;
     this.#running = undefined;
     this.error = error;
     this.version += 1;
     this.#backOff();
-    // A failed extension is still wanted, so it is retried without a load.
+    // A failed extension is still pending, so it is retried without a full load.
     if (!error.retry) this.stop();
-    else if (isWhole) this.invalidate();
+    else if (isFullLoad) this.invalidate();
   }
 
   #backOff() {
@@ -183,15 +232,22 @@ export class View {
 }
 
 /**
- * Returns a function that makes a value again only when its inputs have changed.
- * @template T @param {() => unknown[]} inputs @param {() => T} make
+ * Memoizes `compute`, calling it again only when one of the values returned by `inputs` changes.
+ * @template T
+ * @param {() => unknown[]} inputs
+ * @param {() => T} compute
  */
-export function cached(inputs, make) {
+export function cached(inputs, compute) {
   /** @type {{inputs: unknown[], value: T} | undefined} */
   let last;
   return () => {
-    const now = inputs();
-    if (last?.inputs.length !== now.length || last.inputs.some((input, index) => input !== now[index])) last = { inputs: now, value: make() };
+    const current = inputs();
+    if (
+      last?.inputs.length !== current.length ||
+      last.inputs.some((input, index) => input !== current[index])
+    ) {
+      last = { inputs: current, value: compute() };
+    }
     return last.value;
   };
 }

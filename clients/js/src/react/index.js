@@ -1,31 +1,39 @@
-// The live lists as React hooks. docs/guides/react.md describes them.
+// Entry point of `ringpost/react`: React hooks for live lists. See docs/guides/react.md.
 
 "use client";
 
 import { createElement, useEffect, useMemo, useReducer, useRef } from "react";
 
 import { moveOutbox } from "../live/memory.js";
-import { SessionContext, useLatest, useMarkRead, useOpenRoom, useRoom, useSession, useStore } from "./hooks.js";
+import {
+  SessionContext,
+  useLatest,
+  useMarkRead,
+  useOpenRoom,
+  useRoom,
+  useSession,
+  useStore,
+} from "./hooks.js";
 import { createSession } from "./session.js";
 
 /** @import * as Api from "../../react.d.ts" */
 
 /** @type {typeof Api.RingpostProvider} */
 export function RingpostProvider(props) {
-  // With the key, the former user's client also never sees the next user's token function.
-  return createElement(ProviderOfUser, { ...props, key: props.user });
+  // Keying by user also ensures that the old client never calls the new user's token function.
+  return createElement(UserProvider, { ...props, key: props.user });
 }
 
 /** @param {Api.RingpostProviderProps} props */
-function ProviderOfUser({ children, ...options }) {
+function UserProvider({ children, ...options }) {
   const latest = useLatest(options);
   const { url, user, token, tokenless } = options;
   const [generation, replaceClient] = useReducer((count) => count + 1, 0);
-  // Without `user`, a new token may belong to somebody else.
+  // Without `user`, a new token may belong to a different user, so it requires a new client.
   const login = user || typeof token === "function" ? [typeof token, !token] : token;
   const identity = JSON.stringify([url, login, tokenless, generation]);
   const session = useMemo(() => createSession(() => settingsOf(latest), user), [identity]);
-  // The client stays while no hook is mounted, as between two routes.
+  // Keep the client alive while no hook is mounted, such as during a route change.
   useEffect(() => session.state.subscribe(() => {}), [session]);
   const outboxUrl = useRef(url);
   useEffect(() => {
@@ -38,11 +46,15 @@ function ProviderOfUser({ children, ...options }) {
   return createElement(SessionContext.Provider, { value: session }, children);
 }
 
-/** @param {{current: Api.RingpostProviderProps}} latest @returns {Api.RingpostProviderProps} */
+/**
+ * @param {{current: Api.RingpostProviderProps}} latest
+ * @returns {Api.RingpostProviderProps}
+ */
 function settingsOf(latest) {
   const { user, token, tokenless } = latest.current;
   /** @type {typeof token} */
-  const latestToken = (why) => (typeof latest.current.token === "function" ? latest.current.token(why) : "");
+  const latestToken = (context) =>
+    typeof latest.current.token === "function" ? latest.current.token(context) : "";
   return {
     catchUp: false,
     ...latest.current,

@@ -1,7 +1,7 @@
-// A client and its chats as stores that do nothing until they have a subscriber.
+// Wraps a client and its chats in lazy stores that do nothing until they have a subscriber.
 //
-// React may render a component and never mount it: on a server, under Suspense, in StrictMode. So a render may create
-// these stores, and only an effect opens them.
+// React may render a component without ever mounting it (on the server, under Suspense, or in
+// StrictMode). Creating these stores during render is safe, because only an effect opens them.
 
 import { connect } from "../index.js";
 import { conversations } from "../live/index.js";
@@ -28,15 +28,21 @@ const LOADING_CHAT = {
   typing: [],
 };
 
-/** Something that is open while it has a holder. @template T */
-class Shared {
+/**
+ * A reference-counted resource that is opened on first use and closed after the last release.
+ * @template T
+ */
+class RefCounted {
   /** @type {T | undefined} */
   value;
-  #holders = 0;
+  #refCount = 0;
   #open;
   #close;
 
-  /** @param {() => T} open @param {(value: T) => void} close */
+  /**
+   * @param {() => T} open
+   * @param {(value: T) => void} close
+   */
   constructor(open, close) {
     this.#open = open;
     this.#close = close;
@@ -44,21 +50,28 @@ class Shared {
 
   hold() {
     this.value ??= this.#open();
-    this.#holders += 1;
+    this.#refCount += 1;
     return this.value;
   }
 
   release() {
-    // StrictMode ends each effect and runs it again at once. That should not cost a second connection.
+    // Defer the release, because StrictMode immediately reruns each effect after cleaning it up.
+    // Closing synchronously would cost a second connection.
     queueMicrotask(() => {
-      this.#holders -= 1;
-      if (this.#holders || !this.value) return;
+      this.#refCount -= 1;
+      if (this.#refCount || !this.value) return;
       this.#close(this.value);
       this.value = undefined;
     });
   }
 
-  /** Returns a store whose subscribers are holders. @template S @param {(value: T) => Store<S>} pick @param {S} idle */
+  /**
+   * Returns a store that keeps the resource open while it has subscribers, and yields `idle` while
+   * the resource is closed.
+   * @template S
+   * @param {(value: T) => Store<S>} pick
+   * @param {S} idle
+   */
   store(pick, idle) {
     return {
       idle: () => idle,
@@ -74,25 +87,32 @@ class Shared {
   }
 }
 
-/** Returns a store that changes with the client's state. @param {Client} client @returns {Store<{client?: Client}>} */
+/**
+ * Returns a store that updates whenever the client's state changes.
+ * @param {Client} client
+ * @returns {Store<{client?: Client}>}
+ */
 function stateOf(client) {
   let snapshot = { client };
   client.on("state", () => (snapshot = { client }));
-  return { snapshot: () => snapshot, subscribe: (listener) => client.on("state", () => listener(snapshot)) };
+  return {
+    snapshot: () => snapshot,
+    subscribe: (listener) => client.on("state", () => listener(snapshot)),
+  };
 }
 
 /**
  * @param {() => Options & {storage?: () => Storage}} settings
- * @param {string} [user] who the page says is logged in
+ * @param {string} [user] the user that the app expects to be logged in
  */
 export function createSession(settings, user) {
   /**
-   * Made once. A late call of a chat's function opens the session again, and a new storage would
-   * recreate the database that a logout has deleted.
+   * Created only once. A late call to a chat action reopens the session, and a new storage would
+   * recreate the database that a logout just deleted.
    * @type {Storage | undefined}
    */
   let storage;
-  const shared = new Shared(
+  const shared = new RefCounted(
     () => {
       const { storage: createStorage, ...options } = settings();
       const client = connect(options);
@@ -112,10 +132,10 @@ export function createSession(settings, user) {
     list: shared.store(({ list }) => list, LOADING_LIST),
 
     /**
-     * Gives the client a new token. Returns a function that cancels the callback.
+     * Passes a new token to the client. Returns a function that cancels the callback.
      * @param {string} token
-     * @param {() => void} onUnusable called if the client has ended or is another user's, or if its
-     *   node rejects the token
+     * @param {() => void} onUnusable called if the client has closed, belongs to another user, or
+     *   its node rejects the token
      */
     renew(token, onUnusable) {
       const open = shared.value;
@@ -131,22 +151,32 @@ export function createSession(settings, user) {
   };
 }
 
-/** @param {Session} session @param {string} name @param {ChatOptions} options */
+/**
+ * @param {Session} session
+ * @param {string} name
+ * @param {ChatOptions} options
+ */
 export function createRoom(session, name, options) {
-  const shared = new Shared(
+  const shared = new RefCounted(
     () => session.shared.hold().list.open(name, options),
     (chat) => {
       chat.close();
       session.shared.release();
     },
   );
-  /** @template {keyof Chat} Name @param {Name} method @returns {Chat[Name]} */
-  const action = (method) => (/** @type {any[]} */ ...args) => {
-    // A child's effect runs before its parent has subscribed, so the chat may not be open yet.
-    const chat = shared.hold();
-    shared.release();
-    return Reflect.apply(chat[method], chat, args);
-  };
+  /**
+   * @template {keyof Chat} Name
+   * @param {Name} method
+   * @returns {Chat[Name]}
+   */
+  const action =
+    (method) =>
+    (/** @type {any[]} */ ...args) => {
+      // A child's effect runs before its parent has subscribed, so the chat may not be open yet.
+      const chat = shared.hold();
+      shared.release();
+      return Reflect.apply(chat[method], chat, args);
+    };
   return {
     name,
     client: () => session.shared.value?.client,
