@@ -3,14 +3,11 @@
 //! `cargo bench --profile checked --bench archive` needs PostgreSQL's programs and 6 GB of disk, and starts a server of its
 //! own. With `--test` all sizes are small.
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::postgres::{Psql, wait_archived, with_archive};
+use ringpost_testkit::{Client, Cluster, Node};
 use serde_json::{Value, json};
-use support::postgres::{Psql, wait_archived, with_archive};
-use support::{Client, Cluster, Node};
 
 const ROOMS: u32 = 1000;
 /// Messages a second.

@@ -8,9 +8,6 @@
 //! Fails above 6 KiB for each client, or 20 KiB with TLS. With `--test` a few hundred clients connect, and no limit
 //! is checked.
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::error::Error;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -93,7 +90,7 @@ impl Drop for Node {
 impl Node {
     fn start(certificate: Option<&Certificate>) -> Result<Self, Box<dyn Error>> {
         let free = "127.0.0.1:0";
-        let mut command = Command::new(support::node::program());
+        let mut command = Command::new(ringpost_testkit::node::program());
         command
             .args(["serve", "--id", "n1", "--insecure-users", "--listen", free])
             .args(["--peer-listen", free, "--admin-listen", free])

@@ -10,14 +10,11 @@
 //! more than 6 s, if new copies take more than a minute, or if the nodes take
 //! more than 30 s to come back from their disks. With `--test` there are 5,000 inboxes, and no limit is checked.
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::{Cluster, Node, Signal, http, within};
 use serde_json::{Value, json};
-use support::{Cluster, Node, Signal, http, within};
 
 const INBOXES: usize = 1_000_000;
 const IN_TEST: usize = 5_000;
@@ -69,7 +66,8 @@ fn back_up(cluster: &Cluster, is_test: bool) {
     let (url, path) = (format!("http://{}", node.admin), file.to_string_lossy());
     let (start, mut receipts) = (Instant::now(), Vec::new());
     thread::scope(|scope| {
-        let backup = scope.spawn(|| support::node::run(&["backup", "--node", &url, "--to", &path]));
+        let backup =
+            scope.spawn(|| ringpost_testkit::node::run(&["backup", "--node", &url, "--to", &path]));
         while receipts.is_empty() || !backup.is_finished() {
             let (sent, user) = (Instant::now(), format!("u{}", receipts.len()));
             assert!(

@@ -3,14 +3,11 @@
 //! `cargo bench --profile checked --bench outbox` needs PostgreSQL's programs, and starts a server of its own. With `--test`
 //! all sizes are small.
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::time::Instant;
 
+use ringpost_testkit::Client;
+use ringpost_testkit::postgres::with_outbox;
 use serde_json::{Value, json};
-use support::Client;
-use support::postgres::with_outbox;
 
 fn message(to: &Value, id: &str) -> Value {
     json!({"from": "shop", "to": to, "id": id, "body": "x".repeat(100)})

@@ -5,9 +5,9 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, Node, PATIENCE};
 use crate::{Scale, backend, cpu_time_of, sleep_until};
 
 const WORDS_A_SECOND: u32 = 50;

@@ -2,9 +2,9 @@
 //!
 //! The same sessions read both rooms, in turns, so that the speed of the machine affects both alike.
 
+use ringpost_testkit::{Client, Cluster, PATIENCE};
 use serde_json::json;
 
-use crate::support::{Client, Cluster, PATIENCE};
 use crate::{Scale, backend, cpu_time_of, median};
 
 const RATIO_MAX: f64 = 1.25;

@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, Node, PATIENCE};
 use crate::{RARE_PINGS, SAME_COST_MAX, Scale, backend, cpu_time_of, median, sleep_until};
 
 const APPENDS_A_SECOND: u32 = 25;

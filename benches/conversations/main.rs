@@ -8,9 +8,6 @@
 //! Each part checks what it gets, and prints its figure with the target. The run fails at its end if a target was missed.
 //! With `--test` all sizes are small, and no target counts.
 
-#[path = "../../tests/support/mod.rs"]
-mod support;
-
 mod answers;
 mod large_room;
 mod long_answers;
@@ -23,7 +20,7 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use support::{Cluster, Node, backend};
+use ringpost_testkit::{Cluster, Node, backend};
 
 /// Measures something and prints it. Returns true if the target is met.
 type Part = fn(Scale) -> bool;

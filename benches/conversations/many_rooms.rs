@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, Node, PATIENCE};
 use crate::{Scale, backend, median};
 
 const LIST_MAX: Duration = Duration::from_millis(10);

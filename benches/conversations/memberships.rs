@@ -4,7 +4,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, Node, Signal, wait_until};
+use ringpost_testkit::{Cluster, Node, Signal, wait_until};
+
 use crate::{Scale, backend};
 
 const MEMBERS_OF_A_ROOM: usize = 100;

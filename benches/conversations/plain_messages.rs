@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use crate::support::node::program;
-use crate::support::{Client, Cluster, Node, PATIENCE};
+use ringpost_testkit::node::program;
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE};
+
 use crate::{SAME_COST_MAX, Scale, backend, cpu_time_of, median};
 
 const MORE_BYTES_MAX: usize = 16;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::{Client, Cluster, PATIENCE};
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, PATIENCE};
 use crate::{RARE_PINGS, Scale, backend, cpu_time_of, sleep_until};
 
 const NAMES: [&str; 4] = ["👍", "🎉", "❤️", "😀"];

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use ringpost_testkit::{Cluster, Node, backend, http, process, wait_until};
 use serde_json::Value;
 
 use crate::cpu_limit::CpuLimit;
 use crate::metrics::Metrics;
 use crate::report::Report;
 use crate::senders::{Sender, Senders};
-use crate::support::{Cluster, Node, backend, http, process, wait_until};
 use crate::{MIB, PATIENCE, Settings};
 
 /// The nodes that run at the start, and all that there are.

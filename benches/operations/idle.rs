@@ -3,10 +3,11 @@
 use std::thread;
 use std::time::Instant;
 
+use ringpost_testkit::Node;
+
 use crate::Settings;
 use crate::deployment::Deployment;
 use crate::report::Report;
-use crate::support::Node;
 
 const PERCENT_MAX: f64 = 0.5;
 

@@ -28,9 +28,6 @@
 // The counts are far too small to lose precision.
 #![allow(clippy::cast_precision_loss)]
 
-#[path = "../../tests/support/mod.rs"]
-mod support;
-
 mod cpu_limit;
 mod deployment;
 mod idle;

@@ -8,13 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost::client::{Client, Conversations, Event, Options};
+use ringpost_testkit::{Node, Signal, backend, within};
 use tokio::task::JoinSet;
 
 use crate::Settings;
 use crate::deployment::{Deployment, poll, send_until_accepted};
 use crate::report::Report;
 use crate::senders::{one_thread, options_of};
-use crate::support::{Node, Signal, backend, within};
 use crate::timeline::Timeline;
 
 const ROOMS_OF_A_MEMBER: usize = 50;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::support::{Node, http};
+use ringpost_testkit::{Node, http};
 
 pub struct Metrics(String);
 

@@ -3,12 +3,13 @@
 use std::thread;
 use std::time::Instant;
 
+use ringpost_testkit::Signal;
+
 use crate::deployment::{COPIES, Deployment, NODES, is_ready, poll, wait_for_copies};
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::report::Report;
 use crate::senders::{MESSAGE_BYTES, Senders};
-use crate::support::Signal;
 use crate::timeline::Timeline;
 use crate::{MIB, PATIENCE, Settings};
 

@@ -4,12 +4,13 @@ use std::ops::Range;
 use std::thread;
 use std::time::Instant;
 
+use ringpost_testkit::node;
+
 use crate::deployment::{COPIES, Deployment, NODES, NODES_MAX, poll, wait_for_copies};
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::report::Report;
 use crate::senders::{MESSAGE_BYTES, Senders};
-use crate::support::node;
 use crate::timeline::Timeline;
 use crate::{MIB, PATIENCE, Settings};
 

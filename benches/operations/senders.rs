@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringpost::client::{Client, Options, Recipient, SendOptions};
+use ringpost_testkit::within;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
@@ -12,7 +13,6 @@ use tokio::time::{self, MissedTickBehavior};
 
 use crate::PATIENCE;
 use crate::ledger::Ledger;
-use crate::support::within;
 
 const BODY_BYTES: usize = 300;
 /// What a copy of a message cannot do without: its body, a random id, and the names of its sender and its room.

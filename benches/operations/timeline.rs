@@ -8,10 +8,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::Cluster;
+use ringpost_testkit::plot::{self, Series};
+
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
-use crate::support::Cluster;
-use crate::support::plot::{self, Series};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -13,8 +13,6 @@
 
 mod attacks;
 mod socket;
-#[path = "../../tests/support/mod.rs"]
-mod support;
 
 use std::error::Error;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -67,7 +65,7 @@ struct Node {
 impl Node {
     fn start() -> Result<Self, Failed> {
         let free = "127.0.0.1:0";
-        let mut process = Command::new(support::node::program())
+        let mut process = Command::new(ringpost_testkit::node::program())
             .args(["serve", "--id", "n1", "--insecure-users", "--listen", free])
             .args(["--peer-listen", free, "--admin-listen", free])
             // Only the measured clients are exempt from the limits for each address.

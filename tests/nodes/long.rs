@@ -1,39 +1,53 @@
-//! Tests with real processes: the areas that take too long for `cargo test`, or need other programs.
+//! Tests against real node processes that are too slow for `cargo test`, or need other software.
 //!
-//! `.ci/run tools long` runs all of them, and `cargo test --test nodes_long rooms::` one folder.
+//! `.ci/run tools long` runs all of them, and `cargo test --test nodes_long chat::rooms::` one area.
 
-mod backup;
-mod broken_links;
-mod centrifugo;
-mod cli;
-mod clients;
-mod conversations;
-mod copies;
-mod demo;
-mod deploy;
-mod disk;
+mod chat {
+    pub mod conversations;
+    pub mod inbox;
+    pub mod removals;
+    pub mod rooms;
+}
+mod cli {
+    pub mod commands;
+    pub mod demo;
+    pub mod deploy;
+    pub mod terminal;
+}
+mod client {
+    pub mod python_clients;
+    pub mod rust_client;
+}
+mod cluster {
+    pub mod broken_links;
+    pub mod lifecycle;
+    pub mod peer_trust;
+    pub mod unstable;
+    pub mod zones;
+}
+mod messaging {
+    pub mod limits;
+    pub mod presence;
+    pub mod tokens;
+    pub mod webhooks;
+}
+mod protocol {
+    pub mod centrifugo;
+    pub mod generated;
+}
+mod replication {
+    pub mod backup;
+    pub mod disk;
+    pub mod formats;
+    pub mod replicas;
+}
+mod server {
+    pub mod handlers;
+    pub mod leaks;
+    pub mod log_spans;
+    pub mod metrics;
+    #[cfg(feature = "postgres")]
+    pub mod postgres;
+    pub mod tls;
+}
 mod docs;
-mod formats;
-mod generated;
-mod handlers;
-mod inbox;
-mod leaks;
-mod lifecycle;
-mod limits;
-mod log_spans;
-mod metrics;
-mod peer_trust;
-#[cfg(feature = "postgres")]
-mod postgres;
-mod presence;
-mod removals;
-mod rooms;
-mod rust_client;
-#[path = "../support/mod.rs"]
-mod support;
-mod terminal;
-mod tls;
-mod tokens;
-mod unstable;
-mod webhooks;
-mod zones;

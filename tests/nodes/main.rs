@@ -1,15 +1,21 @@
-//! Tests with real processes: the areas that `cargo test` runs. `long.rs` has the others.
+//! Tests against real node processes that run as part of `cargo test`. `long.rs` has the slow ones.
 //!
-//! Many folders are one program, because this builds faster than a program for each folder.
-//! `cargo test --test nodes api::` runs one folder.
+//! The folders mirror `src/`. They share one test binary because that builds faster than one each.
+//! To run a single area: `cargo test --test nodes protocol::api::`.
 
-mod api;
-mod compression;
-mod dashboard;
-mod handshake;
-mod inspecting;
-mod map;
-mod messages;
-#[path = "../support/mod.rs"]
-mod support;
-mod ws_conformance;
+mod cluster {
+    pub mod map;
+}
+mod messaging {
+    pub mod messages;
+}
+mod protocol {
+    pub mod api;
+    pub mod compression;
+    pub mod handshake;
+    pub mod ws_conformance;
+}
+mod server {
+    pub mod dashboard;
+    pub mod inspecting;
+}

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
-use crate::support::cluster::log_directory;
+use ringpost_testkit::cluster::log_directory;
 
 /// Returns the path of Chromium if it is installed.
 pub fn chromium() -> Option<PathBuf> {

@@ -4,12 +4,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use ringpost_testkit::http;
+use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, View};
+
 use super::markdown::{Block, read};
 use super::matching::shows;
 use super::sandbox::{Running, Sandbox};
-use crate::support::http;
-use crate::support::wait::{PATIENCE, wait_until};
-use crate::support::{Cluster, View};
 
 /// Maximum time of a command. The command may start a compiler.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
@@ -126,7 +127,7 @@ fn only_looks(command: &str) -> bool {
 }
 
 fn expect(running: &mut Running, at: &str, mut condition: impl FnMut(&mut Running) -> bool) {
-    let over = crate::support::wait::within(COMMAND_TIMEOUT, || condition(running));
+    let over = ringpost_testkit::wait::within(COMMAND_TIMEOUT, || condition(running));
     assert!(over.is_some(), "{at}:\n{}", running.output());
 }
 

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use ringpost_testkit::node::built_binary;
+
 use super::markdown::documents;
-use crate::support::node::BINARY;
 
 #[test]
 fn every_toml_file_is_a_valid_configuration() {
@@ -22,7 +23,7 @@ fn every_toml_file_is_a_valid_configuration() {
             let path = Path::new(env!("CARGO_TARGET_TMPDIR"))
                 .join(format!("docs-{}-{name}", std::process::id()));
             fs::write(&path, &block.text).expect("a writable file");
-            let mut command = Command::new(BINARY);
+            let mut command = Command::new(built_binary());
             command.args(["serve", "--check"]);
             if block.text.contains("[[room]]") {
                 let backend = "--access-url http://127.0.0.1:9/ --webhook-secret-file";

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
+use ringpost_testkit::wait::{PATIENCE, wait_until, within};
+use ringpost_testkit::{http, skipped};
 use serde_json::{Value, json};
 
 use super::browser::{Page, chromium};
 use super::markdown::{read, root};
 use super::sandbox::{Running, Sandbox};
 use super::snippets::signed;
-use crate::support::wait::{PATIENCE, wait_until, within};
-use crate::support::{http, skipped};
 
 /// A client library, and the program that uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

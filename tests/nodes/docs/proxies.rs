@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use ringpost_server::client_paths;
+use ringpost_testkit::cluster::free_addresses;
+use ringpost_testkit::wait::{PATIENCE, promised, wait_until, within};
+use ringpost_testkit::{Cluster, Signal, skipped};
 use serde_json::json;
 
 use super::many_clients::{Kind, ManyClients};
 use super::markdown::{read, root};
 use super::sandbox::Sandbox;
 use super::snippets::{signed, taking_tokens};
-use crate::support::cluster::free_addresses;
-use crate::support::wait::{PATIENCE, promised, wait_until, within};
-use crate::support::{Cluster, Signal, skipped};
 
 /// Returns the maximum time that a client may be disconnected. A slow machine gets at most twice the time, because the
 /// tests must notice a proxy that avoids restarted nodes.

@@ -3,12 +3,13 @@
 
 use std::process::Command;
 
+use ringpost_testkit::node::built_binary;
+use ringpost_testkit::postgres::Postgres;
+use ringpost_testkit::python::python_with;
+use ringpost_testkit::{Cluster, skipped};
+
 use super::markdown::root;
 use super::sandbox::node_modules;
-use crate::support::node::BINARY;
-use crate::support::postgres::Postgres;
-use crate::support::python::python_with;
-use crate::support::{Cluster, skipped};
 
 #[test]
 fn files_search_threads_and_push_work_as_the_recipes_say() {
@@ -29,7 +30,7 @@ fn files_search_threads_and_push_work_as_the_recipes_say() {
     database.start();
     let mut script = Command::new(python);
     script.arg(root().join("tests/nodes/docs/check_recipes.py"));
-    script.arg(BINARY).arg(cluster.ip.to_string());
+    script.arg(built_binary()).arg(cluster.ip.to_string());
     script.env("DATABASE_URL", database.url());
     script.env("RINGPOST_WS", modules.join("ws"));
     let output = script.output().expect("the interpreter starts");

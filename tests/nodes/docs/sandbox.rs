@@ -6,9 +6,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use crate::support::Cluster;
-use crate::support::node::BINARY;
-use crate::support::{insisting, skipped};
+use ringpost_testkit::Cluster;
+use ringpost_testkit::node::built_binary;
+use ringpost_testkit::{insisting, skipped};
 
 /// The directory of a document, with the processes that run in it.
 pub struct Sandbox {
@@ -43,7 +43,7 @@ impl Sandbox {
         let link = |target: &Path, name: &str| {
             symlink(target, directory.join(name)).expect("a new link");
         };
-        link(Path::new(BINARY), "bin/ringpost");
+        link(Path::new(built_binary()), "bin/ringpost");
         if let Some(python) = python() {
             // With a symbolic link, the interpreter would not find its virtual environment.
             let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", python.display());

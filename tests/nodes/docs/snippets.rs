@@ -4,17 +4,17 @@
 use std::fs;
 use std::time::Duration;
 
+use ringpost_testkit::client::Client;
+use ringpost_testkit::issuer;
+use ringpost_testkit::wait::{PATIENCE, wait_until, within};
+use ringpost_testkit::{Cluster, Signal};
+use ringpost_testkit::{http, skipped};
 use serde_json::{Value, json};
 
 use super::browser;
 use super::markdown::{read, root};
 use super::sandbox::Sandbox;
 use super::stub_server::{self, UNAUTHORIZED};
-use crate::support::client::Client;
-use crate::support::wait::{PATIENCE, wait_until, within};
-use crate::support::{Cluster, Signal};
-use crate::support::{http, skipped};
-use crate::tokens::issuer;
 
 /// Returns the output of a client so far. Panics if the client is a command that has ended.
 type Printed<'a> = dyn FnMut() -> String + 'a;

@@ -2,13 +2,13 @@
 
 use std::fs;
 
+use ringpost_testkit::wait::{PATIENCE, wait_until};
+use ringpost_testkit::{Cluster, http, node, skipped};
 use serde_json::Value;
 
 use super::browser::{self, Page};
 use super::markdown::{read, root};
 use super::sandbox::Sandbox;
-use crate::support::wait::{PATIENCE, wait_until};
-use crate::support::{Cluster, http, node, skipped};
 
 #[test]
 fn the_page_of_the_start_guide_connects_and_gets_messages() {

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use clap::ValueEnum as _;
 use ringpost::error::{CloseCode, ErrorCode, close_means_reconnect};
+use ringpost_testkit::Cluster;
+use ringpost_testkit::node::built_binary;
 
 use super::markdown::{documents, read};
-use crate::support::Cluster;
-use crate::support::node::BINARY;
 
 const COMMANDS: [&str; 19] = [
     "serve",
@@ -68,7 +68,7 @@ fn help(command: &str) -> String {
         "serve" => "--help-all",
         _ => "--help",
     };
-    let output = Command::new(BINARY).args([command, flag]).output();
+    let output = Command::new(built_binary()).args([command, flag]).output();
     String::from_utf8(output.expect("the program starts").stdout).expect("UTF-8")
 }
 

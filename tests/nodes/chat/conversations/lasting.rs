@@ -1,0 +1,244 @@
+//! Changed messages, data, settings and reactions: on disk, in a second copy and in a backup.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use ringpost_testkit::node::built_binary;
+use ringpost_testkit::{Cluster, Node, PATIENCE, Signal, wait_until};
+use serde_json::{Value, json};
+
+use super::calls::{bare, each, ok};
+use super::chat::{accepted, add_members, completed, entry, messages, post, react, reply};
+use super::sessions::{event, session_at};
+
+#[track_caller]
+fn send(node: &Node, mut message: Value) -> Value {
+    (message["from"], message["to"]) = (json!("ann"), json!({"room": "r"}));
+    node.call_admin("POST", "/v1/send", &message.to_string())
+}
+
+/// Returns the bodies and states of the room's messages, and how many of them bob has not read.
+fn content(node: &Node) -> Value {
+    let page = node.call_admin("GET", "/v1/rooms/r/messages", "");
+    let messages = page["messages"].as_array().expect("a list").iter();
+    let messages: Vec<_> = messages
+        .map(|message| json!([message["body"], message["state"]]))
+        .collect();
+    let mut list = Value::Null;
+    wait_until(PATIENCE, "bob's index has the room", || {
+        list = node.call_admin("GET", "/v1/users/bob/rooms", "");
+        list["rooms"][0]["room"] == "r"
+    });
+    json!([messages, list["unread"]])
+}
+
+/// Runs `ringpost backup` or `ringpost restore`, and returns what it prints.
+fn run(node: &Node, [command, flag]: [&str; 2], file: &Path) -> String {
+    let url = format!("http://{}", node.admin);
+    let mut program = Command::new(built_binary());
+    let output = program
+        .args([command, "--node", &url, flag])
+        .arg(file)
+        .output();
+    let output = output.expect("the program starts");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Ends a cluster, and restores a backup from its directory in a new one. A test that waited for a second cluster while it
+/// has the first might wait for ever.
+fn restored_in_new_cluster(old: Cluster, file: &Path) -> Cluster {
+    let backup = fs::read(file).expect("the backup is there");
+    drop(old);
+    let new = Cluster::reserve(1).with(&["--cluster", "other"]).started();
+    let file = new.directory.join("backup");
+    fs::write(&file, backup).expect("the directory is writable");
+    run(&new.nodes[0], ["restore", "--from"], &file);
+    new
+}
+
+fn has_text(directory: &Path, text: &str) -> bool {
+    let files = fs::read_dir(directory).expect("the directory exists");
+    let mut contents = files.flatten().flat_map(|file| fs::read(file.path()));
+    contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
+}
+
+#[test]
+fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
+    let mut old = Cluster::reserve(1).with_disks("always").started();
+    let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
+    let has_text = |text| has_text(&directory, text);
+    let node = &mut old.nodes[0];
+    node.call_admin(
+        "PATCH",
+        "/v1/rooms/r/members",
+        r#"{"add":["bob","cy"],"remove":["al"]}"#,
+    );
+    let append = |id, text| json!({"type": "append", "id": id, "target": "3", "text": text});
+    for message in [
+        json!({"id": "1", "body": "secret draft"}),
+        json!({"id": "2", "body": "secret", "open": true}),
+        json!({"type": "append", "id": "s", "target": "2", "text": " secret"}),
+        json!({"id": "3", "body": "a", "open": true}),
+        append("b", "b"),
+    ] {
+        send(node, message);
+    }
+    assert!(has_text("secret"));
+    send(
+        node,
+        json!({"type": "edit", "id": "e", "target": "1", "body": "final"}),
+    );
+    send(node, json!({"type": "delete", "id": "x", "target": "2"}));
+    let with = |text| json!([[["final", "edited"], [null, "deleted"], [text, "open"]], 1]);
+    // The first start reads the changes from the journal, and the second one has their result in a checkpoint.
+    for (before, id) in [("ab", "c"), ("abc", "d")] {
+        node.signal(Signal::Kill);
+        node.start();
+        assert_eq!(content(node), with(before));
+        assert_eq!(send(node, append("b", "b"))["duplicate"], true);
+        send(node, append(id, id));
+        node.call_admin("POST", "/v1/compact", "");
+        assert!(!has_text("secret") && has_text("final"));
+    }
+    let saved = run(node, ["backup", "--to"], &file);
+    assert!(
+        saved.contains("3 messages, 2 memberships, 2 marks of removal"),
+        "{saved}"
+    );
+    let bytes = fs::read(&file).expect("the backup is there");
+    assert!(!String::from_utf8_lossy(&bytes).contains("secret"));
+
+    let new = restored_in_new_cluster(old, &file);
+    let node = &new.nodes[0];
+    assert_eq!(content(node), with("abcd"));
+    send(node, append("f", "e"));
+    assert_eq!(content(node), with("abcde"));
+}
+
+/// Gives the room data, and leaves traces of bob and eve in it. Each text of eve contains `private`. Returns a request of bob
+/// whose effect a later one has undone.
+fn fill_room(node: &Node) -> Value {
+    add_members(node, &["ann"]);
+    ok(node, "PATCH", "rooms/r/data", &json!({"title": "Tea"}));
+    post(
+        node,
+        "ann",
+        json!({"id": "m", "body": 1, "mentions": ["bob"]}),
+    );
+    let undone = completed(react("m", "undone", true));
+    for (user, text) in [("bob", "public"), ("eve", "private")] {
+        let member = format!("rooms/r/members/{user}");
+        ok(node, "PUT", &member, &json!({"data": {"name": text}}));
+        let mut session = session_at(node, user);
+        for request in [
+            json!({"type": "prefs", "alerts": "mentions", "data": {"draft": text}}),
+            react("m", "👍", true),
+            react("m", text, true),
+            undone.clone(),
+            react("m", "undone", false),
+        ] {
+            accepted(&mut session, request);
+        }
+    }
+    post(node, "ann", json!({"id": "named", "body": 1}));
+    let edit = json!({"type": "edit", "target": "named", "body": 2, "mentions": ["bob"]});
+    post(node, "ann", edit);
+    post(node, "ann", json!({"id": "last", "body": 1}));
+    post(
+        node,
+        "ann",
+        json!({"id": "silent", "body": 1, "silent": true}),
+    );
+    undone
+}
+
+/// Checks that the room has all that [`fill_room`] has put there, with or without the traces of eve.
+#[track_caller]
+fn assert_filled(node: &Node, has_eve: bool) {
+    wait_until(PATIENCE, "bob's index has the room", || {
+        bare(node, "GET", "users/bob/rooms")["rooms"][0]["room"] == "r"
+    });
+    let entry = entry(node, "bob");
+    let fields = ["data", "prefs", "unread", "mentions", "total"].map(|field| &entry[field]);
+    let prefs = json!({"alerts": "mentions", "data": {"draft": "public"}});
+    assert_eq!(json!(fields), json!([{"title": "Tea"}, prefs, 2, 1, 1]));
+    assert_eq!(entry["last"]["id"], "last");
+
+    let by = |users: &[&str]| json!({"count": users.len(), "users": users});
+    let mut reactions = json!({"👍": by(&["bob"]), "public": by(&["bob"])});
+    let mut members = vec![json!({}), json!({"name": "public"})];
+    if has_eve {
+        (reactions["👍"], reactions["private"]) = (by(&["bob", "eve"]), by(&["eve"]));
+        members.push(json!({"name": "private"}));
+    }
+    let page = bare(node, "GET", "rooms/r/members");
+    assert_eq!(each(&page["members"], "data"), json!(members));
+    let fields = ["reactions", "mentions", "silent"].map(|field| each(&messages(node), field));
+    let expected = json!([
+        [reactions, null, null, null],
+        [["bob"], ["bob"], null, null],
+        [null, null, null, true]
+    ]);
+    assert_eq!(json!(fields), expected);
+}
+
+#[test]
+fn data_settings_and_reactions_survive_crashes_and_a_backup_and_an_erased_user_leaves_none() {
+    let mut old = Cluster::reserve(1).with_disks("always").started();
+    let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
+    let node = &mut old.nodes[0];
+    let undone = fill_room(node);
+    // The first start reads the journal, and the second one a checkpoint.
+    for _ in 0..2 {
+        node.signal(Signal::Kill);
+        node.start();
+        assert_filled(node, true);
+        let receipt = reply(&mut session_at(node, "bob"), undone.clone());
+        assert_eq!(receipt["duplicate"], true);
+        bare(node, "POST", "compact");
+    }
+    run(node, ["backup", "--to"], &file);
+
+    assert!(has_text(&directory, "private"));
+    bare(node, "DELETE", "users/eve");
+    bare(node, "POST", "compact");
+    assert!(!has_text(&directory, "private") && has_text(&directory, "public"));
+    node.signal(Signal::Kill);
+    node.start();
+    assert_filled(node, false);
+
+    let new = restored_in_new_cluster(old, &file);
+    let node = &new.nodes[0];
+    assert_filled(node, true);
+    bare(node, "DELETE", "users/eve");
+    assert_filled(node, false);
+}
+
+#[test]
+fn data_settings_and_reactions_survive_the_death_of_their_owner() {
+    let mut cluster = Cluster::of(3, &[]);
+    // A room has the owner of the user with its name.
+    let owner = cluster.owner("r");
+    let other = (owner + 1) % 3;
+    let undone = fill_room(&cluster.nodes[other]);
+    let mut bob = session_at(&cluster.nodes[other], "bob");
+    cluster.nodes[owner].signal(Signal::Kill);
+    assert_eq!(reply(&mut bob, undone)["duplicate"], true);
+    cluster.wait_settled(4 * PATIENCE);
+    assert_filled(&cluster.nodes[other], true);
+}
+
+#[test]
+fn live_readers_see_the_reactions_of_an_erased_user_go() {
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    fill_room(node);
+    let mut bob = session_at(node, "bob");
+    bare(node, "DELETE", "users/eve");
+    // Without replicas the owner folds the changes at once, so they come as one.
+    let reactions = &event(&mut bob, "changed")["message"]["reactions"];
+    assert_eq!(reactions["👍"]["count"], 1, "{reactions}");
+    assert!(reactions.get("private").is_none(), "{reactions}");
+}

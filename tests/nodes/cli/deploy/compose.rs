@@ -1,0 +1,196 @@
+//! The Compose file, with three nodes on one machine.
+
+use std::collections::BTreeSet;
+
+use serde_yaml_ng::Value;
+
+use super::{
+    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for,
+    assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe, checked, image, ports, read,
+    seconds,
+};
+
+fn compose() -> Value {
+    let mut compose: Value = serde_yaml_ng::from_str(&read("deploy/compose.yaml")).unwrap();
+    compose.apply_merge().unwrap();
+    compose
+}
+
+/// Returns the strings of a list.
+fn list(value: &Value) -> Vec<String> {
+    let items = value.as_sequence().unwrap().iter();
+    items
+        .map(|item| item.as_str().unwrap().to_owned())
+        .collect()
+}
+
+/// Returns the settings with which a node starts. `env_file` gives values to the variables that have none.
+fn settings_of(node: &str, env_file: &str) -> toml::Table {
+    let (compose, directory) = (compose(), Directory::new());
+    let service = &compose["services"][node];
+    for name in list(&service["secrets"]) {
+        let text = match name.as_str() {
+            "jwt_key" => PUBLIC_KEY,
+            "postgres_url" => POSTGRES_URL,
+            _ => SECRET,
+        };
+        directory.write(&name, text);
+    }
+    let mut variables = image::variables();
+    let said = service["environment"].as_mapping().unwrap();
+    variables.extend(said.iter().filter_map(|(key, value)| {
+        let key = key.as_str().unwrap();
+        let given = env_file
+            .lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        let value = value.as_str().or(given)?;
+        Some((
+            key.to_owned(),
+            value.replace("/run/secrets", directory.path()),
+        ))
+    }));
+    checked(&["serve"], &variables)
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+fn the_profile_with_a_database_gives_the_nodes_an_archive_and_an_outbox() {
+    let file = read("deploy/postgres.env");
+    assert!(file.contains("\nCOMPOSE_PROFILES=postgres\n"));
+    assert_eq!(
+        list(&compose()["services"]["postgres"]["profiles"]),
+        ["postgres"]
+    );
+    for key in ["archive", "outbox"] {
+        assert_eq!(settings_of("n2", &file)[key].as_bool(), Some(true));
+    }
+}
+
+#[test]
+fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
+    let compose = compose();
+    let secrets = compose["secrets"].as_mapping().unwrap();
+    let services = compose["services"].as_mapping().unwrap();
+    let is_node = |(_, service): &(&Value, &Value)| service["profiles"].is_null();
+    let services: Vec<_> = services.iter().filter(is_node).collect();
+    assert_eq!(services.len(), 3);
+    let mut zones = BTreeSet::new();
+    let mut peers = Vec::new();
+    let mut seeds = Vec::new();
+    for (name, service) in services {
+        let name = name.as_str().unwrap();
+        for secret in list(&service["secrets"]) {
+            assert!(secrets.contains_key(secret.as_str()), "{secret}");
+        }
+        let settings = settings_of(name, "");
+        assert_safe(&settings);
+        assert_eq!(settings["id"].as_str(), Some(name));
+        zones.insert(settings["zone"].as_str().unwrap().to_owned());
+        let grace = service["stop_grace_period"].as_str().unwrap();
+        assert_outlasts_a_drain(seconds(grace), &settings);
+        assert_eq!(service["read_only"].as_bool(), Some(true));
+        assert!(service["mem_limit"].is_string());
+        assert_eq!(
+            list(&service["healthcheck"]["test"])[2..],
+            ["health", "--ready"]
+        );
+        assert_bootstrap_waits_for(3, &settings);
+        let disk = settings["data_dir"].as_str().unwrap();
+        assert_eq!(list(&service["volumes"]), [format!("{name}:{disk}")]);
+
+        // The advertised URL has the published port.
+        let [clients, peer, admin] = ports(&settings);
+        let url = settings["advertise_url"].as_str().unwrap();
+        let port = url.strip_prefix("ws://localhost:").unwrap();
+        let published = list(&service["ports"]);
+        assert_eq!(published[0], format!("127.0.0.1:{port}:{clients}"));
+        assert!(
+            published[1].ends_with(&format!(":{admin}")),
+            "{published:?}"
+        );
+        let advertised = settings["advertise_peer"].as_str().unwrap().to_owned();
+        assert_eq!(advertised, format!("{name}:{peer}"));
+        peers.push(advertised);
+        let said = settings["seeds"].as_array().unwrap();
+        seeds = said
+            .iter()
+            .map(|s| s.as_str().unwrap().to_owned())
+            .collect();
+        let files = open_files(service);
+        let connections = settings["max_connections"].as_integer().unwrap();
+        assert!(files > connections + 1024, "{files}, {connections}");
+    }
+    assert_eq!(seeds, peers, "all nodes are seeds");
+    assert_eq!(zones.len(), 3, "{zones:?}");
+}
+
+#[test]
+fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
+    let compose = compose();
+    let jobs = ["backup", "restore"].map(|name| {
+        let job = &compose["services"][name];
+        assert_eq!(list(&job["profiles"]), ["jobs"]);
+        assert_eq!(job["image"], compose["services"]["n1"]["image"]);
+        assert_eq!(list(&job["secrets"]), ["api_keys"]);
+        assert_eq!(list(&job["volumes"]), ["backups:/var/lib/ringpost"]);
+        list(&job["command"])
+    });
+    assert!(compose["volumes"].get("backups").is_some());
+    let (node, keys) = ("http://n1:7201", "/run/secrets/api_keys");
+    assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
+}
+
+#[test]
+fn the_job_that_removes_a_node_lacks_only_its_name() {
+    let job = &compose()["services"]["remove"];
+    assert_eq!(list(&job["profiles"]), ["jobs"]);
+    let directory = Directory::new();
+    directory.write("api_keys", SECRET);
+    let cluster = ringpost_testkit::Cluster::of(1, &[]);
+    let admin = cluster.nodes[0].admin.to_string();
+    let here = |arg: &String| {
+        arg.replace("n1:7201", &admin)
+            .replace("/run/secrets", directory.path())
+    };
+    let mut command = std::process::Command::new(ringpost_testkit::node::built_binary());
+    command.args(list(&job["entrypoint"])[1..].iter().map(here));
+    let output = command.env_clear().arg("n3").output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("n3 is no member"), "{error}");
+}
+
+#[test]
+fn one_service_builds_the_image_and_none_pulls_it() {
+    let compose = compose();
+    let services = compose["services"].as_mapping().unwrap().values();
+    let image = &compose["services"]["n1"]["image"];
+    let ours: Vec<_> = services
+        .filter(|service| service["image"] == *image)
+        .collect();
+    assert!(ours.iter().all(|service| service["pull_policy"] == "never"));
+    let builders = ours.iter().filter(|service| !service["build"].is_null());
+    let profiles: Vec<_> = builders.map(|service| &service["profiles"]).collect();
+    assert_eq!(profiles, [&Value::Null], "a plain `up` builds it, once");
+}
+
+fn open_files(service: &Value) -> i64 {
+    service["ulimits"]["nofile"].as_i64().unwrap()
+}
+
+#[test]
+fn secrets_stay_out_of_the_repository_and_the_image() {
+    assert!(
+        read("deploy/.gitignore")
+            .lines()
+            .any(|line| line == "/secrets/")
+    );
+    for (_, secret) in compose()["secrets"].as_mapping().unwrap() {
+        let file = secret["file"].as_str().unwrap();
+        assert!(file.starts_with("secrets/"), "{file}");
+    }
+    let ignored = read(".dockerignore");
+    assert!(ignored.lines().any(|line| line == "*"), "{ignored}");
+    assert!(!ignored.contains("!deploy"), "{ignored}");
+    let variables: Variables = image::variables();
+    assert!(variables.keys().all(|name| name.ends_with("LISTEN")));
+}

@@ -1,0 +1,197 @@
+//! The process of a node: its log, its signals, and its end.
+#![cfg(unix)]
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::time::Duration;
+
+use ringpost_testkit::process::Killed;
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, holds_for, http, wait_until};
+
+/// Starts a node whose standard output and error are one full socket, as with a journal that stands still. Returns the
+/// socket's other end, too.
+fn start_with_full_output(node: &Node) -> (Killed, UnixStream) {
+    let (reader, mut writer) = UnixStream::pair().unwrap();
+    writer.set_nonblocking(true).unwrap();
+    let full = std::iter::repeat_with(|| writer.write(b"\n")).find_map(Result::err);
+    assert_eq!(full.unwrap().kind(), ErrorKind::WouldBlock);
+    writer.set_nonblocking(false).unwrap();
+    let mut command = node.command();
+    command.stdout(OwnedFd::from(writer.try_clone().unwrap()));
+    let process = Killed(command.stderr(OwnedFd::from(writer)).spawn().unwrap());
+    let is_ready = || http::get(node.admin, "/readyz").is_ok_and(|response| response.status == 200);
+    wait_until(2 * PATIENCE, "the node is ready", is_ready);
+    (process, reader)
+}
+
+#[test]
+fn a_node_whose_output_is_not_read_serves_and_stops() {
+    let cluster = Cluster::reserve(1).with(&["--threads", "1"]);
+    let node = &cluster.nodes[0];
+    let (mut process, _reader) = start_with_full_output(node);
+    // The network thread logs this refusal.
+    let origin = [("Origin", "https://other.example")];
+    let rejected = http::get_with(node.listen, "/locate?user=bob", &origin);
+    assert_eq!(rejected.unwrap().status, 403);
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    alice.store_accepted("bob", "1", "1");
+    drop(alice);
+    let killed = Command::new("kill")
+        .arg(process.0.id().to_string())
+        .status();
+    assert!(killed.unwrap().success());
+    let has_ended = || {
+        process
+            .0
+            .try_wait()
+            .unwrap()
+            .is_some_and(|status| status.success())
+    };
+    wait_until(PATIENCE, "the node has ended", has_ended);
+}
+
+#[test]
+fn lines_that_cannot_be_logged_are_counted() {
+    let cluster = Cluster::reserve(1);
+    let node = &cluster.nodes[0];
+    let (_process, reader) = start_with_full_output(node);
+    let dropped = || node.metric("ringpost_log_lines_dropped_total");
+    assert_eq!(dropped(), 0);
+    reader.shutdown(Shutdown::Both).unwrap();
+    drop(reader);
+    wait_until(PATIENCE, "lines are counted", || dropped() > 0);
+}
+
+#[test]
+fn a_node_reads_its_files_again_after_sighup() {
+    let cluster = Cluster::reserve(1).with_rules("");
+    let mut cluster = cluster.started();
+    let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
+    cluster.write_rules("no TOML");
+    let node = &mut cluster.nodes[0];
+    // The periodic check reports an invalid file only once.
+    for errors in 1..=2 {
+        let is_counted = || node.metric("ringpost_key_reload_errors_total") >= errors;
+        wait_until(PATIENCE, "the node has read the file", is_counted);
+        node.signal(Signal::Hangup);
+    }
+    node.log_with("SIGHUP");
+    alice.assert_quiet_and_alive();
+}
+
+#[test]
+fn sighup_does_not_end_a_node_that_starts() {
+    let mut cluster = Cluster::reserve(1);
+    let keys = cluster.directory.join("keys");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&keys)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let node = &mut cluster.nodes[0];
+    let mut command = node.command();
+    let mut process = Killed(command.arg("--api-keys-file").arg(&keys).spawn().unwrap());
+    // Returns when the node has opened the file, too.
+    let writer = fs::File::options().write(true).open(&keys).unwrap();
+    let sent = Command::new("kill")
+        .args(["-HUP", &process.0.id().to_string()])
+        .status();
+    assert!(sent.unwrap().success());
+    drop(writer);
+    // The node lives to refuse the empty file.
+    assert_eq!(process.0.wait().unwrap().code(), Some(2));
+}
+
+#[test]
+fn a_node_rejects_connections_while_it_reads_its_disk() {
+    let cluster = Cluster::reserve(1).with_disks("100ms");
+    let (node, directory) = (&cluster.nodes[0], cluster.directory.join("n1"));
+    fs::create_dir_all(&directory).unwrap();
+    // Nobody writes to this pipe, so the node never gets beyond the first file.
+    let made = Command::new("mkfifo")
+        .arg(directory.join("manifest"))
+        .status();
+    assert!(made.unwrap().success());
+    let mut process = Killed(node.command().spawn().unwrap());
+    holds_for(
+        Duration::from_secs(2),
+        "the node takes no connection",
+        || TcpStream::connect(node.listen).is_err(),
+    );
+    assert_eq!(process.0.try_wait().unwrap(), None);
+}
+
+#[test]
+fn a_drain_closes_no_client_as_long_as_others_move() {
+    let mut cluster = Cluster::of(2, &["--drain-timeout", "2m"]);
+    let users = cluster.users_of(0, "user", 5);
+    let welcomed = users
+        .iter()
+        .map(|user| Client::welcomed(&cluster.nodes[0].url(user)).0);
+    let mut clients: Vec<_> = welcomed.collect();
+    let mut last = clients.pop().unwrap();
+    cluster.nodes[0].signal(Signal::Terminate);
+    last.expect("redirect");
+    // Together they take longer than the 5 s after which a drain gives up on clients that do not move.
+    for client in clients {
+        assert!(last.event(Duration::from_secs(2)).is_none());
+        client.close();
+    }
+    assert_eq!(last.read_to_close(2 * PATIENCE).1, Some(4307));
+}
+
+#[test]
+fn a_drain_that_runs_out_of_time_says_so() {
+    let cluster = Cluster::reserve(3).with(&["--drain-timeout", "2s"]);
+    let mut cluster = cluster.with_disks("100ms").started();
+    cluster.wait_settled(3 * PATIENCE);
+    for node in &mut cluster.nodes[1..] {
+        node.signal(Signal::Stop);
+    }
+    cluster.nodes[0].signal(Signal::Terminate);
+    cluster.nodes[0].wait_exit(2 * PATIENCE);
+    cluster.nodes[0].log_with("--drain-timeout is over before other nodes have taken over");
+}
+
+/// Starts a cluster with stored messages, whose drains would take two minutes, and kills n2.
+fn cluster_without_n2(count: usize) -> Cluster {
+    let mut cluster = Cluster::of(count, &["--drain-timeout", "2m"]);
+    cluster.wait_settled(3 * PATIENCE);
+    let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url(&cluster.user_of(0, "alice")));
+    for index in 0..count {
+        alice.store_accepted(&cluster.user_of(index, "bob"), &index.to_string(), "1");
+    }
+    cluster.nodes[1].signal(Signal::Kill);
+    cluster.wait_down("n2", 2 * PATIENCE);
+    cluster
+}
+
+#[test]
+fn nodes_that_all_stop_do_not_wait_for_one_that_is_down() {
+    let mut cluster = cluster_without_n2(3);
+    for index in [0, 2] {
+        cluster.nodes[index].signal(Signal::Terminate);
+    }
+    for index in [0, 2] {
+        assert!(cluster.nodes[index].wait_exit(2 * PATIENCE).success());
+    }
+}
+
+#[test]
+fn the_last_node_says_why_it_waits_and_ends_within_seconds_in_spite_of_sighup() {
+    let mut cluster = cluster_without_n2(2);
+    let node = &mut cluster.nodes[0];
+    node.signal(Signal::Terminate);
+    node.log_with("draining");
+    node.signal(Signal::Hangup);
+    assert!(node.wait_exit(2 * PATIENCE).success());
+    let log = node.log_with("the drain waits: no other node can take");
+    assert!(log.contains("stopped node=n1"), "{log}");
+}

@@ -1,0 +1,297 @@
+//! The link that a node opens to another one.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::io::{Read as _, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::Incoming;
+use hyper::header::{HeaderMap, HeaderValue};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use ringpost::error::Outcome;
+use ringpost::id::UserId;
+use ringpost_cluster::ring::view::Member;
+use ringpost_protocol::link::{Answer, Question, Reply, Request};
+use ringpost_protocol::wire::proto::peer_client::PeerClient;
+use ringpost_protocol::wire::{Replies, Requests, Wire as _, proto};
+use ringpost_testkit::{Cluster, Node, PATIENCE, Signal};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tonic::{Code, Streaming};
+
+use super::peer::{self, Caller};
+
+async fn call(
+    node: &Node,
+    batches: impl IntoIterator<Item = proto::RequestBatch, IntoIter: Send + 'static>,
+) -> Streaming<proto::ReplyBatch> {
+    let link = peer::link(node, None, &Caller::new("n9"), batches).await;
+    link.expect("the node accepts the link")
+}
+
+#[test]
+fn a_link_is_an_ordinary_grpc_call() {
+    let cluster = Cluster::of(1, &[]);
+    let user = UserId::new("bob").expect("a valid name");
+    // Longer than a frame of HTTP/2.
+    let question = Request::Ask(Question::Online(vec![user; 20_000]));
+    let batch = Requests::new(vec![(7, question)]).into_proto();
+    let replies = peer::runtime().block_on(async {
+        let mut link = call(&cluster.nodes[0], vec![batch]).await;
+        tokio::time::timeout(PATIENCE, link.message()).await
+    });
+    let replies = replies
+        .expect("the node answers")
+        .expect("the call goes on");
+    let replies = Replies::from_proto(replies.expect("a batch"));
+    let replies = replies.expect("a valid batch").items;
+    let cpu_us = replies[0].cpu_us;
+    assert!(cpu_us > 0, "the node reports what the question has cost");
+    let expected = Reply {
+        cpu_us,
+        seq: 7,
+        outcome: Outcome::Done,
+        answer: Answer::Online(vec![false; 20_000]),
+    };
+    assert!(replies == [expected]);
+}
+
+/// The node forgets the state of the first link. The caller must notice the end, to send that state again.
+#[test]
+fn a_link_ends_at_once_when_its_node_opens_another() {
+    let cluster = Cluster::of(1, &[]);
+    peer::runtime().block_on(async {
+        let mut first = call(&cluster.nodes[0], Vec::new()).await;
+        let _second = call(&cluster.nodes[0], Vec::new()).await;
+        let ended = async { while let Ok(Some(_)) = first.message().await {} };
+        let ended = tokio::time::timeout(PATIENCE, ended).await;
+        ended.expect("the first link ends");
+    });
+}
+
+/// Otherwise a link could run on the thread of gossip, or gossip wait behind a link.
+#[test]
+fn a_link_shares_its_connection_with_no_other_call() {
+    let cluster = Cluster::of(1, &[]);
+    let caller = Caller::new("n9");
+    peer::runtime().block_on(async {
+        let connect = async || {
+            peer::connect(&cluster.nodes[0], None)
+                .await
+                .expect("connected")
+        };
+        let link = async |channel| peer::link_on(channel, &caller, Vec::new()).await;
+        let exchange = async |channel| {
+            PeerClient::new(channel)
+                .exchange(caller.exchange("n9"))
+                .await
+        };
+
+        let of_link = connect().await;
+        let _open = link(of_link.clone()).await.expect("the first call");
+        let second = link(of_link.clone()).await.expect_err("a second link");
+        assert_eq!(second.code(), Code::Unimplemented);
+        let gossip = exchange(of_link).await.expect_err("gossip beside a link");
+        assert_eq!(gossip.code(), Code::Unimplemented);
+
+        let of_gossip = connect().await;
+        exchange(of_gossip.clone()).await.expect("the first call");
+        exchange(of_gossip.clone()).await.expect("more gossip");
+        let late = link(of_gossip).await.expect_err("a link beside gossip");
+        assert_eq!(late.code(), Code::Unimplemented);
+    });
+}
+
+#[test]
+fn only_a_member_gets_a_tunnel_and_only_to_another_member() {
+    const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const SETTINGS: u8 = 4;
+    let cluster = Cluster::of(3, &[]);
+    let relay = &cluster.nodes[0];
+    let generation = relay.view().and_then(|view| view.generation("n2"));
+    let member = Caller::new("n2").of_generation(generation.expect("n2 is a member"));
+    let address = cluster.nodes[2].peer.to_string();
+    peer::runtime().block_on(async {
+        for (caller, target, reason) in [
+            (&Caller::new("n9"), "n3", "the caller is not a member"),
+            (&Caller::new("n2"), "n3", "the caller is not a member"),
+            (&member, "n9", "the target is not a member"),
+            (&member, "n1", "the target is not a member"),
+            (&member, &address, "the call names no target"),
+        ] {
+            let rejected = peer::tunnel(relay, caller, target, OPENING).await;
+            assert_eq!(rejected.expect_err(reason).message(), reason);
+        }
+        let tunnel = peer::tunnel(relay, &member, "n3", OPENING).await;
+        let answer = tunnel.expect("a tunnel").message().await;
+        let answer = answer.expect("it is open").expect("n3 answers");
+        assert_eq!(answer.data[3], SETTINGS);
+    });
+}
+
+/// Returns batches of 1,000 invalid requests each.
+fn invalid(batches: usize) -> impl Iterator<Item = proto::RequestBatch> {
+    // Each request has only the number 1.
+    let requests = vec![proto::Request { seq: 1, kind: None }; 1000];
+    std::iter::repeat_n(proto::RequestBatch { requests }, batches)
+}
+
+/// Reads the replies to [`invalid`].
+async fn await_replies(link: &mut Streaming<proto::ReplyBatch>, batches: usize) {
+    let mut answered = 0;
+    while answered < batches * 1000 {
+        let batch = tokio::time::timeout(PATIENCE, link.message()).await;
+        let batch = batch.expect("the node answers").expect("the call goes on");
+        answered += batch.expect("a batch").replies.len();
+    }
+}
+
+fn flood(node: &Node, batches: usize) {
+    peer::runtime().block_on(async {
+        await_replies(&mut call(node, invalid(batches)).await, batches).await;
+    });
+}
+
+/// Returns the processor time of the node's threads with this name, in nanoseconds.
+#[cfg(target_os = "linux")]
+fn time_of_threads(node: &Node, name: &str) -> u64 {
+    use std::fs;
+    let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
+    let time = |thread: fs::DirEntry| {
+        let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+        read("comm").filter(|command| command.trim_end() == name)?;
+        read("schedstat")?.split(' ').next()?.parse::<u64>().ok()
+    };
+    threads.flatten().filter_map(time).sum()
+}
+
+/// A busy link on the thread of gossip would make a healthy node look dead.
+#[test]
+#[cfg(target_os = "linux")]
+fn the_link_of_a_peer_runs_on_the_network_threads() {
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    let times = || ["ringpost-net", "ringpost-gossip"].map(|name| time_of_threads(node, name));
+    let before = times();
+    flood(node, 500);
+    let after = times();
+    let (network, gossip) = (after[0] - before[0], after[1] - before[1]);
+    assert!(network > 2 * gossip, "{network} ns, and {gossip} ns");
+}
+
+#[test]
+fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    flood(node, 500);
+    let log = node.log_with("an invalid request");
+    let warnings = log.matches("an invalid request").count();
+    assert!((1..100).contains(&warnings), "{warnings} warnings");
+}
+
+#[test]
+fn a_peer_that_reads_no_replies_is_not_read_until_it_does() {
+    // Much more than the windows of both directions and the queue of replies hold.
+    const BATCHES: usize = 1500;
+    let cluster = Cluster::of(1, &[]);
+    let sent = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&sent);
+    let batches = invalid(BATCHES).inspect(move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+    });
+    peer::runtime().block_on(async {
+        let mut link = call(&cluster.nodes[0], batches).await;
+        let mut before = usize::MAX;
+        while before != sent.load(Ordering::Relaxed) {
+            before = sent.load(Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        assert!(before < BATCHES, "the node has read all requests");
+        await_replies(&mut link, BATCHES).await;
+    });
+}
+
+/// A broken network path reports no error, like a process that is stopped.
+#[test]
+fn a_link_to_a_silent_peer_ends_while_the_peer_is_still_a_member() {
+    let mut cluster = Cluster::of(2, &["--suspicion-timeout", "10m"]);
+    cluster.nodes[0].log_with("link is up");
+    cluster.nodes[1].signal(Signal::Stop);
+    let log = cluster.nodes[0].log_with("link is down");
+    assert!(!log.contains("n2 is down"), "{log}");
+}
+
+/// Fails every call with details that are not base64, in the headers or in the trailers. Reports each call of a link.
+async fn fail_calls(listener: TcpListener, in_trailers: bool, links: mpsc::UnboundedSender<()>) {
+    let service = service_fn(move |call: hyper::Request<Incoming>| {
+        if call.uri().path().ends_with("/Link") {
+            let _ = links.send(());
+        }
+        let mut status = HeaderMap::new();
+        status.insert("grpc-status", HeaderValue::from_static("2"));
+        status.insert("grpc-status-details-bin", HeaderValue::from_static("!"));
+        let trailers = in_trailers.then(|| Ok(std::mem::take(&mut status)));
+        let mut answer = hyper::Response::new(Empty::<Bytes>::new().with_trailers(ready(trailers)));
+        *answer.headers_mut() = status;
+        ready(Ok::<_, Infallible>(answer))
+    });
+    while let Ok((stream, _)) = listener.accept().await {
+        let server = http2::Builder::new(TokioExecutor::new());
+        tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
+    }
+}
+
+#[test]
+fn a_node_calls_again_after_a_status_with_invalid_details() {
+    let cluster = Cluster::of(1, &["--suspicion-timeout", "10m"]);
+    peer::runtime().block_on(async {
+        for (id, in_trailers) in [("n8", false), ("n9", true)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let member = Member {
+                peer: listener
+                    .local_addr()
+                    .expect("an address")
+                    .to_string()
+                    .into(),
+                ..Caller::identity(id)
+            };
+            let (links, mut called) = mpsc::unbounded_channel();
+            tokio::spawn(fail_calls(listener, in_trailers, links));
+            let mut client = peer::plain(&cluster.nodes[0]).await.expect("connected");
+            let joined = client.exchange(Caller::new(id).exchange_with(member, Vec::new()));
+            joined.await.expect("the node accepts the member");
+            for _ in 0..3 {
+                let call = tokio::time::timeout(PATIENCE, called.recv()).await;
+                call.expect("the node opens a link");
+            }
+        }
+    });
+}
+
+/// On a slow path the answer to a ping waits behind data.
+#[test]
+fn a_peer_that_answers_no_ping_stays_connected_until_it_is_silent() {
+    const EMPTY_SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
+    // A frame of an unknown type, which the node ignores (RFC 9113, section 5.5).
+    const FILLER: &[u8] = &[0, 0, 0, 0xee, 0, 0, 0, 0, 0];
+    let cluster = Cluster::of(1, &[]);
+    let mut stream = std::net::TcpStream::connect(cluster.nodes[0].peer).expect("connected");
+    let opening = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", EMPTY_SETTINGS].concat();
+    stream.write_all(&opening).expect("the node reads");
+    // Much longer than a silent peer stays connected.
+    for _ in 0..40 {
+        std::thread::sleep(Duration::from_millis(250));
+        stream.write_all(FILLER).expect("the connection is open");
+    }
+    stream
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a valid timeout");
+    let closed = stream.read_to_end(&mut Vec::new());
+    closed.expect("the node closes the connection");
+}

@@ -1,0 +1,241 @@
+//! A peer whose calls are made by the test.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use foca::Codec as _;
+use hyper::Uri;
+use hyper_util::rt::TokioIo;
+use prost::Message as _;
+use ringpost::id::{Generation, NodeId};
+use ringpost_cluster::membership::{Exchange, Identity, Record};
+use ringpost_cluster::ring::Partitions;
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_protocol::wire::proto::links_client::LinksClient;
+use ringpost_protocol::wire::proto::peer_client::PeerClient;
+use ringpost_protocol::wire::{GossipCodec, PROTOCOL_VERSION, proto};
+use ringpost_testkit::{Node, PATIENCE};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_stream::StreamExt as _;
+use tokio_util::either::Either;
+use tonic::metadata::BinaryMetadataValue;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status, Streaming};
+
+use super::files::{Ca, Certified};
+
+pub fn runtime() -> Runtime {
+    Runtime::new().expect("the runtime starts")
+}
+
+/// Connects without TLS.
+pub async fn plain(node: &Node) -> Result<PeerClient<Channel>, Status> {
+    Ok(PeerClient::new(connect(node, None).await?))
+}
+
+/// Connects with TLS, and with the certificate `own` if there is one. The node's certificate must be from `ca`.
+pub async fn with_certificate(
+    node: &Node,
+    ca: &Ca,
+    own: Option<&Certified>,
+) -> Result<PeerClient<Channel>, Status> {
+    let channel = connect(node, Some(tls(ca, own))).await;
+    Ok(PeerClient::new(channel?))
+}
+
+/// Opens a link with tonic's client, which sends `batches` and stays open.
+pub async fn link(
+    node: &Node,
+    tls: Option<TlsConnector>,
+    caller: &Caller,
+    batches: impl IntoIterator<Item = proto::RequestBatch, IntoIter: Send + 'static>,
+) -> Result<Streaming<proto::ReplyBatch>, Status> {
+    link_on(connect(node, tls).await?, caller, batches).await
+}
+
+/// Like [`link`], on a connection that exists.
+pub async fn link_on(
+    channel: Channel,
+    caller: &Caller,
+    batches: impl IntoIterator<Item = proto::RequestBatch, IntoIter: Send + 'static>,
+) -> Result<Streaming<proto::ReplyBatch>, Status> {
+    let mut call = Request::new(tokio_stream::iter(batches).chain(tokio_stream::pending()));
+    let caller = BinaryMetadataValue::from_bytes(&caller.0.encode_to_vec());
+    call.metadata_mut().insert_bin("caller-bin", caller);
+    let mut client = LinksClient::new(channel);
+    Ok(client.link(call).await?.into_inner())
+}
+
+/// Opens a tunnel to the node `target`, sends `bytes` through it, and leaves it open.
+pub async fn tunnel(
+    node: &Node,
+    caller: &Caller,
+    target: &str,
+    bytes: &'static [u8],
+) -> Result<Streaming<proto::RawBytes>, Status> {
+    let chunk = proto::RawBytes { data: bytes.into() };
+    let mut call = Request::new(tokio_stream::once(chunk).chain(tokio_stream::pending()));
+    for (key, value) in [
+        ("caller-bin", &caller.0.encode_to_vec()[..]),
+        ("target-bin", target.as_bytes()),
+    ] {
+        let value = BinaryMetadataValue::from_bytes(value);
+        call.metadata_mut().insert_bin(key, value);
+    }
+    let mut client = LinksClient::new(connect(node, None).await?);
+    Ok(client.tunnel(call).await?.into_inner())
+}
+
+pub async fn connect(node: &Node, tls: Option<TlsConnector>) -> Result<Channel, Status> {
+    let name = format!("{}.nodes", node.id);
+    let connector = Connector { tls, name };
+    let channel = endpoint(node).connect_with_connector(connector).await;
+    channel.map_err(|error| Status::unavailable(error.to_string()))
+}
+
+fn endpoint(node: &Node) -> Endpoint {
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.peer));
+    // A request can wait forever if the node closes the connection just before it.
+    endpoint.expect("a valid address").timeout(PATIENCE)
+}
+
+pub fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
+    let certificate =
+        |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("valid PEM");
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate(&ca.pem)).expect("a valid CA");
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider supports TLS 1.3")
+        .with_root_certificates(roots);
+    let mut config = match own {
+        None => config.with_no_client_auth(),
+        Some(own) => {
+            let key = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).expect("valid PEM");
+            let chain = vec![certificate(&own.certificate)];
+            config
+                .with_client_auth_cert(chain, key)
+                .expect("the key fits the certificate")
+        }
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    TlsConnector::from(Arc::new(config))
+}
+
+struct Connector {
+    tls: Option<TlsConnector>,
+    name: String,
+}
+
+impl tower_service::Service<Uri> for Connector {
+    type Response = TokioIo<Either<TcpStream, TlsStream<TcpStream>>>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let (tls, name) = (self.tls.clone(), self.name.clone());
+        Box::pin(async move {
+            let address = uri.authority().expect("the URL has an address").as_str();
+            let stream = TcpStream::connect(address).await?;
+            let name = ServerName::try_from(name).expect("a valid name");
+            let stream = match tls {
+                None => Either::Left(stream),
+                Some(tls) => Either::Right(tls.connect(name, stream).await?),
+            };
+            Ok(TokioIo::new(stream))
+        })
+    }
+}
+
+/// The node that a call claims to come from.
+pub struct Caller(proto::Caller);
+
+impl Caller {
+    pub fn new(node: &str) -> Self {
+        Self(proto::Caller {
+            cluster: "ringpost".to_owned(),
+            protocol_version: PROTOCOL_VERSION,
+            node: node.to_owned(),
+            generation: 1,
+            partitions: Partitions::DEFAULT.count().into(),
+            identity: None,
+        })
+    }
+
+    /// Claims to be this generation of the node.
+    pub fn of_generation(self, generation: u64) -> Self {
+        Self(proto::Caller {
+            generation,
+            ..self.0
+        })
+    }
+
+    /// Returns a member with valid addresses.
+    pub fn identity(id: &str) -> Member {
+        Member {
+            id: NodeId::new(id).expect("a valid id"),
+            generation: Generation(1),
+            revision: 0,
+            peer: "127.0.0.1:1".into(),
+            url: "ws://127.0.0.1:1".into(),
+            weight: 1,
+            zone: None,
+            replicas: 2,
+            draining: false,
+            leaving: false,
+            restarts: false,
+            unstable: None,
+            disk: None,
+            state: MemberState::Alive,
+        }
+    }
+
+    /// Returns an exchange with this node's record as its sender.
+    pub fn exchange(&self, from: &str) -> proto::MemberList {
+        self.exchange_with(Self::identity(from), Vec::new())
+    }
+
+    /// Returns an exchange with the records of its sender and of other members.
+    pub fn exchange_with(&self, from: Member, others: Vec<Member>) -> proto::MemberList {
+        let record = |parts| Record::alive(Identity::new(parts));
+        proto::MemberList {
+            caller: Some(self.0.clone()),
+            ..proto::MemberList::from(Exchange {
+                opinion: ringpost_cluster::membership::Opinion::default(),
+                from: record(from),
+                digest: 0,
+                members: others.into_iter().map(record).collect(),
+            })
+        }
+    }
+
+    /// Returns a gossip packet with this node as its sender.
+    pub fn packet(&self, from: &str) -> proto::GossipPacket {
+        let header = foca::Header {
+            src: Identity::new(Self::identity(from)),
+            src_incarnation: 0,
+            dst: Identity::new(Self::identity("n1")),
+            message: foca::Message::Announce,
+        };
+        let mut packet = Vec::new();
+        let encoded = GossipCodec.encode_header(&header, &mut packet);
+        encoded.expect("the header is encoded");
+        proto::GossipPacket {
+            caller: Some(self.0.clone()),
+            packet: packet.into(),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Zones: copies in different zones, the failure of a whole zone, and the warning about uneven zones.
+
+use ringpost_testkit::node::run;
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Signal, promised, wait_until};
+
+/// Starts a node in each of these zones. An empty name means none.
+fn cluster_in(zones: &[&str]) -> Cluster {
+    let mut cluster = Cluster::reserve(zones.len());
+    for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
+        node.args.push(format!("--zone={zone}"));
+    }
+    cluster.started()
+}
+
+fn status(node: &Node) -> String {
+    let (text, has_succeeded) = run(&["status", "--node", &format!("http://{}", node.admin)]);
+    assert!(has_succeeded, "{text}");
+    text
+}
+
+#[test]
+fn nothing_is_lost_when_a_whole_zone_dies_at_once() {
+    // It takes a third zone for a majority to survive.
+    let mut cluster = cluster_in(&["a", "a", "b", "b", "c"]);
+    // Without zones, both copies of a tenth of these inboxes would be in zone a.
+    let users: Vec<String> = (0..100).map(|number| format!("user{number}")).collect();
+    let url = cluster.nodes[2].url("sender") + "&redirect=never";
+    let (mut sender, _) = Client::welcomed(&url);
+    for user in &users {
+        assert_eq!(sender.store_accepted(user, user, "1"), 2);
+    }
+    for node in &mut cluster.nodes[..2] {
+        node.signal(Signal::Kill);
+    }
+    for id in ["n1", "n2"] {
+        cluster.wait_down(id, promised(PATIENCE));
+    }
+    cluster.wait_settled(promised(3 * PATIENCE));
+    for user in &users {
+        let (mut reader, _) = Client::welcomed(&cluster.nodes[cluster.owner(user)].url(user));
+        reader.expect_messages(&[user]);
+    }
+    assert_eq!(sender.store_accepted("late", "late", "1"), 2);
+}
+
+#[test]
+fn uneven_zones_are_a_warning_until_a_restart_corrects_them() {
+    let mut cluster = cluster_in(&["a", "b", ""]);
+    let owners = |cluster: &Cluster| -> Vec<usize> {
+        let users = (0..50).map(|number| format!("user{number}"));
+        users.map(|user| cluster.owner(&user)).collect()
+    };
+    let before = owners(&cluster);
+    for (zone, warning) in [
+        ("a", "1 of 3 nodes have no --zone, such as n3"),
+        ("c", "of a have the weight 2, those of b only 1"),
+    ] {
+        cluster.nodes[0].log_with(warning);
+        assert!(status(&cluster.nodes[0]).contains(warning));
+        let third = &mut cluster.nodes[2];
+        third.signal(Signal::Kill);
+        *third.args.last_mut().expect("its zone") = format!("--zone={zone}");
+        third.start();
+        cluster.wait_settled(promised(3 * PATIENCE));
+    }
+    cluster.nodes[0].log_with("the zones are even again");
+    let view = cluster.nodes[0].view().expect("it answers").0;
+    let zones = [0, 1, 2].map(|index| &view["members"][index]["zone"]);
+    assert_eq!(zones, ["a", "b", "c"]);
+    let text = status(&cluster.nodes[0]);
+    assert!(text.contains("ZONE") && !text.contains("warning"), "{text}");
+    wait_until(PATIENCE, "all owners are as before", || {
+        owners(&cluster) == before
+    });
+}

@@ -1,0 +1,644 @@
+//! Access control: the claims of tokens, rules, and decisions of a backend.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Barrier, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use ringpost_testkit::client::Client;
+use ringpost_testkit::issuer::{Issuer, KeyFile, now};
+use ringpost_testkit::schema::assert_post_is_described;
+use ringpost_testkit::wait::{PATIENCE, promised, wait_until};
+use ringpost_testkit::{Cluster, Signal};
+use serde_json::{Value, json};
+
+use super::{cluster, url, user_of, with_header};
+use crate::docs::markdown;
+
+/// Opens a session at a node. Its token has these claims and the user.
+pub(super) fn session(
+    cluster: &Cluster,
+    node: usize,
+    issuer: &Issuer,
+    user: &str,
+    claims: &Value,
+) -> Client {
+    let token = token(issuer, user, claims);
+    let url = url(&cluster.nodes[node], "redirect=never");
+    let mut client = with_header(&url, &token)
+        .connect()
+        .expect("the token is accepted");
+    client.expect("welcome");
+    client
+}
+
+pub(super) fn token(issuer: &Issuer, user: &str, claims: &Value) -> String {
+    let mut all = json!({"sub": user, "exp": now() + 600});
+    let claims = claims.as_object().expect("an object").clone();
+    all.as_object_mut().expect("an object").extend(claims);
+    issuer.sign(&all)
+}
+
+/// Sends a request with a unique id and returns the reply.
+pub(super) fn ask(client: &mut Client, mut request: Value) -> Value {
+    static IDS: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
+    let id = IDS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    request["id"] = id.to_string().into();
+    client.send_json(&request);
+    client.reply_to(&id.to_string(), PATIENCE)
+}
+
+pub(super) fn join(client: &mut Client, room: &str) -> Value {
+    ask(client, json!({"type": "join", "room": room}))
+}
+
+fn send(client: &mut Client, to: &Value) -> Value {
+    ask(client, json!({"type": "send", "to": to, "body": "hi"}))
+}
+
+#[track_caller]
+pub(super) fn assert_rejected(reply: &Value, words: &str) {
+    assert_eq!(reply["error"]["code"], "not_allowed", "{reply}");
+    assert_eq!(reply["error"]["retry"], false, "{reply}");
+    let message = reply["error"]["message"].as_str().expect("a sentence");
+    assert!(message.contains(words), "{message}");
+}
+
+#[test]
+fn a_token_without_permissions_allows_nothing_and_errors_name_the_missing_right() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = cluster(1, &keys, &[]);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    let user = json!({"user": "bob"});
+    for (request, words) in [
+        (json!({"type": "join", "room": "a"}), r#""rooms":{"a":"r"}"#),
+        (
+            json!({"type": "send", "to": {"room": "a"}, "body": 1}),
+            r#""rooms":{"a":"w"}"#,
+        ),
+        (
+            json!({"type": "send", "to": user, "body": 1}),
+            r#""users":{"bob":"w"}"#,
+        ),
+        (
+            json!({"type": "send", "to": user, "body": 1, "qos": 0}),
+            r#""users":{"bob":"w"}"#,
+        ),
+        (
+            json!({"type": "send", "to": "everyone", "body": 1}),
+            "--clients-may-broadcast",
+        ),
+        (
+            json!({"type": "presence", "room": "a"}),
+            r#""rooms":{"a":"r"}"#,
+        ),
+        (
+            json!({"type": "presence", "users": ["bob"]}),
+            r#""users":{"bob":"r"}"#,
+        ),
+        (
+            json!({"type": "presence", "users": ["bob"], "subscribe": true}),
+            r#""users":{"bob":"r"}"#,
+        ),
+    ] {
+        assert_rejected(&ask(&mut alice, request), words);
+    }
+    let joined = ask(
+        &mut alice,
+        json!({"type": "join", "rooms": [{"room": "a"}, {"room": "b"}]}),
+    );
+    assert_rejected(&joined["rooms"][0], r#""rooms":{"a":"r"}"#);
+    assert_rejected(&joined["rooms"][1], r#""rooms":{"b":"r"}"#);
+    assert_eq!(cluster.nodes[0].metric("ringpost_not_allowed_total"), 9);
+}
+
+#[test]
+fn a_redirect_preserves_the_permissions_of_the_token() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = cluster(2, &keys, &[]);
+    let user = user_of(&cluster, &issuer, 1);
+    let token = token(
+        &issuer,
+        &user,
+        &json!({"rooms": {"ticket:*": "r"}, "users": {"{user}": "w"}}),
+    );
+    let start = url(&cluster.nodes[0], &format!("token={token}"));
+    let mut client = Client::connect_following(&start);
+    assert_eq!(client.expect("welcome")["node"], "n2");
+    assert_eq!(join(&mut client, "ticket:1")["status"], "joined");
+    assert_rejected(&join(&mut client, "other"), "other");
+    assert_rejected(&send(&mut client, &json!({"room": "ticket:1"})), "ticket:1");
+    assert_eq!(
+        send(&mut client, &json!({"user": user}))["status"],
+        "accepted"
+    );
+    assert_rejected(&send(&mut client, &json!({"user": "bob"})), "bob");
+}
+
+#[test]
+fn a_client_whose_claims_do_not_fit_into_a_ticket_is_not_redirected() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = cluster(2, &keys, &[]);
+    let user = user_of(&cluster, &issuer, 1);
+    let claims = json!({"rooms": {"a": "r"}, "more": "x".repeat(3000)});
+    let start = url(
+        &cluster.nodes[0],
+        &format!("token={}", token(&issuer, &user, &claims)),
+    );
+    let (mut client, welcome) = Client::welcomed(&start);
+    assert_eq!(welcome["node"], "n1");
+    assert_eq!(join(&mut client, "a")["status"], "joined");
+}
+
+#[test]
+fn a_new_token_changes_permissions_at_once_and_ends_joins_that_it_does_not_allow() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = cluster(2, &keys, &[]);
+    let before = json!({"rooms": {"a": "r", "b": "r"}, "users": {"bob": "r"}});
+    let mut alice = session(&cluster, 0, &issuer, "alice", &before);
+    for room in ["a", "b"] {
+        assert_eq!(join(&mut alice, room)["status"], "joined");
+    }
+    let watch = json!({"type": "presence", "users": ["bob"], "subscribe": true});
+    assert_eq!(ask(&mut alice, watch)["online"]["bob"], false);
+    assert_rejected(&join(&mut alice, "c"), "c");
+    let after = token(&issuer, "alice", &json!({"rooms": {"b": "r", "c": "r"}}));
+    let renewed = ask(&mut alice, json!({"type": "auth", "token": after}));
+    assert_eq!(renewed["status"], "accepted");
+    assert_left(&mut alice, "alice", "a", "the token needs");
+    let error = alice.expect("error");
+    assert!(error["message"].to_string().contains("bob"), "{error}");
+    assert_eq!(join(&mut alice, "c")["status"], "joined");
+    // Alice gets messages only from the rooms that are still allowed, and no presence of Bob.
+    let mut bob = session(&cluster, 1, &issuer, "bob", &json!({"rooms": {"*": "w"}}));
+    for room in ["a", "b"] {
+        assert_eq!(send(&mut bob, &json!({"room": room}))["status"], "accepted");
+    }
+    assert_eq!(alice.expect("message")["to"]["room"], "b");
+    alice.assert_quiet_and_alive();
+}
+
+/// Checks that the client is told that it has left a room, and why. Only messages may come before.
+#[track_caller]
+pub(super) fn assert_left(client: &mut Client, user: &str, room: &str, words: &str) {
+    let mut next = || {
+        let next = client.find(PATIENCE, |message| message["type"] != "message");
+        next.expect("an event")
+    };
+    let (left, error) = (next(), next());
+    assert_eq!(left, json!({"type": "left", "room": room, "user": user}));
+    assert_eq!(
+        (&error["type"], &error["room"], &error["code"]),
+        (&json!("error"), &json!(room), &json!("not_allowed"))
+    );
+    assert!(error["message"].to_string().contains(words), "{error}");
+}
+
+#[test]
+fn rules_have_priority_over_tokens_and_are_reloaded() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let rule =
+        |join: &str| format!("[[room]]\nname = \"lobby\"\njoin = \"{join}\"\nsend = \"members\"");
+    let cluster = Cluster::reserve(1)
+        .with(&["--jwt-keys", keys.name()])
+        .with_rules(&rule("anyone"))
+        .started();
+    let all = json!({"rooms": {"*": "rw"}});
+    let (mut alice, mut bob) = (
+        session(&cluster, 0, &issuer, "alice", &json!({})),
+        session(&cluster, 0, &issuer, "bob", &all),
+    );
+    let lobby = json!({"room": "lobby"});
+    assert_rejected(&send(&mut alice, &lobby), "join it first");
+    assert_rejected(&send(&mut bob, &lobby), "join it first");
+    assert_eq!(join(&mut alice, "lobby")["status"], "joined");
+    assert_eq!(send(&mut alice, &lobby)["status"], "accepted");
+    let watch = json!({"type": "presence", "room": "lobby", "subscribe": true});
+    assert_eq!(ask(&mut bob, watch)["count"], 1);
+    // The new rule ends Alice's membership and Bob's subscription.
+    cluster.write_rules(&rule("nobody"));
+    assert_left(&mut alice, "alice", "lobby", r#"join = \"nobody\""#);
+    let ended = bob.find(PATIENCE, |message| message["type"] == "error");
+    let message = ended.expect("the subscription ends")["message"].to_string();
+    assert!(message.contains("see who is in"), "{message}");
+    assert_rejected(&join(&mut bob, "lobby"), r#"join = "nobody""#);
+    cluster.write_rules("[[room]]");
+    let errors = || cluster.nodes[0].metric("ringpost_key_reload_errors_total");
+    wait_until(PATIENCE, "the broken file is counted", || errors() == 1);
+    assert_rejected(&join(&mut bob, "lobby"), r#"join = "nobody""#);
+}
+
+/// The questions that a backend has received.
+pub type Asked = Arc<Mutex<Vec<Value>>>;
+
+/// Starts a backend that answers each question with `answer`, or not at all if that is empty. It runs until the test
+/// process ends.
+pub(super) fn backend(
+    answer: impl Fn(&Value) -> String + Send + Sync + 'static,
+) -> (SocketAddr, Asked) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("the listener is bound");
+    let (asked, answer) = (Asked::default(), Arc::new(answer));
+    let questions = Arc::clone(&asked);
+    thread::spawn(move || {
+        for stream in listener.incoming().map_while(Result::ok) {
+            let (asked, answer) = (Arc::clone(&asked), Arc::clone(&answer));
+            thread::spawn(move || while serve(&stream, &asked, &*answer).is_some() {});
+        }
+    });
+    (address, questions)
+}
+
+/// Starts a backend that allows everything after `delay`.
+fn slow_backend(delay: Duration) -> SocketAddr {
+    let (address, _) = backend(move |_| {
+        thread::sleep(delay);
+        r#"{"allow":true}"#.to_owned()
+    });
+    address
+}
+
+/// Answers one request. Returns `None` at the end of the connection.
+fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> String) -> Option<()> {
+    let mut reader = BufReader::new(stream);
+    let (mut length, mut is_signed) = (0, false);
+    loop {
+        let mut line = String::new();
+        if reader.read_line(&mut line).ok()? == 0 {
+            return None;
+        }
+        let line = line.trim_end().to_ascii_lowercase();
+        if line.is_empty() {
+            break;
+        }
+        if let Some(value) = line.strip_prefix("content-length: ") {
+            length = value.parse().expect("a number");
+        }
+        is_signed |= line.starts_with("webhook-signature: v1,");
+    }
+    assert!(is_signed);
+    let mut body = vec![0; length];
+    reader.read_exact(&mut body).ok()?;
+    let question = serde_json::from_slice(&body).expect("the body is JSON");
+    assert_post_is_described(&question);
+    let answer = answer(&question);
+    asked.lock().expect("no thread has panicked").push(question);
+    if !answer.is_empty() {
+        let head = format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n",
+            answer.len()
+        );
+        stream.write_all((head + &answer).as_bytes()).ok()?;
+    }
+    Some(())
+}
+
+/// Starts a node that asks a backend about every join.
+pub(super) fn asking(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Cluster {
+    with_backend(
+        "[[room]]\nname = \"*\"\njoin = \"backend\"",
+        keys,
+        backend,
+        args,
+    )
+}
+
+/// Starts a node with rules that need a backend.
+pub(super) fn with_backend(
+    rules: &str,
+    keys: &KeyFile,
+    backend: SocketAddr,
+    args: &[&str],
+) -> Cluster {
+    start_with_backend(Cluster::reserve(1).with_rules(rules), keys, backend, args)
+}
+
+fn start_with_backend(
+    reserved: Cluster,
+    keys: &KeyFile,
+    backend: SocketAddr,
+    args: &[&str],
+) -> Cluster {
+    let secret = reserved.directory.join("secret");
+    std::fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file can be written");
+    let secret = secret.to_str().expect("the path is UTF-8");
+    let ask_at = format!("http://{backend}/access");
+    reserved
+        .with(&["--jwt-keys", keys.name(), "--access-url", &ask_at])
+        .with(&["--webhook-secret-file", secret])
+        .with(args)
+        .started()
+}
+
+#[test]
+fn no_rejection_is_final_while_the_memberships_of_the_user_are_unavailable() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, _) =
+        backend(|question| json!({"allow": question["room"] == "asked:yes"}).to_string());
+    let reserved =
+        Cluster::reserve(2).with_rules("[[room]]\nname = \"asked:*\"\njoin = \"backend\"");
+    let mut cluster = start_with_backend(reserved, &keys, address, &[]);
+    let mut earlier = session(&cluster, 0, &issuer, "bob", &json!({}));
+    cluster.nodes[1].signal(Signal::Stop);
+    assert_eq!(earlier.read_to_close(promised(3 * PATIENCE)).1, Some(1013));
+    let mut alice = session(
+        &cluster,
+        0,
+        &issuer,
+        "alice",
+        &json!({"rooms": {"own": "r"}}),
+    );
+    for room in ["own", "asked:yes"] {
+        assert_eq!(join(&mut alice, room)["status"], "joined", "{room}");
+    }
+    for room in ["other", "asked:no"] {
+        assert_eq!(
+            join(&mut alice, room)["error"]["code"],
+            "unreachable",
+            "{room}"
+        );
+    }
+
+    cluster.nodes[1].signal(Signal::Continue);
+    for room in ["other", "asked:no"] {
+        wait_until(promised(3 * PATIENCE), "the refusal is final", || {
+            join(&mut alice, room)["error"]["code"] == "not_allowed"
+        });
+    }
+}
+
+#[test]
+fn a_rule_may_leave_the_decision_to_a_backend_whose_answers_are_cached() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, asked) = backend(|question| match question["room"].as_str() {
+        Some(room) if room.starts_with("yes") => r#"{"allow":true,"for_ms":600000}"#.to_owned(),
+        Some("no") => r#"{"allow":false}"#.to_owned(),
+        Some("odd") => "yes".to_owned(),
+        _ => String::new(),
+    });
+    let cluster = asking(&keys, address, &["--access-timeout", "500ms"]);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
+    let questions = || asked.lock().expect("no thread has panicked").clone();
+    for _ in 0..2 {
+        assert_eq!(join(&mut alice, "yes")["status"], "joined");
+    }
+    let [question] = &questions()[..] else {
+        panic!("the answer was not cached: {:?}", questions());
+    };
+    assert_eq!(question["action"], "join");
+    assert_eq!(
+        (&question["user"], &question["room"]),
+        (&json!("alice"), &json!("yes"))
+    );
+    assert_eq!(question["claims"]["team"], "red");
+    assert_rejected(&join(&mut alice, "no"), "the backend refuses it");
+    for room in ["odd", "silent"] {
+        let reply = join(&mut alice, room);
+        assert_eq!(reply["error"]["code"], "unreachable", "{reply}");
+        assert_eq!(reply["error"]["retry"], true, "{reply}");
+    }
+    // Each room of a list has its own result. After a timeout, the node does not ask about the remaining rooms.
+    let mut rooms = vec![json!({"room": "no"}), json!({"room": "silent"})];
+    rooms.extend((2..16).map(|at| json!({"room": format!("yes{at}")})));
+    rooms.push(json!({"room": "later"}));
+    let joined = ask(&mut alice, json!({"type": "join", "rooms": rooms}));
+    let codes = [0, 1, 2, 16].map(|at| joined["rooms"][at]["error"]["code"].clone());
+    assert_eq!(
+        codes,
+        [
+            json!("not_allowed"),
+            json!("unreachable"),
+            json!(null),
+            json!("unreachable")
+        ]
+    );
+    assert!(
+        questions()
+            .iter()
+            .all(|question| question["room"] != "later")
+    );
+    assert_eq!(
+        cluster.nodes[0].metric("ringpost_access_unanswered_total"),
+        3
+    );
+}
+
+#[test]
+fn a_backend_answers_the_calls_of_clients() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, asked) = backend(|question| match question["method"].as_str() {
+        Some("price") => json!({"result": {"of": question["body"]}}).to_string(),
+        Some("closed") => r#"{"error":"not today"}"#.to_owned(),
+        Some("odd") => "{}".to_owned(),
+        Some("nothing") => r#"{"result":null}"#.to_owned(),
+        _ => String::new(),
+    });
+    let cluster = asking(&keys, address, &["--access-timeout", "500ms"]);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
+    let mut call = |method| {
+        ask(
+            &mut alice,
+            json!({"type": "call", "method": method, "body": 3}),
+        )
+    };
+    let reply = call("price");
+    assert_eq!(
+        (&reply["type"], &reply["body"]),
+        (&json!("result"), &json!({"of": 3}))
+    );
+    assert_rejected(&call("closed"), "not today");
+    let nothing = call("nothing");
+    assert_eq!(
+        (&nothing["type"], &nothing["body"]),
+        (&json!("result"), &json!(null))
+    );
+    // The backend may have carried out the call.
+    for method in ["silent", "odd"] {
+        let error = &call(method)["error"];
+        assert_eq!(
+            (&error["code"], &error["retry"]),
+            (&json!("unknown"), &json!(false))
+        );
+    }
+    let question = asked.lock().expect("no thread has panicked")[0].clone();
+    let question = [
+        &question["action"],
+        &question["user"],
+        &question["claims"]["team"],
+    ];
+    assert_eq!(question, [&json!("call"), &json!("alice"), &json!("red")]);
+    // Centrifugo's clients call the same methods.
+    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
+    let mut client = Client::connect(&url).expect("101");
+    let token = issuer.token("bob", 60);
+    client.send_json(&json!({"id": 1, "connect": {"token": token}}));
+    client.recv_json(PATIENCE);
+    client.send_json(&json!({"id": 2, "rpc": {"method": "price", "data": [1]}}));
+    assert_eq!(
+        client.recv_json(PATIENCE)["rpc"]["data"],
+        json!({"of": [1]})
+    );
+    client.send_json(&json!({"id": 3, "rpc": {"method": "odd"}}));
+    let error = &client.recv_json(PATIENCE)["error"];
+    assert_eq!(
+        (&error["code"], &error["temporary"]),
+        (&json!(100), &json!(null))
+    );
+}
+
+#[test]
+fn a_backend_is_asked_again_after_a_change_of_claims_until_it_answers() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    // The first answer for the new team is invalid.
+    let (address, asked) = backend({
+        let blue = std::sync::atomic::AtomicUsize::new(0);
+        move |question| match question["claims"]["team"].as_str() {
+            Some("red") => r#"{"allow":true}"#.to_owned(),
+            _ if blue.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0 => "?".to_owned(),
+            _ => r#"{"allow":false}"#.to_owned(),
+        }
+    });
+    let cluster = asking(&keys, address, &["--heartbeat-interval", "500ms"]);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
+    assert_eq!(join(&mut alice, "a")["status"], "joined");
+    let mut renew = |more: &Value| {
+        let token = token(&issuer, "alice", more);
+        let renewed = ask(&mut alice, json!({"type": "auth", "token": token}));
+        assert_eq!(renewed["status"], "accepted");
+    };
+    renew(&json!({"team": "red", "jti": "another"}));
+    assert_eq!(asked.lock().expect("no thread has panicked").len(), 1);
+    renew(&json!({"team": "blue"}));
+    assert_left(&mut alice, "alice", "a", "the backend refuses it");
+    assert_eq!(asked.lock().expect("no thread has panicked").len(), 3);
+}
+
+/// Returns a request to join 16 rooms, which causes 16 questions at the same time.
+pub(super) fn join_16() -> Value {
+    let rooms = (0..16).map(|room| json!({"room": format!("r{room}")}));
+    json!({"type": "join", "id": "all", "rooms": rooms.collect::<Vec<_>>()})
+}
+
+#[test]
+fn a_backend_is_asked_about_many_rooms_of_a_list_at_the_same_time() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let together = Barrier::new(16);
+    let (address, _) = backend(move |_| {
+        together.wait();
+        r#"{"allow":true}"#.to_owned()
+    });
+    let cluster = asking(&keys, address, &[]);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    assert_all_joined(&ask(&mut alice, join_16()));
+}
+
+#[track_caller]
+fn assert_all_joined(reply: &Value) {
+    let rooms = reply["rooms"].as_array().expect("a list");
+    assert_eq!(rooms.len(), 16);
+    assert!(rooms.iter().all(|room| room["error"].is_null()), "{reply}");
+}
+
+#[test]
+fn the_access_timeout_does_not_include_the_wait_for_other_questions() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let address = slow_backend(Duration::from_millis(200));
+    // 480 questions, 64 at a time, take 1.5 s.
+    let cluster = asking(&keys, address, &["--access-timeout", "1s"]);
+    let user = |user| session(&cluster, 0, &issuer, &format!("user{user}"), &json!({}));
+    let mut clients: Vec<_> = (0..30).map(user).collect();
+    for client in &mut clients {
+        client.send_json(&join_16());
+    }
+    for client in &mut clients {
+        assert_all_joined(&client.reply_to("all", PATIENCE));
+    }
+}
+
+#[test]
+fn a_join_that_takes_the_backend_too_long_returns_the_answers_so_far() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let address = slow_backend(Duration::from_millis(100));
+    // All answers together take 3 s, but the node waits only 2 s.
+    let cluster = asking(&keys, address, &["--access-timeout", "400ms"]);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    let rooms = (0..480).map(|room| json!({"room": format!("r{room}")}));
+    let rooms = rooms.collect::<Vec<_>>();
+    let joined = ask(&mut alice, json!({"type": "join", "rooms": rooms}));
+    assert!(joined["rooms"][0]["error"].is_null(), "{joined}");
+    assert_eq!(joined["rooms"][479]["error"]["code"], "unreachable");
+}
+
+#[test]
+fn a_user_with_many_questions_does_not_block_others() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, asked) = backend(|question| match question["user"].as_str() {
+        Some("bob") => r#"{"allow":true}"#.to_owned(),
+        _ => String::new(),
+    });
+    let cluster = asking(&keys, address, &["--access-timeout", "1m"]);
+    let alice = |_| session(&cluster, 0, &issuer, "alice", &json!({}));
+    let mut sessions: Vec<_> = (0..5).map(alice).collect();
+    for session in &mut sessions {
+        session.send_json(&join_16());
+    }
+    let questions = || asked.lock().expect("no thread has panicked").len();
+    wait_until(PATIENCE, "16 questions arrive", || questions() >= 16);
+    let mut bob = session(&cluster, 0, &issuer, "bob", &json!({}));
+    assert_eq!(join(&mut bob, "a")["status"], "joined");
+    assert_eq!(questions(), 17);
+}
+
+#[test]
+fn a_session_that_waits_for_the_backend_ends_when_its_token_expires() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let address = slow_backend(Duration::from_millis(100));
+    let cluster = asking(&keys, address, &["--jwt-leeway", "0s"]);
+    let claims = json!({"exp": now() + 3});
+    let mut alice = session(&cluster, 0, &issuer, "alice", &claims);
+    // The answers take 20 s in total.
+    let join = |room| json!({"type": "join", "id": "j", "room": format!("r{room}")}).to_string();
+    alice.send_texts(&(0..200).map(join).collect::<Vec<_>>());
+    let (_, code) = alice.read_to_close(Duration::from_secs(15));
+    assert_eq!(code, Some(4501));
+}
+
+#[test]
+fn the_rules_of_the_migration_guide_let_a_client_publish_only_to_its_own_personal_channel() {
+    let mut blocks = markdown::read("docs/guides/migrating.md")
+        .blocks
+        .into_iter();
+    let rules = blocks.find(|block| block.value("file") == Some("namespaces.toml"));
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = Cluster::reserve(1).with_rules(&rules.expect("the rules").text);
+    let cluster = cluster.with(&["--jwt-keys", keys.name()]).started();
+    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
+    let mut client = Client::connect(&url).expect("the handshake succeeds");
+    client.send_json(&json!({"id": 1, "connect": {"token": token(&issuer, "42", &json!({}))}}));
+    client
+        .find(PATIENCE, |reply| reply["id"] == 1)
+        .expect("a reply");
+
+    client.send_json(&json!({"id": 2, "publish": {"channel": "#43", "data": "theirs"}}));
+    let reply = client.find(PATIENCE, |reply| reply["id"] == 2);
+    assert_eq!(reply.expect("a reply")["error"]["code"], 103);
+    client.send_json(&json!({"id": 3, "publish": {"channel": "#42", "data": "mine"}}));
+    let push = client.find(PATIENCE, |frame| frame["push"]["channel"] == "#42");
+    assert_eq!(push.expect("a push")["push"]["pub"]["data"], "mine");
+}

@@ -1,0 +1,135 @@
+//! A repeat of a removal with the same `Idempotency-Key` removes nothing newer.
+
+use std::time::Duration;
+
+use ringpost_testkit::node::runner_with_late_clock;
+use ringpost_testkit::{Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
+use serde_json::{Value, json};
+
+use super::{call, send};
+
+fn delete(node: &Node, target: &str, keys: &[&str]) -> Response {
+    let headers: Vec<_> = keys.iter().map(|key| ("Idempotency-Key", *key)).collect();
+    http::call(node.admin, ("DELETE", target), &headers, b"").expect("an answer")
+}
+
+#[track_caller]
+fn removed(node: &Node, target: &str, key: &str) -> Value {
+    let answer = delete(node, target, &[key]);
+    assert_eq!(answer.status, 200, "{target}: {answer:?}");
+    answer.json()["removed"].take()
+}
+
+#[track_caller]
+fn store(node: &Node, from: &str, to: &Value, id: &str) {
+    let (_, receipt) = send(node, &json!({"from": from, "to": to, "id": id, "body": 1}));
+    assert_eq!(receipt["status"], "accepted", "{receipt}");
+}
+
+/// Returns one field of each entry of a list, such as the ids of `/v1/rooms/a/messages`.
+#[track_caller]
+fn listed(node: &Node, target: &str, field: &str) -> Vec<Value> {
+    let page = call(node, "GET", target, "").json();
+    let entries = page[target.rsplit('/').next().expect("a path")].as_array();
+    let entries = entries.unwrap_or_else(|| panic!("{target}: {page}"));
+    entries.iter().map(|entry| entry[field].clone()).collect()
+}
+
+#[test]
+fn a_repeat_at_another_node_removes_nothing_newer_also_after_the_owner_has_died() {
+    let mut cluster = Cluster::of(3, &[]);
+    // A room has the owner of the user with its name.
+    let names = cluster.users_of(0, "name", 7);
+    let [inbox, room, erased_room, spammer, lobby, erased, chat] = &names[..] else {
+        panic!("seven names");
+    };
+    let write = |node: &Node, id: &str| {
+        for (room, user) in [(erased_room, "ann"), (chat, erased.as_str())] {
+            node.call_admin("PUT", &format!("/v1/rooms/{room}/members/{user}"), "");
+        }
+        store(node, "shop", &json!({"user": inbox}), id);
+        store(node, "shop", &json!({"room": room}), id);
+        store(node, "shop", &json!({"room": erased_room}), id);
+        store(node, spammer, &json!({"room": lobby}), id);
+        store(node, "shop", &json!({"user": erased}), id);
+        store(node, erased, &json!({"room": chat}), id);
+    };
+    let removals = [
+        (format!("/v1/users/{inbox}/messages"), 1),
+        (format!("/v1/rooms/{room}/messages"), 1),
+        (format!("/v1/rooms/{erased_room}"), 1),
+        (format!("/v1/users/{spammer}/sent"), 1),
+        (format!("/v1/users/{erased}"), 2),
+    ];
+    let repeat = |node: &Node| {
+        for (target, _) in &removals {
+            assert_eq!(removed(node, target, "first"), 0, "{target}");
+        }
+        let inboxes = [inbox, erased].map(|user| format!("/v1/users/{user}/messages"));
+        let rooms = [room, erased_room, lobby, chat];
+        let rooms = rooms.map(|room| format!("/v1/rooms/{room}/messages"));
+        for target in inboxes.iter().chain(&rooms) {
+            assert_eq!(listed(node, target, "id"), ["new"], "{target}");
+        }
+        for room in [erased_room, chat] {
+            let members = listed(node, &format!("/v1/rooms/{room}/members"), "user");
+            assert_eq!(members.len(), 1, "{room}");
+        }
+    };
+    write(&cluster.nodes[0], "old");
+    for (target, count) in &removals {
+        assert_eq!(removed(&cluster.nodes[0], target, "first"), *count);
+    }
+    write(&cluster.nodes[0], "new");
+    repeat(&cluster.nodes[1]);
+    cluster.nodes[0].signal(Signal::Kill);
+    cluster.wait_settled(6 * PATIENCE);
+    repeat(&cluster.nodes[2]);
+    for (target, count) in &removals {
+        assert_eq!(removed(&cluster.nodes[2], target, "second"), *count);
+    }
+}
+
+#[test]
+fn a_key_outlives_a_restart_and_names_only_one_kind_of_call() {
+    let mut cluster = Cluster::reserve(1).with_disks("always").started();
+    let (lobby, clear) = (json!({"room": "lobby"}), "/v1/rooms/lobby/messages");
+    assert_eq!(removed(&cluster.nodes[0], clear, "k"), 0);
+    store(&cluster.nodes[0], "shop", &lobby, "new");
+    cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].start();
+    cluster.wait_settled(3 * PATIENCE);
+    let node = &cluster.nodes[0];
+    for keys in [&[""][..], &["a", "b"], &["é"], &[&"k".repeat(256)]] {
+        assert_eq!(delete(node, clear, keys).status, 400, "{keys:?}");
+    }
+    assert_eq!(removed(node, clear, "k"), 0);
+    assert_eq!(removed(node, "/v1/rooms/lobby", "k"), 1);
+}
+
+#[test]
+fn a_key_is_forgotten_after_the_dedupe_window() {
+    let cluster = Cluster::of(1, &["--request-timeout", "1s", "--dedupe-window", "2s"]);
+    let (node, clear) = (&cluster.nodes[0], "/v1/rooms/lobby/messages");
+    assert_eq!(removed(node, clear, "k"), 0);
+    store(node, "shop", &json!({"room": "lobby"}), "new");
+    wait_until(3 * PATIENCE, "the key names a new removal", || {
+        removed(node, clear, "k") == 1
+    });
+}
+
+#[test]
+fn a_removal_with_a_key_covers_what_a_node_with_a_later_clock_has_accepted() {
+    let Some(runner) = runner_with_late_clock(Duration::from_secs(60)) else {
+        return;
+    };
+    let mut cluster = Cluster::reserve(2);
+    cluster.nodes[0].runner = runner;
+    let cluster = cluster.started();
+    let (spammer, bob) = (cluster.user_of(0, "spammer"), cluster.user_of(1, "bob"));
+    let (node, sent) = (&cluster.nodes[0], format!("/v1/users/{spammer}/sent"));
+    store(node, &spammer, &json!({"user": bob}), "old");
+    assert_eq!(removed(node, &sent, "k"), 1);
+    store(node, &spammer, &json!({"user": spammer}), "new");
+    assert_eq!(removed(node, &sent, "k"), 0);
+}

@@ -1,0 +1,246 @@
+//! The API keys of backends.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use ringpost::api::api_client::ApiClient;
+use ringpost_testkit::node::{self, built_binary};
+use ringpost_testkit::process::lines;
+use ringpost_testkit::{Cluster, Killed, Node, PATIENCE, Response, http, wait_until};
+use serde_json::json;
+use tonic::Code;
+use tonic::metadata::MetadataValue;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::message;
+
+const KEY: &str = "first-key-0123456789abcdef";
+const OTHER: &str = "other-key-0123456789abcdef";
+
+/// Starts a node that requires one of these keys. Also returns the file with the keys.
+fn node_with(keys: &str) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::reserve(1);
+    let file = cluster.directory.join("keys");
+    fs::write(&file, keys).expect("the directory is writable");
+    let args = ["--api-keys-file".to_owned(), file.display().to_string()];
+    cluster.nodes[0].args.extend(args);
+    cluster.start_in_order(&[0]);
+    wait_until(PATIENCE, "the node is ready", || {
+        cluster.nodes[0].get_admin("/readyz").status == 200
+    });
+    (cluster, file)
+}
+
+/// Replaces the file atomically, so that the node never reads half a file.
+fn replace(file: &Path, keys: &str) {
+    let new = file.with_extension("new");
+    fs::write(&new, keys).expect("the directory is writable");
+    fs::rename(&new, file).expect("the file can be replaced");
+}
+
+fn ask(node: &Node, call: (&str, &str), authorization: &[&str], body: &str) -> Response {
+    let mut headers = vec![("Content-Type", "application/json")];
+    headers.extend(authorization.iter().map(|value| ("Authorization", *value)));
+    http::call(node.admin, call, &headers, body.as_bytes()).expect("an answer")
+}
+
+fn bearer(key: &str) -> String {
+    format!("Bearer {key}")
+}
+
+/// Reads a counter from the metrics, which require the key.
+fn counted(node: &Node, name: &str) -> u64 {
+    let metrics = ask(node, ("GET", "/metrics"), &[&bearer(KEY)], "").text();
+    let line = format!("ringpost_{name}_total ");
+    let value = metrics.lines().find_map(|text| text.strip_prefix(&line));
+    value.expect("a counter").parse().expect("a number")
+}
+
+#[test]
+fn all_calls_require_a_key_except_health_and_the_dashboard_page() {
+    let (cluster, _) = node_with(&format!("{KEY}\n{OTHER}\n"));
+    let node = &cluster.nodes[0];
+    let send = message("shop", "bob", "o1", &json!(1)).to_string();
+    let calls = [
+        ("POST", "/v1/send"),
+        ("GET", "/v1/users/bob"),
+        ("DELETE", "/v1/users/bob/sessions"),
+        ("GET", "/v1/rooms/lobby"),
+        ("GET", "/v1/rooms/lobby/data"),
+        ("PATCH", "/v1/rooms/lobby/data"),
+        ("PATCH", "/v1/rooms/lobby/members/bob/prefs"),
+        ("GET", "/v1/cluster"),
+        ("GET", "/metrics"),
+        ("GET", "/healthz/../metrics"),
+    ];
+    let wrong = bearer("wrong-key-0123456789abcdef");
+    let (good, basic) = (bearer(KEY), format!("Basic {KEY}"));
+    let mut rejected = 0;
+    for call in calls {
+        for keys in [
+            &[][..],
+            &[wrong.as_str()],
+            &[basic.as_str()],
+            &[&good, &good],
+            &[KEY],
+        ] {
+            let response = ask(node, call, keys, &send);
+            assert_eq!(response.status, 401, "{call:?} {keys:?}");
+            assert_eq!(response.header("www-authenticate"), Some("Bearer"));
+            assert_eq!(response.header("cache-control"), Some("no-store"));
+            assert_eq!(response.json()["error"]["code"], "not_allowed");
+            assert!(!response.text().contains(KEY), "{response:?}");
+            rejected += 1;
+        }
+        for key in [KEY, OTHER] {
+            let response = ask(node, call, &[&bearer(key)], &send);
+            assert_ne!(response.status, 401, "{call:?}");
+        }
+    }
+    for open in ["/healthz", "/readyz", "/"] {
+        assert_eq!(ask(node, ("GET", open), &[], "").status, 200, "{open}");
+        assert_eq!(
+            ask(node, ("GET", open), &[&wrong], "").status,
+            200,
+            "{open}"
+        );
+    }
+    assert_eq!(counted(node, "api_unauthorized"), rejected);
+    assert!(!node.log_text().contains(KEY));
+}
+
+#[test]
+fn grpc_calls_require_a_key_and_health_checks_do_not() {
+    let (cluster, _) = node_with(KEY);
+    let node = &cluster.nodes[0];
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(async {
+        let channel = super::grpc::channel(node).await;
+        let mut api = ApiClient::new(channel.clone());
+        let to_bob = || super::grpc::request("bob", "o1", "1");
+        let status = api.send(to_bob()).await.expect_err("no key");
+        assert_eq!(status.code(), Code::Unauthenticated, "{status}");
+        for (key, good) in [(OTHER, false), (KEY, true)] {
+            let mut request = tonic::Request::new(to_bob());
+            let value = MetadataValue::try_from(bearer(key)).expect("the key is ASCII");
+            request.metadata_mut().insert("authorization", value);
+            let answer = api.send(request).await;
+            assert_eq!(answer.is_ok(), good, "{answer:?}");
+        }
+        let mut health = HealthClient::new(channel);
+        let asked = HealthCheckRequest::default();
+        health.check(asked).await.expect("no key is needed");
+        // Without a key, requests must be small and calls must not stay open.
+        let service = "s".repeat(2000);
+        let large = health.check(HealthCheckRequest { service }).await;
+        assert_eq!(large.expect_err("too large").code(), Code::OutOfRange);
+        let endless = health.watch(HealthCheckRequest::default()).await;
+        assert_eq!(endless.expect_err("no key").code(), Code::Unauthenticated);
+    });
+    assert_eq!(counted(node, "api_unauthorized"), 3);
+}
+
+#[test]
+fn keys_are_replaced_without_a_restart() {
+    let (cluster, file) = node_with(KEY);
+    let node = &cluster.nodes[0];
+    let status = |key: &str| ask(node, ("GET", "/v1/cluster"), &[&bearer(key)], "").status;
+    assert_eq!((status(KEY), status(OTHER)), (200, 401));
+    replace(&file, &format!("{KEY}\n{OTHER}\n"));
+    wait_until(PATIENCE, "both keys are accepted", || {
+        (status(KEY), status(OTHER)) == (200, 200)
+    });
+    replace(&file, "short");
+    wait_until(
+        PATIENCE,
+        "the node has rejected the file with a short key",
+        || counted(node, "key_reload_errors") == 1,
+    );
+    assert_eq!((status(KEY), status(OTHER)), (200, 200));
+    replace(&file, OTHER);
+    wait_until(PATIENCE, "the old key is refused", || {
+        (status(KEY), status(OTHER)) == (401, 200)
+    });
+}
+
+#[test]
+fn the_status_command_needs_a_key_and_names_the_missing_flag() {
+    let (cluster, file) = node_with(KEY);
+    let url = format!("http://{}", cluster.nodes[0].admin);
+    let file = file.display().to_string();
+    let (out, good) = node::run(&["status", "--node", &url, "--api-key-file", &file]);
+    assert!(good && out.contains("n1"), "{out}");
+    let output = Command::new(built_binary())
+        .args(["status", "--node", &url])
+        .output();
+    let output = output.expect("the program starts");
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert!(said.contains("--api-key-file"), "{said}");
+}
+
+#[test]
+fn a_marked_key_allows_only_reads_or_only_the_metrics() {
+    let (cluster, _) = node_with(&format!("{KEY} read-only\n{OTHER} metrics\n"));
+    let node = &cluster.nodes[0];
+    for (call, expected) in [
+        (("GET", "/metrics"), [200, 200]),
+        (("GET", "/v1/users/bob"), [200, 403]),
+        (("GET", "/v1/cluster"), [200, 403]),
+        (("GET", "/v1/rooms/lobby/data"), [404, 403]),
+        (("PATCH", "/v1/rooms/lobby/data"), [403, 403]),
+        (("PATCH", "/v1/rooms/lobby/members/bob/prefs"), [403, 403]),
+        (("POST", "/api/info"), [200, 403]),
+        (("POST", "/v1/send"), [403, 403]),
+        (("DELETE", "/v1/users/bob"), [403, 403]),
+        (("PUT", "/v1/log-filter"), [403, 403]),
+        (("POST", "/api/history_remove"), [403, 403]),
+        (("POST", "/api/batch"), [403, 403]),
+        (("POST", "/api"), [403, 403]),
+    ] {
+        let body = if call.1 == "/api/info" { "{}" } else { "" };
+        let statuses = [KEY, OTHER].map(|key| ask(node, call, &[&bearer(key)], body).status);
+        assert_eq!(statuses, expected, "{call:?}");
+    }
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        fn with_key<T>(message: T) -> tonic::Request<T> {
+            let mut request = tonic::Request::new(message);
+            request
+                .metadata_mut()
+                .insert("authorization", bearer(KEY).parse().unwrap());
+            request
+        }
+        let channel = super::grpc::channel(node).await;
+        let mut health = HealthClient::new(channel.clone());
+        let watched = health.watch(with_key(HealthCheckRequest::default())).await;
+        watched.expect("it changes nothing");
+        let mut api = ApiClient::new(channel);
+        let message = super::grpc::request("bob", "o1", "1");
+        let rejected = api.send(with_key(message)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::PermissionDenied);
+    });
+}
+
+#[test]
+fn a_tail_ends_when_its_key_is_removed() {
+    let (cluster, file) = node_with(&format!("{KEY} read-only\n"));
+    let mut command = Command::new(built_binary());
+    command.args([
+        "tail",
+        "--user",
+        "bob",
+        "--node",
+        &cluster.nodes[0].admin.to_string(),
+    ]);
+    command
+        .arg("--api-key-file")
+        .arg(&file)
+        .stderr(Stdio::piped());
+    let mut tail = Killed(command.spawn().unwrap());
+    let mut said = lines(tail.0.stderr.take().unwrap());
+    assert!(said.next().unwrap().contains("following"));
+    replace(&file, OTHER);
+    assert!(said.next().unwrap().contains("the tail has ended"));
+}

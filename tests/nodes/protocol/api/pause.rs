@@ -1,0 +1,100 @@
+//! A node that has stood still begins no change that a backend has asked for meanwhile.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::thread;
+use std::time::Duration;
+
+use ringpost::api::api_client::ApiClient;
+use ringpost_testkit::{Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::{call, send};
+
+/// Longer than the shortest standstill.
+const PAUSE: Duration = Duration::from_millis(2500);
+
+fn request(method: &str, target: &str, body: &str) -> String {
+    let length = body.len();
+    format!(
+        "{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
+    )
+}
+
+/// Opens a connection and writes to it. That needs only the kernel of the node.
+fn written(node: &Node, bytes: &str) -> TcpStream {
+    let mut connection = TcpStream::connect(node.admin).expect("the node listens");
+    connection
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a timeout");
+    connection.write_all(bytes.as_bytes()).expect("a write");
+    connection
+}
+
+fn answer(connection: &mut TcpStream) -> Response {
+    http::read_response(connection).expect("an answer").0
+}
+
+fn to_lobby(id: &str) -> Value {
+    json!({"from": "shop", "to": {"room": "lobby"}, "id": id, "body": 1})
+}
+
+#[test]
+fn changes_that_reach_a_paused_node_are_rejected_and_later_ones_are_not() {
+    let mut cluster = Cluster::of(1, &[]);
+    let node = &mut cluster.nodes[0];
+    assert_eq!(send(node, &to_lobby("before")).0, 200);
+    let runtime = Runtime::new().expect("a runtime");
+    let mut grpc = ApiClient::new(runtime.block_on(super::grpc::channel(node)));
+    // The node has the head of this request before the pause, and gets the rest when it takes calls again.
+    let slow = request("POST", "/v1/send", &to_lobby("slow").to_string());
+    let (start, rest) = slow.split_at(slow.len() - 1);
+    let mut slow = written(node, start);
+    let mut kept_alive = written(node, &request("GET", "/healthz", ""));
+    assert_eq!(answer(&mut kept_alive).status, 200);
+
+    node.signal(Signal::Stop);
+    let clear = request("DELETE", "/v1/rooms/lobby/messages", "");
+    kept_alive.write_all(clear.as_bytes()).unwrap();
+    let mut changes = vec![kept_alive];
+    for change in [
+        clear,
+        request("DELETE", "/v1/users/shop", ""),
+        request("PUT", "/v1/rooms/lobby/members/bob", ""),
+        request("POST", "/v1/send", &to_lobby("meanwhile").to_string()),
+    ] {
+        changes.push(written(node, &change));
+    }
+    let command = request("POST", "/api/history_remove", r#"{"channel":"lobby"}"#);
+    let mut centrifugo = written(node, &command);
+    let mut read = written(node, &request("GET", "/v1/rooms/lobby/messages", ""));
+    let message = super::grpc::request("bob", "by-grpc", "1");
+    let by_grpc = runtime.spawn(async move { grpc.send(message).await });
+    thread::sleep(PAUSE);
+    node.signal(Signal::Continue);
+
+    for connection in &mut changes {
+        let rejection = answer(connection);
+        assert_eq!(rejection.status, 503, "{rejection:?}");
+        assert_eq!(rejection.json()["error"]["retry"], true);
+    }
+    assert_eq!(answer(&mut centrifugo).json()["error"]["code"], 100);
+    let rejection = runtime.block_on(by_grpc).unwrap().expect_err("a refusal");
+    assert_eq!(rejection.code(), tonic::Code::Unavailable);
+    assert_eq!(answer(&mut read).status, 200);
+    assert_eq!(node.metric("ringpost_api_stale_calls_total"), 7);
+    assert_eq!(node.metric("ringpost_standstills_total"), 1);
+
+    wait_until(PATIENCE, "the node takes changes again", || {
+        send(node, &to_lobby("after")).0 == 200
+    });
+    slow.write_all(rest.as_bytes()).unwrap();
+    assert_eq!(answer(&mut slow).json()["error"]["retry"], true);
+    let page = call(node, "GET", "/v1/rooms/lobby/messages", "").json();
+    let messages = page["messages"].as_array().expect("a list");
+    let ids: Vec<_> = messages.iter().map(|message| &message["id"]).collect();
+    assert_eq!(ids, ["before", "after"]);
+    let members = call(node, "GET", "/v1/rooms/lobby/members", "").json();
+    assert_eq!(members["count"], 0);
+}

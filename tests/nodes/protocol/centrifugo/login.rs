@@ -1,0 +1,73 @@
+//! Logins by cookie, anonymous clients and protected channels, as the JavaScript library shows them to a program.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ringpost_testkit::wait::{PATIENCE, wait_until};
+use serde_json::json;
+
+use crate::docs::markdown::root;
+use crate::docs::sandbox::Sandbox;
+use crate::docs::snippets::signed;
+use crate::messaging::tokens::logins::{by_cookie, logging_in};
+
+const ARGS: [&str; 3] = ["--anonymous", "--login-client-headers", "cookie"];
+
+#[test]
+fn the_javascript_client_connects_by_cookie_and_anonymously() {
+    if !Sandbox::can_run("node login.mjs") {
+        return;
+    }
+    let has_failed = AtomicBool::new(false);
+    let (cluster, _) = logging_in(1, &ARGS, move |question| {
+        // The first login meets a backend that is broken.
+        if has_failed.swap(true, Ordering::Relaxed) {
+            by_cookie(question)
+        } else {
+            "an error page".to_owned()
+        }
+    });
+    let mut sandbox = Sandbox::new(cluster);
+    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.mjs"));
+    sandbox.write("login.mjs", &program.expect("a program"));
+    let mut running = sandbox.start(&format!(
+        "node login.mjs {} {} {}",
+        sandbox.cluster.nodes[0].listen,
+        signed(json!({"channel": "$news:1"})),
+        signed(json!({"channel": "$news:1", "sub": "alice"})),
+    ));
+    wait_until(6 * PATIENCE, "the client has ended", || {
+        running.status().is_some()
+    });
+    let expected = r##"asked ["connect",{"cookie":"user=alice"},{"n":1},"app","2"]
+alice ["ok",103,"ok",103,102,103,"ok"]
+publish 102
+join "club"
+stream ["#bob"]
+refused 3500
+expired 3005
+anonymous [[],"ok",103,103,"ok"]
+"##;
+    assert_eq!(running.output(), expected);
+}
+
+#[test]
+fn the_python_client_connects_again_when_its_login_expires() {
+    if !Sandbox::can_run("python login.py") {
+        return;
+    }
+    let mut sandbox = Sandbox::new(logging_in(1, &ARGS, by_cookie).0);
+    let program = fs::read_to_string(root().join("tests/nodes/protocol/centrifugo/login.py"));
+    sandbox.write("login.py", &program.expect("a program"));
+    let mut running = sandbox.start(&format!(
+        "python login.py {}",
+        sandbox.cluster.nodes[0].listen
+    ));
+    wait_until(6 * PATIENCE, "the client has ended", || {
+        running.status().is_some()
+    });
+    assert_eq!(
+        running.output(),
+        "connected again True\nanonymous subscribed\n"
+    );
+}

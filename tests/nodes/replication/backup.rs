@@ -1,0 +1,605 @@
+//! `ringpost backup` and `ringpost restore`, between clusters of real processes.
+
+use std::fs;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, UNIX_EPOCH};
+
+use ringpost::id::{StreamKey, UserId};
+use ringpost_chat::{Message, Reactions, SavedMessage, SavedStream, Version};
+use ringpost_protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
+use ringpost_protocol::wire::Wire as _;
+use ringpost_testkit::node::{built_binary, runner_with_late_clock};
+use ringpost_testkit::process::lines;
+use ringpost_testkit::{
+    Client, Cluster, Killed, Node, PATIENCE, Position, Signal, http, promised, wait_until,
+};
+use serde_json::{Value, json};
+
+/// The end of a command.
+#[derive(Debug)]
+struct Ended {
+    code: Option<i32>,
+    out: String,
+    errors: String,
+}
+
+impl Ended {
+    #[track_caller]
+    fn succeeded(self) -> Self {
+        assert_eq!(self.code, Some(0), "{self:?}");
+        self
+    }
+
+    #[track_caller]
+    fn failed_with(&self, words: &str) {
+        assert!(
+            self.code == Some(1) && self.errors.contains(words),
+            "{self:?}"
+        );
+    }
+}
+
+fn command(name: &str, node: &Node, file: &Path) -> Command {
+    let mut command = Command::new(built_binary());
+    let flag = if name == "backup" { "--to" } else { "--from" };
+    command.args([name, "--node", &format!("http://{}", node.admin), flag]);
+    command.arg(file);
+    command
+}
+
+fn run(command: &mut Command) -> Ended {
+    let output = command.output().expect("the program starts");
+    Ended {
+        code: output.status.code(),
+        out: String::from_utf8_lossy(&output.stdout).into_owned(),
+        errors: String::from_utf8_lossy(&output.stderr).into_owned(),
+    }
+}
+
+fn backup(node: &Node, file: &Path) -> Ended {
+    run(&mut command("backup", node, file))
+}
+
+fn restore(node: &Node, file: &Path) -> Ended {
+    run(&mut command("restore", node, file))
+}
+
+/// Starts a command, and stops its process after the first line of progress with this word. Returns the process, and the
+/// rest of its lines.
+fn stopped_after(
+    word: &str,
+    mut command: Command,
+) -> (Killed, impl Iterator<Item = String> + use<>) {
+    let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+    let mut child = Killed(child.expect("the program starts"));
+    let mut lines = lines(child.0.stderr.take().expect("a pipe"));
+    let first = lines
+        .find(|line| line.contains(word))
+        .expect("a line of progress");
+    signal(&child, "-STOP");
+    assert!(!first.contains("100%"), "{first}");
+    (child, lines)
+}
+
+fn signal(process: &Killed, name: &str) {
+    let command = format!("kill {name} {}", process.0.id());
+    let status = Command::new("sh").args(["-c", &command]).status();
+    assert!(status.expect("the shell starts").success());
+}
+
+/// A directory for a backup, which outlives the cluster that it comes from.
+struct Shelf(PathBuf);
+
+impl Shelf {
+    fn new() -> Self {
+        Self(ringpost_testkit::cluster::log_directory())
+    }
+
+    fn file(&self) -> PathBuf {
+        self.0.join("ringpost.backup")
+    }
+}
+
+impl Drop for Shelf {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Sends the messages `m0`, `m1`, … to each recipient. Returns their receipts.
+#[track_caller]
+fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usize) -> Vec<Value> {
+    let body = "x".repeat(bytes);
+    let each = recipients
+        .iter()
+        .flat_map(|to| (0..count).map(move |n| (to, format!("m{n}"))));
+    let all: Vec<_> = each
+        .map(|(to, id)| json!({"from": from, "to": to, "id": id, "body": body}))
+        .collect();
+    let receipts = all.chunks(100).flat_map(|some| {
+        let receipts = node.call_admin("POST", "/v1/send", &json!(some).to_string());
+        receipts.as_array().expect("a list").clone()
+    });
+    let receipts: Vec<_> = receipts.collect();
+    assert!(
+        receipts
+            .iter()
+            .all(|receipt| receipt["status"] == "accepted"),
+        "{receipts:?}"
+    );
+    receipts
+}
+
+/// Returns the stored messages of `users/NAME` or `rooms/NAME`, without their positions.
+fn stored(node: &Node, stream: &str) -> Vec<Value> {
+    let (mut all, mut before) = (Vec::new(), String::new());
+    loop {
+        let page = node.call_admin(
+            "GET",
+            &format!("/v1/{stream}/messages?limit=1000{before}"),
+            "",
+        );
+        let messages = page["messages"].as_array().expect("a list");
+        let content = |message: &Value| {
+            json!([
+                message["from"],
+                message["id"],
+                message["body"],
+                message["ts"]
+            ])
+        };
+        all.splice(..0, messages.iter().map(content));
+        if page["more"] != true {
+            return all;
+        }
+        let Position { epoch, offset } = Position::of(&messages[0]);
+        before = format!("&before={epoch}:{offset}");
+    }
+}
+
+/// Number of inboxes that [`fill`] writes to.
+const INBOXES: usize = 40;
+
+/// Stores 8 MB, so that a backup has many blocks, and each inbox several parts.
+fn fill(node: &Node) {
+    let users: Vec<_> = (0..INBOXES)
+        .map(|n| json!({"user": format!("u{n}")}))
+        .collect();
+    send(node, "shop", &users, 10, 20_000);
+}
+
+/// Returns the messages in the inboxes of [`fill`].
+fn content(node: &Node) -> Vec<Vec<Value>> {
+    (0..INBOXES)
+        .map(|n| stored(node, &format!("users/u{n}")))
+        .collect()
+}
+
+#[test]
+fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals() {
+    let (shelf, old) = (Shelf::new(), Cluster::of(3, &[]));
+    let node = &old.nodes[0];
+    fill(node);
+    let [bob, cy, lobby] = [
+        json!({"user": "bob"}),
+        json!({"user": "cy"}),
+        json!({"room": "lobby"}),
+    ];
+    send(node, "spammer", &[bob.clone(), lobby.clone()], 2, 1);
+    send(node, "ann", &[bob.clone(), cy, lobby], 4, 1);
+    node.call_admin("DELETE", "/v1/users/spammer/sent", "");
+    node.call_admin("DELETE", "/v1/users/cy/messages", "");
+    let (mut client, _) = Client::welcomed(&node.url("bob"));
+    let messages = client.expect_messages(&["m0", "m1", "m2", "m3"]);
+    client.ack(&messages[1]);
+    wait_until(PATIENCE, "the ack has arrived", || {
+        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 2
+    });
+    let streams = ["users/bob", "users/cy", "rooms/lobby"];
+    let all = |node: &Node| (content(node), streams.map(|stream| stored(node, stream)));
+    let before = all(node);
+    assert_eq!(before.1.each_ref().map(Vec::len), [4, 0, 4]);
+
+    let saved = backup(&old.nodes[1], &shelf.file()).succeeded();
+    assert!(
+        saved
+            .out
+            .contains("408 messages, 4 marks of removal, 8.0 MB"),
+        "{saved:?}"
+    );
+    assert!(saved.errors.contains("100% saved"), "{saved:?}");
+    let mode = fs::metadata(shelf.file())
+        .expect("the file is there")
+        .permissions()
+        .mode();
+    assert_eq!(mode & 0o777, 0o600);
+    drop((client, old));
+
+    for size in [1, 4] {
+        let new = Cluster::reserve(size)
+            .with(&["--cluster", "other"])
+            .started();
+        let node = &new.nodes[size - 1];
+        let restored = restore(node, &shelf.file()).succeeded();
+        assert!(restored.errors.contains("100% restored"), "{restored:?}");
+        assert!(all(node) == before);
+        let (mut client, _) = Client::welcomed(&node.url("bob"));
+        client.expect_messages(&["m2", "m3"]);
+        client.assert_quiet_and_alive();
+        let ahead = node.url("bob") + &Position::of(&messages[3]).query();
+        assert_eq!(Client::welcomed(&ahead).1["recovered"], false);
+        let page = node.call_admin("GET", "/v1/rooms/lobby/messages?since=0:0", "");
+        assert_eq!(page["recovered"], false, "{page}");
+        let repeat = send(node, "ann", std::slice::from_ref(&bob), 1, 1);
+        assert_eq!(repeat[0]["duplicate"], true);
+        // The marks are there, too, and the progress of the restore is not saved.
+        let again = backup(node, &new.directory.join("again")).succeeded();
+        assert!(
+            again
+                .out
+                .contains("408 messages, 4 marks of removal, 8.0 MB"),
+            "{again:?}"
+        );
+        restore(node, &shelf.file()).failed_with("has been restored into it");
+    }
+}
+
+/// Version 0.2.0 has written this file, and nothing writes it again. If the test fails, users cannot upgrade.
+#[test]
+fn a_backup_of_version_0_2_0_is_restored_with_acks_members_changes_and_removals() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/0.2.0.backup");
+    // The node runs at the time of the backup, because a restore leaves out messages that are too old.
+    let saved_at = UNIX_EPOCH + Duration::from_secs(1_798_529_944);
+    let Some(runner) = runner_with_late_clock(saved_at.elapsed().unwrap_or_default()) else {
+        return;
+    };
+    let mut cluster = Cluster::reserve(1);
+    cluster.nodes[0].runner = runner;
+    let cluster = cluster.started();
+    let node = &cluster.nodes[0];
+    restore(node, &file).succeeded();
+
+    let get = |path: &str| node.call_admin("GET", &format!("/v1/{path}"), "");
+    let table = |list: &Value, fields: &[&str]| -> Value {
+        let row =
+            |item: &Value| -> Value { fields.iter().map(|name| item[name].clone()).collect() };
+        list.as_array().expect("a list").iter().map(row).collect()
+    };
+    assert_eq!(
+        stored(node, "rooms/lobby"),
+        [json!(["ann", "l", "Zoë", 1_798_529_942_649_u64])]
+    );
+    assert_eq!(
+        table(&get("users/bob/messages")["messages"], &["id", "body"]),
+        json!([["m0", {"order": 0}], ["m1", {"order": 1}], ["m2", {"order": 2}]])
+    );
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    bob.expect_messages(&["m1", "m2"]);
+    let ticket = get("rooms/ticket/messages");
+    assert_eq!(
+        table(&ticket["messages"], &["from", "id", "body", "state"]),
+        json!([
+            ["ann", "first", "hello", null],
+            ["ann", "edited", "typo", "edited"],
+            ["ann", "deleted", null, "deleted"],
+            ["bot", "answer", "It arrives.", null],
+        ])
+    );
+    assert_eq!(
+        table(&get("rooms/ticket/members")["members"], &["user", "rights"]),
+        json!([["ann", "rw"], ["cy", "rw"], ["dee", "r"]])
+    );
+    // Cy has read the first message, and a deleted one is not unread.
+    wait_until(PATIENCE, "Cy's list has the room", || {
+        table(&get("users/cy/rooms")["rooms"], &["room", "unread"]) == json!([["ticket", 2]])
+    });
+    let again = backup(node, &cluster.directory.join("again")).succeeded();
+    let content = "8 messages, 3 memberships, 4 marks of removal";
+    assert!(again.out.contains(content), "{again:?}");
+}
+
+#[test]
+fn a_damaged_file_or_a_cluster_that_is_not_empty_changes_nothing() {
+    let (shelf, old) = (Shelf::new(), Cluster::of(1, &[]));
+    fill(&old.nodes[0]);
+    backup(&old.nodes[0], &shelf.file()).succeeded();
+    drop(old);
+    let whole = fs::read(shelf.file()).expect("the file is there");
+    let mut damaged = whole.clone();
+    damaged[whole.len() - 1000] ^= 1;
+    let new = Cluster::of(1, &[]);
+    let (node, bad) = (&new.nodes[0], shelf.0.join("bad"));
+    for (bytes, words) in [
+        (&damaged[..], "is damaged"),
+        (&whole[..whole.len() - 1], "is incomplete"),
+        (&[], "not a backup"),
+    ] {
+        fs::write(&bad, bytes).expect("the file can be written");
+        restore(node, &bad).failed_with(words);
+    }
+    backup(node, &shelf.file()).failed_with("the cluster is empty");
+    assert!(fs::read(shelf.file()).expect("the file is there") == whole);
+    send(node, "ann", &[json!({"room": "lobby"})], 1, 1);
+    restore(node, &shelf.file()).failed_with("the cluster is not empty");
+    assert!(content(node).iter().all(Vec::is_empty));
+}
+
+#[test]
+fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
+    let (shelf, cluster) = (Shelf::new(), Cluster::of(1, &[]));
+    let (node, path) = (&cluster.nodes[0], |name: &str| shelf.0.join(name));
+    send(node, "ann", &[json!({"user": "bob"})], 1, 1);
+    let read = |name: &str| fs::read(path(name)).expect("the file is there");
+    let links = [
+        ("to-notes", "notes"),
+        ("loop", "loop"),
+        ("latest", "today"),
+        ("today", "directory/new"),
+    ];
+    for (link, target) in links {
+        symlink(target, path(link)).expect("our own directory");
+    }
+    for (name, text) in [
+        ("notes", "precious"),
+        ("empty", ""),
+        ("cut-off", "Ringpost backup\n1"),
+    ] {
+        fs::write(path(name), text).expect("our own directory");
+    }
+    fs::create_dir(path("directory")).expect("our own directory");
+    run(Command::new("mkfifo").arg(path("fifo"))).succeeded();
+
+    for (name, words) in [
+        ("notes", "is not a backup"),
+        ("to-notes", "is not a backup"),
+        ("directory", "not a regular file"),
+        ("fifo", "not a regular file"),
+        ("loop", "symbolic links"),
+    ] {
+        let ended = backup(node, &path(name));
+        assert!(
+            ended.code == Some(2) && ended.errors.contains(words),
+            "{name}: {ended:?}"
+        );
+    }
+    assert_eq!(read("notes"), b"precious");
+    assert!(
+        path("fifo")
+            .metadata()
+            .is_ok_and(|metadata| metadata.file_type().is_fifo())
+    );
+
+    // The links lead to nothing at first, and then to a backup.
+    for (name, written) in [
+        ("latest", "directory/new"),
+        ("latest", "directory/new"),
+        ("empty", "empty"),
+        ("cut-off", "cut-off"),
+    ] {
+        let before = fs::read(path(written)).ok();
+        backup(node, &path(name)).succeeded();
+        assert_ne!(Some(read(written)), before, "{name}");
+    }
+    assert!(links.iter().all(|(link, _)| path(link).is_symlink()));
+}
+
+#[test]
+fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_alone() {
+    let (shelf, mut old) = (Shelf::new(), Cluster::of(3, &[]));
+    fill(&old.nodes[0]);
+    let before = content(&old.nodes[0]);
+    let saving = command("backup", &old.nodes[0], &shelf.file());
+    let (mut process, lines) = stopped_after("saved", saving);
+    old.nodes[1].signal(Signal::Kill);
+    signal(&process, "-CONT");
+    let lines: Vec<_> = lines.collect();
+    assert!(process.0.wait().expect("it has run").success(), "{lines:?}");
+
+    old.nodes[1].start();
+    old.wait_settled(promised(3 * PATIENCE));
+    let good = fs::read(shelf.file()).expect("the file is there");
+    old.nodes[1].signal(Signal::Kill);
+    old.nodes[2].signal(Signal::Kill);
+    let mut alone = command("backup", &old.nodes[0], &shelf.file());
+    run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
+    assert!(fs::read(shelf.file()).expect("the file is there") == good);
+    assert_eq!(fs::read_dir(&shelf.0).expect("a directory").count(), 1);
+    let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
+    let saved = run(rest.arg("--allow-incomplete")).succeeded();
+    assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+    drop(old);
+
+    let new = Cluster::of(1, &[]);
+    restore(&new.nodes[0], &shelf.file()).succeeded();
+    assert!(content(&new.nodes[0]) == before);
+}
+
+/// Starts a node that will not become ready.
+fn start_without_waiting(node: &Node) -> Killed {
+    let child = node
+        .command()
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
+    Killed(child.expect("the program starts"))
+}
+
+#[track_caller]
+fn wait_not_ready(node: &Node, why: &str) {
+    wait_until(promised(3 * PATIENCE), why, || {
+        let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
+        ready.is_ok_and(|response| response.text().contains(why))
+    });
+}
+
+/// Makes a backup with `--allow-incomplete`. Checks that one without the flag is refused, and names the flag.
+#[track_caller]
+fn save_incomplete(node: &Node, file: &Path) {
+    let saved = run(command("backup", node, file).arg("--allow-incomplete")).succeeded();
+    assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+    let strict = run(command("backup", node, file).args(["--timeout", "3s"]));
+    strict.failed_with("--allow-incomplete; no backup was written");
+}
+
+#[test]
+fn a_node_that_has_never_met_its_cluster_is_saved_only_with_allow_incomplete() {
+    let (shelf, mut with_seeds) = (Shelf::new(), Cluster::reserve(2));
+    with_seeds.nodes[0].start();
+    save_incomplete(&with_seeds.nodes[0], &shelf.file());
+    drop(with_seeds);
+
+    let too_small = Cluster::reserve(1).with(&["--min-members", "2"]);
+    let _process = start_without_waiting(&too_small.nodes[0]);
+    wait_not_ready(&too_small.nodes[0], "--min-members");
+    save_incomplete(&too_small.nodes[0], &shelf.file());
+}
+
+#[test]
+fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart() {
+    let shelf = Shelf::new();
+    // So the survivor has a copy of everything.
+    let old = Cluster::reserve(3).with(&["--replicas", "3"]);
+    let mut old = old.with_disks("always").started();
+    let users: Vec<_> = (0..INBOXES)
+        .map(|n| json!({"user": format!("u{n}")}))
+        .collect();
+    send(&old.nodes[0], "shop", &users, 2, 1);
+    old.nodes[0].call_admin("DELETE", "/v1/users/u0/messages", "");
+    old.wait_settled(promised(3 * PATIENCE));
+    let before = content(&old.nodes[0]);
+    old.nodes[1].signal(Signal::Kill);
+    old.nodes[2].signal(Signal::Kill);
+    let save = |node: &Node, file: &Path| {
+        wait_not_ready(node, "no majority");
+        save_incomplete(node, file);
+    };
+    let files = ["running", "restarted"].map(|name| shelf.0.join(name));
+    let survivor = &mut old.nodes[0];
+    save(survivor, &files[0]);
+    survivor.signal(Signal::Kill);
+    let restarted = start_without_waiting(survivor);
+    save(survivor, &files[1]);
+    drop((restarted, old));
+
+    for file in files {
+        let new = Cluster::of(1, &[]);
+        let restored = restore(&new.nodes[0], &file).succeeded();
+        assert!(
+            restored.errors.contains("it may lack messages"),
+            "{restored:?}"
+        );
+        assert_eq!(content(&new.nodes[0]), before, "{file:?}");
+    }
+}
+
+#[test]
+fn a_node_whose_disk_has_failed_is_saved_from_its_memory() {
+    let (shelf, old) = (
+        Shelf::new(),
+        Cluster::reserve(1).with_disks("always").started(),
+    );
+    let node = &old.nodes[0];
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    alice.store_accepted("bob", "before", "1");
+    ringpost_testkit::node::remove_in_use(&old.directory.join(&node.id));
+    alice.send_stored("bob", "during", "2");
+    wait_until(PATIENCE, "the node is not ready", || {
+        node.get_admin("/readyz").status == 503
+    });
+    backup(node, &shelf.file()).succeeded();
+    drop((alice, old));
+
+    let new = Cluster::of(1, &[]);
+    restore(&new.nodes[0], &shelf.file()).succeeded();
+    assert_eq!(stored(&new.nodes[0], "users/bob")[0][1], "before");
+}
+
+#[test]
+fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
+    let (shelf, old) = (Shelf::new(), Cluster::of(1, &[]));
+    fill(&old.nodes[0]);
+    let before = content(&old.nodes[0]);
+    backup(&old.nodes[0], &shelf.file()).succeeded();
+    backup(&old.nodes[0], &shelf.0.join("other")).succeeded();
+    drop(old);
+
+    // Only the restore itself makes the node write in time.
+    let new = Cluster::reserve(1).with_disks("60s");
+    let mut new = new.with(&["--max-node-inbox-bytes", "3000000"]).started();
+    restore(&new.nodes[0], &shelf.file()).failed_with("of 400 messages do not fit");
+    restore(&new.nodes[0], &shelf.0.join("other")).failed_with("another backup");
+    backup(&new.nodes[0], &shelf.file()).failed_with("is not finished");
+    new.nodes[0].signal(Signal::Kill);
+    *new.nodes[0].args.last_mut().expect("the budget") = "100000000".to_owned();
+    let mut new = new.started();
+    let node = &mut new.nodes[0];
+    drop(stopped_after(
+        "restored:",
+        command("restore", node, &shelf.file()),
+    ));
+    let restored = restore(node, &shelf.file()).succeeded();
+    assert!(
+        restored.errors.contains("an earlier restore"),
+        "{restored:?}"
+    );
+    node.signal(Signal::Kill);
+    node.start();
+    assert!(content(node) == before);
+}
+
+#[test]
+fn a_block_is_rejected_if_a_body_is_not_json_or_the_node_has_no_majority() {
+    let mut cluster = Cluster::of(2, &[]);
+    let bob = UserId::new("bob").expect("a valid name");
+    let block = |body| {
+        let messages = vec![SavedMessage {
+            number: 0,
+            message: Message::new(&bob, "m", body, 0, false),
+            version: Version(1),
+            accepted_ms: 0,
+            is_acked: false,
+            reactions: Reactions::default(),
+        }];
+        let (stream, keyed) = (StreamKey::from(&bob), Vec::new());
+        let block = Block(vec![SavedStream {
+            stream,
+            messages,
+            keyed,
+        }]);
+        RestoreStep::Block { number: 0, block }
+    };
+    let admin = cluster.nodes[0].admin;
+    let expect = |step, status, words: &str| {
+        let body = RestoreRequest { backup: 1, step }.encode_to_vec();
+        let headers = [("Content-Type", MEDIA_TYPE)];
+        let answer = http::call(admin, ("POST", "/v1/restore"), &headers, &body);
+        let answer = answer.expect("the node answers");
+        let text = String::from_utf8_lossy(&answer.body);
+        assert!(
+            answer.status == status && text.contains(words),
+            "{}: {text}",
+            answer.status
+        );
+    };
+    expect(RestoreStep::Begin, 200, "");
+    expect(block(r#"1,"from":"admin""#), 400, "not JSON");
+    cluster.nodes[1].signal(Signal::Kill);
+    cluster.nodes[0].wait_cut_off();
+    expect(block("1"), 503, "no majority");
+}
+
+#[test]
+fn both_commands_need_a_key_where_the_node_has_keys() {
+    let (shelf, cluster) = (Shelf::new(), Cluster::reserve(1));
+    let keys = shelf.0.join("keys");
+    fs::write(&keys, "a-key-of-sixteen-characters\n").expect("the file can be written");
+    let mut cluster = cluster.with(&["--api-keys-file", keys.to_str().expect("UTF-8")]);
+    cluster.nodes[0].start();
+    for name in ["backup", "restore"] {
+        let mut command = command(name, &cluster.nodes[0], &shelf.file());
+        run(&mut command).failed_with("--api-key-file");
+        run(command.arg("--api-key-file").arg(&keys)).succeeded();
+    }
+}

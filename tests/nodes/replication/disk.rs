@@ -1,0 +1,400 @@
+//! Messages on disk: restarts, wrong directories, damaged files, full disks, and erasing.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use ringpost_testkit::cluster::free_addresses;
+use ringpost_testkit::{Client, Cluster, Node, PATIENCE, Position, Signal, http, wait_until};
+
+/// Returns a cluster of one node with a data directory, not started yet, and the directory.
+fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
+    let cluster = Cluster::reserve(1).with_disks(sync);
+    let directory = cluster.directory.join("n1");
+    (cluster, directory)
+}
+
+/// Like [`node_with_disk`], and starts the node.
+fn started_with_disk(sync: &str) -> (Cluster, PathBuf) {
+    let (mut cluster, directory) = node_with_disk(sync);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    (cluster, directory)
+}
+
+#[track_caller]
+fn connect(node: &Node, user: &str) -> Client {
+    Client::welcomed(&node.url(user)).0
+}
+
+/// Ends a node with a drain.
+#[track_caller]
+fn stop(node: &mut Node) {
+    node.signal(Signal::Terminate);
+    node.wait_exit(PATIENCE);
+}
+
+/// Kills a node, starts it again, and checks that bob gets these messages.
+#[track_caller]
+fn assert_a_crash_leaves(node: &mut Node, ids: &[&str]) {
+    node.signal(Signal::Kill);
+    node.start();
+    node.wait_ready();
+    connect(node, "bob").expect_messages(ids);
+}
+
+/// Lets a node run under a `ulimit` for the size of files, from its next start on.
+fn limit_files(node: &mut Node, limit: &str) {
+    let script = format!("trap '' XFSZ; ulimit {limit}; exec \"$0\" \"$@\"");
+    node.runner = ["bash", "-c", &script].map(str::to_owned).to_vec();
+}
+
+/// Returns the files of a directory whose names begin like this, sorted.
+fn files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).expect("the directory exists");
+    let names = entries.map(|entry| entry.expect("a readable directory").file_name());
+    let names = names.filter(|name| name.to_string_lossy().starts_with(prefix));
+    let mut paths: Vec<PathBuf> = names.map(|name| directory.join(name)).collect();
+    paths.sort();
+    paths
+}
+
+#[test]
+fn a_node_has_its_messages_and_read_positions_after_a_crash() {
+    let (mut cluster, _) = started_with_disk("always");
+    let node = &mut cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    let mut bob = connect(node, "bob");
+    alice.store_accepted("bob", "read", "1");
+    let read = bob.expect_messages(&["read"]).remove(0);
+    bob.ack(&read);
+    alice.store_accepted("bob", "seen", "2");
+    let seen = bob.expect_messages(&["seen"]).remove(0);
+    drop(bob);
+    alice.store_accepted("bob", "missed", "3");
+    for signal in [Signal::Kill, Signal::Terminate, Signal::Kill] {
+        node.signal(signal);
+        if matches!(signal, Signal::Terminate) {
+            node.wait_exit(PATIENCE);
+        }
+        node.start();
+        let url = node.url("bob") + &Position::of(&seen).query();
+        let (mut bob, welcome) = Client::welcomed(&url);
+        assert_eq!(welcome["recovered"], true, "{welcome}");
+        bob.expect_messages(&["missed"]);
+        let mut again = connect(node, "bob");
+        again.expect_messages(&["seen", "missed"]);
+        let mut alice = connect(node, "alice");
+        let receipt = alice.store("bob", "missed", "3");
+        assert_eq!(receipt["duplicate"], true, "{receipt}");
+    }
+}
+
+#[test]
+fn the_directory_of_another_node_is_rejected() {
+    let (mut cluster, directory) = started_with_disk("always");
+    let node = &mut cluster.nodes[0];
+    let args = node.args.clone();
+    let rejection = |id: &str| {
+        let ip = Ipv4Addr::LOCALHOST.into();
+        let mut other = Node::new(id, free_addresses(ip), &directory);
+        other.args.clone_from(&args);
+        let output = other.command().output().expect("the program starts");
+        assert!(!output.status.success());
+        String::from_utf8(output.stderr).expect("UTF-8")
+    };
+    let used = rejection("n1");
+    assert!(used.contains("another process uses it"), "{used}");
+    node.signal(Signal::Kill);
+    let strange = rejection("n2");
+    assert!(strange.contains("it belongs to the node n1"), "{strange}");
+}
+
+#[test]
+fn entries_before_a_damaged_one_are_restored() {
+    let (mut cluster, directory) = started_with_disk("always");
+    let node = &mut cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    alice.store_accepted("bob", "before", "\"a good one\"");
+    alice.store_accepted("bob", "damaged", "\"a flipped bit\"");
+    drop(alice);
+    stop(node);
+    let journal = files(&directory, "journal").remove(0);
+    let mut bytes = fs::read(&journal).expect("a readable file");
+    let text = b"a flipped bit";
+    let places: Vec<usize> = (0..bytes.len() - text.len())
+        .filter(|at| bytes[*at..].starts_with(text))
+        .collect();
+    assert!(!places.is_empty(), "the file has the message");
+    for at in places {
+        bytes[at] ^= 1;
+    }
+    fs::write(&journal, bytes).expect("a writable file");
+    node.start();
+    node.wait_ready();
+    node.log_with("the data directory is damaged");
+    node.log_with(&journal.display().to_string());
+    assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
+    wait_until(PATIENCE, "the file is set aside", || {
+        files(&directory, "damaged").len() == 1
+    });
+    let mut bob = connect(node, "bob");
+    bob.expect_messages(&["before"]);
+    bob.assert_quiet_and_alive();
+}
+
+#[test]
+fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
+    let (mut cluster, directory) = started_with_disk("always");
+    let node = &mut cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    alice.store_accepted("bob", "before", "1");
+    ringpost_testkit::node::remove_in_use(&directory);
+    alice.send_stored("bob", "during", "2");
+    wait_until(PATIENCE, "the node reports the error", || {
+        node.get_admin("/readyz").status == 503 && node.metric("ringpost_disk_errors_total") > 0
+    });
+    node.log_with("its file was deleted");
+    fs::create_dir(&directory).expect("a new directory");
+    let receipt = alice.find(2 * PATIENCE, |reply| reply["id"] == "during");
+    let receipt = receipt.expect("the message has an outcome");
+    assert_eq!(receipt["status"], "accepted", "{receipt}");
+    assert_a_crash_leaves(node, &["before", "during"]);
+}
+
+/// Starts a node that can write at most 3 MB to a file.
+fn with_a_small_disk(sync: &str) -> Cluster {
+    let (mut cluster, _) = node_with_disk(sync);
+    limit_files(&mut cluster.nodes[0], "-f 3000");
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    cluster
+}
+
+#[test]
+fn with_immediate_sync_a_node_is_not_ready_if_its_disk_is_full() {
+    let cluster = with_a_small_disk("always");
+    let node = &cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    let body = format!("\"{}\"", "x".repeat(50_000));
+    let mut accepted = 0;
+    wait_until(PATIENCE, "the disk is full", || {
+        if node.metric("ringpost_disk_errors_total") > 0 {
+            return true;
+        }
+        let user = format!("user{accepted}");
+        alice.send_stored(&user, &accepted.to_string(), &body);
+        accepted += 1;
+        false
+    });
+    wait_until(PATIENCE, "the node reports the error", || {
+        let ready = node.get_admin("/readyz");
+        let text = String::from_utf8_lossy(&ready.body).into_owned();
+        ready.status == 503 && text.contains("the data directory cannot be written")
+    });
+    assert_eq!(node.get_admin("/healthz").status, 200);
+}
+
+#[test]
+fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
+    let cluster = with_a_small_disk("10ms");
+    let node = &cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    let body = format!("\"{}\"", "x".repeat(50_000));
+    let mut count = 0;
+    wait_until(PATIENCE, "the disk is full", || {
+        count += 1;
+        alice.store_accepted(&format!("user{count}"), &count.to_string(), &body);
+        node.metric("ringpost_disk_errors_total") > 0
+    });
+    alice.store_accepted("bob", "later", "1");
+    assert_eq!(node.get_admin("/readyz").status, 200);
+    let mut bob = connect(node, "bob");
+    bob.expect_messages(&["later"]);
+}
+
+#[cfg(unix)]
+#[test]
+fn the_directory_and_its_files_are_private_also_if_they_were_not() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let (mut cluster, directory) = node_with_disk("always");
+    let mode = |path: &Path| path.metadata().expect("it exists").permissions().mode() & 0o777;
+    let mut modes_after_start = || {
+        cluster.nodes[0].start();
+        cluster.nodes[0].signal(Signal::Kill);
+        let mut files = files(&directory, "");
+        files.retain(|path| path.is_file());
+        let of_files = files.iter().fold(0, |all, file| all | mode(file));
+        let modes = (mode(&directory), of_files);
+        for (path, mode) in files
+            .iter()
+            .map(|path| (path, 0o644))
+            .chain([(&directory, 0o755)])
+        {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("our own path");
+        }
+        modes
+    };
+    assert_eq!(modes_after_start(), (0o700, 0o600));
+    assert_eq!(modes_after_start(), (0o700, 0o600));
+    fs::create_dir(directory.join("of-another-program")).expect("a new directory");
+    assert_eq!(modes_after_start(), (0o755, 0o600));
+}
+
+#[test]
+fn the_check_rejects_a_directory_that_the_node_cannot_use() {
+    let mut cluster = Cluster::reserve(1);
+    let directory = cluster.directory.join("new/data");
+    let check = |id: &str, directory: &Path| {
+        let mut command = std::process::Command::new(ringpost_testkit::node::built_binary());
+        command.args([
+            "serve",
+            "--check",
+            "--insecure-users",
+            "--id",
+            id,
+            "--data-dir",
+        ]);
+        let output = command.arg(directory).output().expect("the program starts");
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        )
+    };
+    let assert_rejected = |id: &str, directory: &Path, words: &str| {
+        let (code, error) = check(id, directory);
+        assert_eq!(code, Some(2), "{error}");
+        assert!(
+            error.contains("--data-dir") && error.contains(words),
+            "{error}"
+        );
+    };
+    assert_eq!(check("n1", &directory).0, Some(0));
+    assert!(!cluster.directory.join("new").exists());
+    let node = &mut cluster.nodes[0];
+    node.args
+        .extend(["--data-dir".to_owned(), directory.display().to_string()]);
+    node.start();
+    assert_eq!(
+        check("n1", &directory).0,
+        Some(0),
+        "beside the running node"
+    );
+    node.signal(Signal::Kill);
+    assert_rejected("n2", &directory, "belongs to the node n1");
+    assert_eq!(check("n1", &directory).0, Some(0));
+    let file = directory.join("manifest");
+    assert_rejected("n1", &file, "cannot be written");
+    // Not even root can write there.
+    #[cfg(target_os = "linux")]
+    assert_rejected("n1", Path::new("/proc/ringpost"), "cannot be written");
+    node.args.extend(["--cluster", "other"].map(String::from));
+    let start = node.command().output().expect("the program starts");
+    let error = String::from_utf8_lossy(&start.stderr);
+    assert!(
+        start.status.code() == Some(1) && error.contains("--data-dir"),
+        "{error}"
+    );
+    // A node starts in spite of damage.
+    fs::write(&file, "garbage").expect("our own file");
+    assert_eq!(check("n1", &directory).0, Some(0));
+}
+
+/// Returns true if a file in the directory has this text. A compaction may delete files meanwhile.
+fn has_text(directory: &Path, text: &str) -> bool {
+    let contents = files(directory, "").into_iter().flat_map(fs::read);
+    contents
+        .into_iter()
+        .any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
+}
+
+#[test]
+fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
+    let cluster = Cluster::reserve(3).with_disks("always").started();
+    cluster.wait_settled(3 * PATIENCE);
+    let node = &cluster.nodes[0];
+    let (mut alice, _) = Client::welcomed(&node.url(&cluster.user_of(0, "alice")));
+    let bob = cluster.user_of(1, "bob");
+    alice.store_accepted(&bob, "m1", "\"a secret\"");
+    alice.store_accepted("carol", "m2", "\"no harm\"");
+    let disks_with = |text: &str| {
+        let directories = cluster
+            .nodes
+            .iter()
+            .map(|node| cluster.directory.join(&node.id));
+        directories
+            .filter(|directory| has_text(directory, text))
+            .count()
+    };
+    let call = |method: &str, target: &str| {
+        let response = http::call(node.admin, (method, target), &[], b"").expect("an answer");
+        assert_eq!(response.status, 200, "{response:?}");
+        response.json()
+    };
+    call("DELETE", &format!("/v1/users/{bob}/messages"));
+    assert!(disks_with("a secret") >= 2);
+    let nodes = serde_json::json!({"nodes": ["n1", "n2", "n3"]});
+    assert_eq!(call("POST", "/v1/compact"), nodes);
+    assert_eq!(disks_with("a secret"), 0);
+    assert!(disks_with("no harm") >= 2);
+}
+
+#[test]
+fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
+    let (mut cluster, directory) = started_with_disk("always");
+    let node = &mut cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    let mut bob = connect(node, "bob");
+    alice.store_accepted("bob", "seen", "1");
+    let seen = bob.expect_messages(&["seen"]).remove(0);
+    drop(bob);
+    let read = |path: PathBuf| (fs::read(&path).expect("a readable file"), path);
+    let backup: Vec<_> = files(&directory, "").into_iter().map(read).collect();
+    alice.store_accepted("bob", "lost", "2");
+    node.signal(Signal::Kill);
+    for path in files(&directory, "") {
+        fs::remove_file(path).expect("our own file");
+    }
+    for (bytes, path) in backup {
+        fs::write(path, bytes).expect("our own directory");
+    }
+    for _ in 0..2 {
+        node.start();
+        node.wait_ready();
+        let (_, welcome) = Client::welcomed(&(node.url("bob") + &Position::of(&seen).query()));
+        assert_eq!(welcome["recovered"], false, "{welcome}");
+        node.signal(Signal::Kill);
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_lone_node_that_cannot_write_its_raft_log_starts_and_serves_once_it_can() {
+    let (mut cluster, directory) = started_with_disk("10ms");
+    let node = &mut cluster.nodes[0];
+    let mut alice = connect(node, "alice");
+    alice.store_accepted("bob", "before", "1");
+    drop(alice);
+    stop(node);
+    limit_files(node, "-S -f 0");
+    node.start();
+    wait_until(2 * PATIENCE, "the node blames its disk", || {
+        node.get_admin("/readyz")
+            .text()
+            .contains("the data directory cannot be written")
+    });
+    assert_eq!(node.metric("ringpost_disk_failed"), 1);
+    assert!(!directory.join("complete").exists());
+    let mut prlimit = std::process::Command::new("prlimit");
+    prlimit.args(["--fsize=unlimited:", "--pid", &node.pid().to_string()]);
+    assert!(prlimit.status().expect("prlimit of util-linux").success());
+    node.log_with("the data directory works again");
+    node.wait_ready();
+    connect(node, "alice").store_accepted("bob", "after", "2");
+    stop(node);
+    node.runner.clear();
+    node.start();
+    node.wait_ready();
+    connect(node, "bob").expect_messages(&["before", "after"]);
+}

@@ -1,0 +1,139 @@
+//! `--allowed-origins`: which pages can connect, and which ones can read the answers of `/locate`.
+
+use ringpost_testkit::http::{Response, exchange};
+use ringpost_testkit::{Cluster, Handshake};
+
+/// Value of `--allowed-origins`.
+const LIST: &str = "https://*.example.com,https://chat.example.org:8443,http://[::1]:3000";
+
+const GOOD: [&str; 6] = [
+    "https://a.example.com",
+    "https://a.b.example.com",
+    "https://A.Example.COM:443",
+    "https://chat.example.org:8443",
+    "http://[::1]:3000",
+    "http://[0:0:0::1]:3000",
+];
+
+const BAD: [&str; 20] = [
+    "null",
+    "https://example.com",
+    "https://evilexample.com",
+    "https://good.evil",
+    "https://example.com.evil.com",
+    "https://a.example.com.evil.com",
+    "https://a.example.com.",
+    "https://a.example.com:8443",
+    "https://a.example.com:444",
+    "http://a.example.com",
+    "https://.example.com",
+    "https://*.example.com",
+    "https://user@a.example.com",
+    "https://user:a.example.com@evil.com",
+    "https://a.example.com/",
+    "https://chat.example.org",
+    "http://[::1]:3001",
+    "http://[::2]:3000",
+    "https://evil.com#.example.com",
+    "https://evil.com\\.example.com",
+];
+
+/// Sends a CORS request to `/locate` and returns the answer.
+fn locate(cluster: &Cluster, method: &str, origins: &[&str]) -> Response {
+    let address = cluster.nodes[0].listen;
+    let fields = origins.iter().map(|origin| format!("Origin: {origin}\r\n"));
+    let fields = fields.collect::<Vec<_>>().concat();
+    let request = format!(
+        "{method} /locate?user=alice HTTP/1.1\r\nHost: {address}\r\n{fields}\
+         Access-Control-Request-Method: GET\r\nConnection: close\r\n\r\n"
+    );
+    exchange(address, request.as_bytes()).expect("the node answers")
+}
+
+fn assert_has_no_cors_fields(response: &Response) {
+    let cors = |name: &str| name.starts_with("access-control-");
+    assert!(
+        !response.headers.iter().any(|(name, _)| cors(name)),
+        "{response:?}"
+    );
+}
+
+#[test]
+fn pages_of_allowed_origins_can_connect_and_others_cannot() {
+    let cluster = Cluster::of(1, &["--allowed-origins", LIST]);
+    let url = format!("{}&redirect=http", cluster.nodes[0].url("alice"));
+    for origin in GOOD {
+        let client = Handshake::to(&url).header("Origin", origin).connect();
+        client
+            .unwrap_or_else(|rejection| panic!("{origin}: {rejection:?}"))
+            .close();
+    }
+    for origin in BAD {
+        let rejection = Handshake::to(&url).header("Origin", origin).connect();
+        let rejection = rejection.expect_err(origin);
+        assert_eq!(rejection.status, 403, "{origin}: {rejection:?}");
+        assert_has_no_cors_fields(&rejection);
+    }
+    let twice = Handshake::to(&url)
+        .header("Origin", GOOD[0])
+        .header("Origin", GOOD[0]);
+    assert_eq!(
+        twice
+            .connect()
+            .expect_err("a repeated `Origin` is refused")
+            .status,
+        403
+    );
+}
+
+#[test]
+fn only_pages_of_allowed_origins_can_read_the_answers_of_locate() {
+    let cluster = Cluster::of(1, &["--allowed-origins", LIST]);
+    for origin in GOOD {
+        for (method, status) in [("OPTIONS", 204), ("GET", 200), ("PUT", 405)] {
+            let response = locate(&cluster, method, &[origin]);
+            assert_eq!(response.status, status, "{origin}: {response:?}");
+            let echoed = response.header("access-control-allow-origin");
+            assert_eq!(echoed, Some(origin), "the origin was changed: {response:?}");
+            assert_eq!(response.header("vary"), Some("Origin"), "{response:?}");
+            // Nodes use no cookies, so pages need not send any.
+            assert_eq!(response.header("access-control-allow-credentials"), None);
+        }
+    }
+    for origins in BAD
+        .iter()
+        .map(|origin| vec![*origin])
+        .chain([vec![GOOD[0], GOOD[0]]])
+    {
+        for method in ["OPTIONS", "GET", "PUT"] {
+            let response = locate(&cluster, method, &origins);
+            assert_eq!(response.status, 403, "{origins:?}: {response:?}");
+            assert_has_no_cors_fields(&response);
+        }
+    }
+}
+
+#[test]
+fn a_list_of_origins_that_allows_every_page_is_rejected_at_start() {
+    let cluster = Cluster::reserve(1);
+    for list in [
+        "*",
+        "https://*",
+        "https://*:443",
+        "https://*.com",
+        "https://a.*.example.com",
+    ] {
+        let mut command = cluster.nodes[0].command();
+        let output = command
+            .args(["--allowed-origins", list, "--check"])
+            .output();
+        let output = output.expect("the program starts");
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{list}: {said}");
+        let begins = format!("--allowed-origins = {list}: ");
+        assert!(
+            said.contains(&begins) && said.contains("such as https://"),
+            "{said}"
+        );
+    }
+}

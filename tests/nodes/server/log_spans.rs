@@ -1,0 +1,89 @@
+//! Lines of the log name the peer, the partition or the user that they are about, once.
+
+use ringpost_testkit::client::Client;
+use ringpost_testkit::{Cluster, Node, http};
+use serde_json::{Value, json};
+
+/// Starts two nodes: n1 logs text, and n2 JSON. `filter` is their `RUST_LOG`; empty for the default.
+fn text_and_json(filter: &str) -> Cluster {
+    let mut cluster = Cluster::reserve(2);
+    for (node, format) in cluster.nodes.iter_mut().zip(["text", "json"]) {
+        let variables = [
+            format!("RUST_LOG={filter}"),
+            format!("RINGPOST_LOG_FORMAT={format}"),
+        ];
+        node.runner = ["env".to_owned()].into_iter().chain(variables).collect();
+    }
+    cluster.started()
+}
+
+/// Waits for a line with these words, and returns it.
+fn line_with(node: &Node, words: &str) -> String {
+    let log = node.log_with(words);
+    let line = log.lines().find(|line| line.contains(words));
+    line.expect("the log has the words").to_owned()
+}
+
+fn json_with(node: &Node, words: &str) -> Value {
+    serde_json::from_str(&line_with(node, words)).expect("the line is JSON")
+}
+
+#[test]
+fn the_lines_of_a_link_name_the_peer() {
+    for filter in ["", "ringpost_server::peer=info"] {
+        let cluster = text_and_json(filter);
+        let text = line_with(&cluster.nodes[0], "link is up");
+        assert!(text.contains(" link{node=n1 peer=n2}: "), "{text}");
+        assert_eq!(text.matches("peer=").count(), 1, "{text}");
+        let json = json_with(&cluster.nodes[1], "link is up");
+        assert_eq!(
+            json["span"],
+            json!({"name": "link", "node": "n2", "peer": "n1"})
+        );
+        assert_eq!(json["fields"], json!({"message": "link is up"}));
+    }
+}
+
+#[test]
+fn the_lines_of_a_partition_name_it() {
+    let cluster = text_and_json("ringpost_messaging::subsystem=debug");
+    let headers = [(
+        "traceparent",
+        "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+    )];
+    for (owner, node) in cluster.nodes.iter().enumerate() {
+        let to = json!({"user": cluster.user_of(owner, "bob")});
+        let message = json!({"from": "shop", "to": to, "id": "m1", "body": 1}).to_string();
+        let sent = http::call(
+            node.admin,
+            ("POST", "/v1/send"),
+            &headers,
+            message.as_bytes(),
+        );
+        assert_eq!(sent.expect("an answer").status, 200);
+    }
+    let text = line_with(&cluster.nodes[0], "traced message");
+    assert!(text.contains("partition{node=n1 partition="), "{text}");
+    let json = json_with(&cluster.nodes[1], "traced message");
+    assert_eq!(json["span"]["name"], "partition", "{json}");
+    assert!(json["span"]["partition"].is_u64(), "{json}");
+    assert_eq!(json["fields"]["id"], "m1");
+}
+
+#[test]
+fn the_lines_of_a_session_name_the_user() {
+    let cluster = text_and_json("ringpost_server::frontend=debug");
+    for node in &cluster.nodes {
+        let url = format!("{}&redirect=never", node.url("alice"));
+        Client::welcomed(&url).0.close();
+    }
+    let text = line_with(&cluster.nodes[0], "session ended");
+    assert!(
+        text.contains(r#" session{node=n1 user="alice" session="#),
+        "{text}"
+    );
+    assert_eq!(text.matches("alice").count(), 1, "{text}");
+    let json = json_with(&cluster.nodes[1], "session ended");
+    assert_eq!(json["span"]["name"], "session", "{json}");
+    assert_eq!(json["span"]["user"], r#""alice""#, "{json}");
+}

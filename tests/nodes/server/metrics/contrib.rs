@@ -1,0 +1,294 @@
+//! The dashboard and the alerts use only metrics that exist, and each alert links to its help in the manual.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use ringpost_testkit::{Cluster, skipped};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::scrape;
+
+const DASHBOARD: &str = "contrib/grafana/ringpost.json";
+const ALERTS: &str = "contrib/prometheus/alerts.yml";
+const ALERTS_TEST: &str = "contrib/prometheus/alerts_test.yml";
+const ALERTS_PAGE: &str = "docs/reference/alerts.md";
+
+fn read(path: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn dashboard() -> Value {
+    serde_json::from_str(&read(DASHBOARD)).expect("valid JSON")
+}
+
+/// Returns all queries of the dashboard.
+fn queries(value: &Value) -> Vec<&str> {
+    match value {
+        Value::Object(fields) => fields
+            .iter()
+            .flat_map(|(key, value)| match (&**key, value) {
+                ("expr" | "query" | "definition", Value::String(query)) => vec![&**query],
+                _ => queries(value),
+            })
+            .collect(),
+        Value::Array(values) => values.iter().flat_map(queries).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the names of all metrics in a text.
+fn metrics_in(text: &str) -> BTreeSet<String> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let ours = words.filter(|w| w.starts_with("ringpost_") || w.starts_with("process_"));
+    ours.map(str::to_owned).collect()
+}
+
+/// Reads the alerts.
+fn alerts() -> Vec<Alert> {
+    let rules: Rules =
+        serde_yaml_ng::from_str(&read(ALERTS)).expect("valid YAML with known fields");
+    let groups = rules.groups.into_iter();
+    groups.flat_map(|group| group.rules).collect()
+}
+
+/// A file with rules for Prometheus, which refuses unknown fields.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rules {
+    groups: Vec<Group>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Group {
+    #[allow(dead_code)]
+    name: String,
+    rules: Vec<Alert>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Alert {
+    #[serde(rename = "alert")]
+    name: String,
+    expr: String,
+    #[serde(rename = "for")]
+    wait: Option<String>,
+    labels: Severity,
+    annotations: Annotations,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Severity {
+    severity: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Annotations {
+    summary: String,
+    description: String,
+    runbook_url: String,
+}
+
+/// Returns whether all brackets are in pairs.
+fn is_balanced(expr: &str) -> bool {
+    let mut open = Vec::new();
+    let mut closes = expr.chars().map(|c| match c {
+        '(' | '[' | '{' => {
+            open.push(c);
+            true
+        }
+        ')' => open.pop() == Some('('),
+        ']' => open.pop() == Some('['),
+        '}' => open.pop() == Some('{'),
+        _ => true,
+    });
+    closes.all(|closes| closes) && open.is_empty()
+}
+
+/// Returns the anchor that GitHub makes from a heading.
+fn anchor(heading: &str) -> String {
+    let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
+    let heading = heading.trim_start_matches('#').trim().to_lowercase();
+    heading
+        .chars()
+        .filter(kept)
+        .collect::<String>()
+        .replace(' ', "-")
+}
+
+#[test]
+fn every_metric_of_the_dashboard_and_of_the_alerts_exists() {
+    let cluster = Cluster::of(1, &[]);
+    let metrics = scrape(&cluster.nodes[0]);
+    let names = metrics.names();
+    let dashboard = dashboard();
+    let shown = metrics_in(&queries(&dashboard).join("\n"));
+    let alerted = metrics_in(&read(ALERTS));
+    assert!(
+        shown.len() > 50 && alerted.len() > 20,
+        "too few metrics were found"
+    );
+    for name in shown.union(&alerted) {
+        assert!(names.contains(&**name), "{name} is not exported");
+    }
+}
+
+#[test]
+fn every_counter_of_the_nodes_own_errors_has_an_alert() {
+    // Any stranger causes these.
+    const OF_CLIENTS: [&str; 3] = ["protocol_errors", "tls_errors", "admin_tls_errors"];
+    // `ringpost_key_files_unusable` and `ringpost_suspicions_total` show the same, for as long as it matters.
+    const COVERED: [&str; 2] = ["key_reload_errors", "gossip_dropped"];
+    // No errors: a rule asks for the first, and any client on a slow network causes the others.
+    const INTENDED: [&str; 3] = [
+        "unread_dropped",
+        "slow_reader_messages_dropped",
+        "slow_reader_events_dropped",
+    ];
+    let cluster = Cluster::of(1, &[]);
+    let alerted = metrics_in(&read(ALERTS));
+    for name in metrics_in(&cluster.nodes[0].get_admin("/metrics").text()) {
+        let short = name
+            .trim_start_matches("ringpost_")
+            .trim_end_matches("_total");
+        let is_error = ["_errors", "_panics", "_stalls", "_dropped"]
+            .iter()
+            .any(|suffix| short.ends_with(suffix));
+        let is_excused = [&OF_CLIENTS[..], &COVERED, &INTENDED]
+            .concat()
+            .contains(&short);
+        assert!(!is_error || is_excused || alerted.contains(&name), "{name}");
+    }
+}
+
+#[test]
+fn panels_of_the_dashboard_do_not_overlap() {
+    let dashboard = dashboard();
+    let panels = dashboard["panels"]
+        .as_array()
+        .expect("`panels` is an array");
+    let (mut ids, mut places) = (BTreeSet::new(), BTreeSet::new());
+    for panel in panels {
+        assert!(
+            ids.insert(panel["id"].as_u64().expect("a panel has an id")),
+            "{panel}"
+        );
+        let [x, y, width, height] = ["x", "y", "w", "h"].map(|side| {
+            panel["gridPos"][side]
+                .as_u64()
+                .expect("`gridPos` has numbers")
+        });
+        assert!(x + width <= 24, "{panel}");
+        for column in x..x + width {
+            for line in y..y + height {
+                assert!(places.insert((column, line)), "{panel}");
+            }
+        }
+    }
+}
+
+#[test]
+fn every_alert_has_a_severity_a_description_and_a_link_to_the_manual() {
+    let alerts = alerts();
+    assert!(alerts.len() > 20);
+    let names: BTreeSet<&str> = alerts.iter().map(|alert| &*alert.name).collect();
+    assert_eq!(names.len(), alerts.len(), "two alerts have the same name");
+    for alert in &alerts {
+        assert!(alert.name.starts_with("Ringpost"), "{alert:?}");
+        // Prometheus itself sets `up`. It is 0 if a node does not answer.
+        let of_prometheus = alert.expr.starts_with("up{");
+        let ours = metrics_in(&alert.expr);
+        assert!(of_prometheus || !ours.is_empty(), "{alert:?}");
+        assert!(is_balanced(&alert.expr), "{alert:?}");
+        let is_time = |text: &str| {
+            let number = text.strip_suffix(['s', 'm', 'h']);
+            number.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 0))
+        };
+        assert!(alert.wait.as_deref().is_none_or(is_time), "{alert:?}");
+        let severity = &*alert.labels.severity;
+        assert!(
+            matches!(severity, "critical" | "warning" | "info"),
+            "{alert:?}"
+        );
+        let Annotations {
+            summary,
+            description,
+            runbook_url,
+        } = &alert.annotations;
+        assert!(
+            !summary.is_empty() && description.ends_with('.'),
+            "{alert:?}"
+        );
+        assert!(is_balanced(summary), "{alert:?}");
+        let anchor = format!("{ALERTS_PAGE}#alert-{}", alert.name.to_lowercase());
+        assert_eq!(*runbook_url, anchor);
+    }
+}
+
+/// Runs `promtool`, a part of Prometheus. `RINGPOST_PROMTOOL` is its path, if it is not in `PATH`.
+fn promtool(arguments: &[&str]) {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let tool = std::env::var("RINGPOST_PROMTOOL").unwrap_or_else(|_| "promtool".to_owned());
+    let mut tool = Command::new(tool);
+    match tool.args(arguments).current_dir(folder).output() {
+        Ok(output) => assert!(output.status.success(), "{output:?}"),
+        Err(error) => skipped(&format!("promtool cannot be run ({error})")),
+    }
+}
+
+#[test]
+fn promtool_accepts_the_alerts() {
+    promtool(&["check", "rules", ALERTS]);
+}
+
+#[test]
+fn alerts_fire_when_they_should_and_not_before() {
+    promtool(&["test", "rules", ALERTS_TEST]);
+}
+
+#[test]
+fn tests_of_alerts_expect_the_severity_of_each_alert() {
+    let tests: serde_yaml_ng::Value =
+        serde_yaml_ng::from_str(&read(ALERTS_TEST)).expect("valid YAML");
+    let tests = tests["tests"].as_sequence().expect("`tests` is a list");
+    let cases = tests.iter().flat_map(|test| {
+        test["alert_rule_test"]
+            .as_sequence()
+            .expect("`alert_rule_test` is a list")
+    });
+    let alerts = alerts();
+    for case in cases {
+        let name = case["alertname"].as_str().expect("a test names its alert");
+        let alert = alerts.iter().find(|alert| alert.name == name);
+        let alert = alert.unwrap_or_else(|| panic!("there is no alert {name}"));
+        for fired in case["exp_alerts"].as_sequence().into_iter().flatten() {
+            let severity = fired["exp_labels"]["severity"].as_str();
+            assert_eq!(severity, Some(&*alert.labels.severity), "{name}");
+        }
+    }
+}
+
+#[test]
+fn the_documents_have_a_section_for_every_alert() {
+    if !Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join(ALERTS_PAGE)
+        .exists()
+    {
+        return;
+    }
+    let text = read(ALERTS_PAGE);
+    let headings = text.lines().filter(|line| line.starts_with('#'));
+    let anchors: BTreeSet<String> = headings.map(anchor).collect();
+    for alert in alerts() {
+        let name = alert.name;
+        let wanted = format!("alert-{}", name.to_lowercase());
+        assert!(anchors.contains(&wanted), "no heading \"Alert: {name}\"");
+    }
+}

@@ -1,0 +1,239 @@
+//! What changes in the database under a running node: other clusters, schemas, rights and tables.
+
+use ringpost_testkit::postgres::{Postgres, Psql, relay_of, with_url};
+use ringpost_testkit::{Cluster, PATIENCE, Signal, wait_until};
+use serde_json::json;
+
+use super::{connect, message};
+
+const RECONNECT: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'ringpost'";
+const IDS: &str = "SELECT string_agg(id, ' ' ORDER BY version) FROM public.ringpost_messages";
+
+/// Starts a node with archive and outbox, whose user `node` is no superuser.
+fn started() -> Option<(Cluster, Postgres, Psql)> {
+    let cluster = Cluster::reserve(1).with(&["--archive", "--outbox"]);
+    let database = Postgres::beside(&cluster)?;
+    database.start();
+    let mut sql = database.session();
+    sql.run("CREATE ROLE node LOGIN PASSWORD 'p'; GRANT ALL ON SCHEMA public TO node");
+    let url = format!(
+        "postgres://node:p@{}/postgres?sslmode=disable",
+        database.address
+    );
+    let cluster = with_url(cluster, &url).started();
+    relay_of(&cluster);
+    Some((cluster, database, sql))
+}
+
+/// Waits until the first node has counted so many further errors.
+#[track_caller]
+fn wait_errors(cluster: &Cluster, count: u64) {
+    let errors = || cluster.nodes[0].metric("ringpost_postgres_errors_total");
+    let goal = errors() + count;
+    wait_until(3 * PATIENCE, "errors are counted", || errors() >= goal);
+}
+
+#[test]
+fn a_node_of_another_cluster_leaves_the_tables_alone_and_says_so() {
+    let Some((mut production, database, mut sql)) = started() else {
+        return;
+    };
+    sql.insert(message("bob", "kept"));
+    sql.wait_for(IDS, &["kept"]);
+    production.nodes[0].signal(Signal::Kill);
+    sql.insert(message("bob", "waits"));
+    let staging = Cluster::reserve(1).with(&["--archive", "--cluster=staging"]);
+    let staging = database.as_outbox_of(staging, "disable").started();
+    staging.nodes[0].call_admin("DELETE", "/v1/users/bob", "");
+    wait_errors(&staging, 8);
+    staging.nodes[0].log_with("each cluster needs a schema of its own");
+    assert_eq!(
+        staging.nodes[0]
+            .get_admin("/v1/users/carol/messages")
+            .status,
+        503
+    );
+    assert_eq!(sql.run(IDS), ["kept"]);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_outbox"), ["1"]);
+
+    // The default search_path begins with the schema that has the name of the user.
+    sql.run("CREATE SCHEMA app");
+    relay_of(&staging);
+    production.nodes[0].start();
+    sql.wait_for(IDS, &["kept waits"]);
+}
+
+#[test]
+fn a_node_stops_using_tables_that_were_given_to_another_cluster() {
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    let own = sql.run("SELECT name FROM ringpost_cluster").remove(0);
+    sql.run("UPDATE ringpost_cluster SET name = 'other'");
+    sql.insert(message("bob", "row"));
+    cluster.nodes[0].call_admin("POST", "/v1/send", &message("bob", "direct").to_string());
+    wait_errors(&cluster, 4);
+    cluster.nodes[0].log_with("belong to the cluster");
+    assert_eq!(sql.run(IDS), [""]);
+    sql.run(&format!("UPDATE ringpost_cluster SET name = '{own}'"));
+    sql.wait_for(IDS, &["direct row"]);
+}
+
+#[test]
+fn a_node_stays_with_its_tables_when_the_search_path_changes() {
+    let Some((mut cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    sql.run("CREATE SCHEMA AUTHORIZATION node");
+    cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].start();
+    sql.insert(message("bob", "restarted"));
+    sql.wait_for(IDS, &["restarted"]);
+
+    sql.run("ALTER ROLE node SET search_path = node");
+    sql.run(RECONNECT);
+    sql.insert(message("bob", "running"));
+    sql.wait_for(IDS, &["restarted running"]);
+    cluster.nodes[0].log_with("no longer in the search_path");
+    assert_eq!(
+        sql.run("SELECT to_regclass('node.ringpost_outbox') IS NULL"),
+        ["t"]
+    );
+
+    cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].start();
+    cluster.nodes[0].log_with("a schema outside the search_path has tables");
+}
+
+#[test]
+fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    let mut bob = connect(&cluster, "bob");
+    let terms = || {
+        let log = cluster.nodes[0].log_text();
+        log.matches("this node sends the outbox").count()
+    };
+    for (id, change, undo) in [
+        (
+            "right",
+            "REVOKE DELETE ON ringpost_outbox FROM node",
+            "GRANT DELETE ON ringpost_outbox TO node",
+        ),
+        (
+            "read-only",
+            "ALTER ROLE node SET default_transaction_read_only = on",
+            "ALTER ROLE node RESET ALL",
+        ),
+        (
+            "policy",
+            "ALTER TABLE ringpost_outbox ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+            "ALTER TABLE ringpost_outbox DISABLE ROW LEVEL SECURITY",
+        ),
+        (
+            "table",
+            "ALTER TABLE ringpost_outbox_failed RENAME TO away",
+            "ALTER TABLE away RENAME TO ringpost_outbox_failed",
+        ),
+    ] {
+        let terms_before = terms();
+        sql.run(change);
+        sql.run(RECONNECT);
+        // Nothing would recognise its repeats.
+        let mut transient = message("bob", id);
+        transient["qos"] = json!(0);
+        sql.insert(transient);
+        wait_errors(&cluster, 4);
+        bob.assert_quiet_and_alive();
+        // The line of the term that has just failed may have been late.
+        assert!(terms() <= terms_before + 1, "{id}");
+        sql.run(undo);
+        bob.expect_messages(&[id]);
+        sql.wait_sent();
+    }
+    bob.assert_quiet_and_alive();
+}
+
+#[test]
+fn tables_that_were_dropped_or_replaced_get_the_recent_messages_again() {
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    sql.insert(message("bob", "first"));
+    sql.wait_for(IDS, &["first"]);
+    sql.run("CREATE TABLE empty (LIKE ringpost_messages INCLUDING ALL); ALTER TABLE empty OWNER TO node; DROP TABLE ringpost_messages");
+    sql.insert(message("bob", "second"));
+    wait_errors(&cluster, 1);
+    node.log_with("does not exist");
+    sql.run("ALTER TABLE empty RENAME TO ringpost_messages");
+    sql.wait_for(IDS, &["first second"]);
+
+    sql.run("DROP OWNED BY node; GRANT ALL ON SCHEMA public TO node");
+    sql.wait_for("SELECT to_regclass('ringpost_messages') IS NULL", &["f"]);
+    sql.wait_for(IDS, &["first second"]);
+    node.log_with("the tables are gone");
+    assert_eq!(node.metric("ringpost_archive_setbacks_total"), 2);
+}
+
+#[test]
+fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
+    let cluster = Cluster::reserve(1);
+    let Some(database) = Postgres::beside(&cluster) else {
+        return;
+    };
+    database.start();
+    let (mut sql, mut dump) = (database.session(), database.session());
+    sql.run(include_str!(
+        "../../../../src/server/backend/postgres/migrations/1_outbox.sql"
+    ));
+    sql.run("CREATE TABLE ringpost_migrations (version integer PRIMARY KEY); INSERT INTO ringpost_migrations VALUES (1)");
+    dump.run("BEGIN; LOCK ringpost_outbox IN ACCESS SHARE MODE");
+    let cluster = database.as_outbox_of(cluster, "disable").started();
+    cluster.nodes[0].log_with("the tables need a migration");
+    sql.run("SET lock_timeout = '3s'");
+    sql.insert(message("bob", "meanwhile"));
+    dump.run("COMMIT");
+    relay_of(&cluster);
+    sql.wait_sent();
+}
+
+#[test]
+fn a_delete_that_a_new_table_rejects_waits_and_its_text_does_not_come_back() {
+    const BODIES: &str = "SELECT body FROM ringpost_messages";
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    sql.insert(message("bob", "secret"));
+    sql.wait_for(IDS, &["secret"]);
+    sql.insert(json!({"type": "delete", "from": "shop", "to": {"user": "bob"}, "id": "d", "target": "secret"}));
+    sql.wait_for(BODIES, &["null"]);
+    sql.run(
+        "BEGIN; CREATE TABLE picky (LIKE ringpost_messages INCLUDING ALL, CONSTRAINT no_state CHECK (state IS NULL));
+         ALTER TABLE picky OWNER TO node; DROP TABLE ringpost_messages; ALTER TABLE picky RENAME TO ringpost_messages; COMMIT",
+    );
+    wait_errors(&cluster, 4);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_messages"), ["0"]);
+    sql.run("ALTER TABLE ringpost_messages DROP CONSTRAINT no_state");
+    sql.wait_for(BODIES, &["null"]);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
+}
+
+#[test]
+fn a_node_says_that_the_archive_is_written_again_but_not_while_it_is_read_only() {
+    const LINE: &str = "the archive is written again";
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    sql.run("ALTER ROLE node SET default_transaction_read_only = on");
+    sql.run(RECONNECT);
+    wait_errors(&cluster, 1);
+    node.call_admin("POST", "/v1/send", &message("bob", "waits").to_string());
+    wait_errors(&cluster, 8);
+    assert!(!node.log_text().contains(LINE));
+    sql.run("ALTER ROLE node RESET ALL");
+    sql.wait_for(IDS, &["waits"]);
+    node.log_with(LINE);
+}

@@ -1,0 +1,110 @@
+//! An archive that its operator has partitioned, by the statements of the documentation.
+
+use ringpost_testkit::postgres::{Psql, wait_archived, with_archive};
+use ringpost_testkit::{Cluster, PATIENCE, wait_until};
+use serde_json::json;
+
+use super::documented;
+
+const COUNTS: &str = "SELECT sender, count(*) FROM ringpost_messages GROUP BY 1 ORDER BY 1";
+
+fn run_documented(sql: &mut Psql, name: &str) {
+    sql.run(&documented("docs/guides/postgres.md", name));
+}
+
+/// Sends ten messages to a room.
+fn post(cluster: &Cluster, sender: &str) {
+    let message = |number: u8| json!({"from": sender, "to": {"room": "r"}, "id": number.to_string(), "body": number});
+    let list = (0..10).map(message).collect::<serde_json::Value>();
+    cluster.nodes[0].call_admin("POST", "/v1/send", &list.to_string());
+}
+
+/// Partitions an archive that has so many events, and waits until the node has written them again into the new table.
+fn partition(cluster: &Cluster, sql: &mut Psql, events: u64) {
+    run_documented(sql, "partition.sql");
+    wait_until(PATIENCE, "the node has seen the new table", || {
+        cluster.nodes[0].metric("ringpost_archive_setbacks_total") == 1
+            && sql.run("SELECT events FROM ringpost_writers") == [(2 * events).to_string()]
+    });
+}
+
+/// Returns the statement that creates `messages_now` for the versions from this moment until the next year.
+fn partition_from_now(sql: &mut Psql) -> String {
+    let now = sql
+        .run("SELECT max(first_version) + 1 FROM ringpost_messages")
+        .remove(0);
+    sql.run(&format!(
+        "BEGIN; ALTER TABLE ringpost_messages DETACH PARTITION messages_before;
+         ALTER TABLE ringpost_messages ATTACH PARTITION messages_before FOR VALUES FROM (MINVALUE) TO ({now}); COMMIT"
+    ));
+    format!(
+        "CREATE TABLE messages_now PARTITION OF ringpost_messages
+         FOR VALUES FROM ({now}) TO (extract(epoch FROM date_trunc('year', now() AT TIME ZONE 'UTC') + interval '1 year') * 1000000)"
+    )
+}
+
+#[test]
+fn erasing_and_expiring_take_only_their_own_rows_of_a_partitioned_archive() {
+    let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    let mut sql = database.session();
+    post(&cluster, "old");
+    wait_archived(&cluster);
+    partition(&cluster, &mut sql, 10);
+    for _ in 0..2 {
+        run_documented(&mut sql, "next-year.sql");
+    }
+    let create = partition_from_now(&mut sql);
+    sql.run(&create);
+    post(&cluster, "leaver");
+    post(&cluster, "new");
+    sql.wait_for(COUNTS, &["leaver|10", "new|10", "old|10"]);
+    // Each row to be erased has the same place as one that has to stay, in another partition.
+    sql.wait_for(
+        "VACUUM FULL ringpost_messages;
+         SELECT count(*) FROM ringpost_messages gone JOIN ringpost_messages kept ON gone.ctid = kept.ctid
+         WHERE gone.sender = 'leaver' AND kept.sender = 'old'",
+        &["10"],
+    );
+    cluster.nodes[0].call_admin("DELETE", "/v1/users/leaver", "");
+    sql.wait_for(COUNTS, &["new|10", "old|10"]);
+    // The same places as the rows that have to stay, in another partition.
+    sql.run("VACUUM FULL ringpost_messages");
+    sql.run("UPDATE ringpost_messages SET ts = ts - interval '3 years' WHERE sender = 'old'");
+    sql.run("VACUUM FULL ringpost_messages");
+    run_documented(&mut sql, "expire.sql");
+    assert_eq!(sql.run(COUNTS), ["new|10"]);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
+}
+
+#[test]
+fn messages_wait_for_a_missing_partition_but_not_for_a_dropped_one() {
+    let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    let (node, mut sql) = (&cluster.nodes[0], database.session());
+    post(&cluster, "old");
+    post(&cluster, "leaver");
+    wait_archived(&cluster);
+    partition(&cluster, &mut sql, 20);
+    let create = partition_from_now(&mut sql);
+    post(&cluster, "new");
+    wait_until(3 * PATIENCE, "the rows are refused again and again", || {
+        node.metric("ringpost_postgres_errors_total") > 3
+    });
+    node.call_admin("DELETE", "/v1/users/leaver", "");
+    sql.wait_for(COUNTS, &["old|10"]);
+    node.log_with("has no partition for a message");
+    sql.run(&create);
+    sql.wait_for(COUNTS, &["new|10", "old|10"]);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
+
+    sql.run("DROP TABLE messages_before");
+    let delete =
+        json!({"type": "delete", "from": "old", "to": {"room": "r"}, "id": "d", "target": "1"});
+    node.call_admin("POST", "/v1/send", &delete.to_string());
+    post(&cluster, "newer");
+    sql.wait_for(COUNTS, &["new|10", "newer|10"]);
+    sql.wait_for("SELECT stream, count FROM ringpost_gaps", &["room:r|1"]);
+}

@@ -1,0 +1,157 @@
+//! Webhook, archive and outbox together under load, while nodes, the receiver and the database are killed in turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use ringpost_testkit::postgres::{Postgres, relay_of};
+use ringpost_testkit::{Cluster, PATIENCE, Signal, http, wait_until};
+use serde_json::{Value, json};
+
+use crate::messaging::webhooks::hooked;
+use crate::messaging::webhooks::receiver::Receiver;
+
+const ROOMS: usize = 12;
+/// Time between two messages to a room.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Rows that are committed to the outbox before each fault.
+const ROWS: usize = 300;
+
+/// Posts a list until all of it is accepted, at one node after the other.
+fn post(nodes: &[SocketAddr], list: &Value) {
+    let (mut nodes, body) = (nodes.iter().cycle(), list.to_string());
+    wait_until(12 * PATIENCE, "the messages are accepted", || {
+        let answer = http::call(
+            *nodes.next().expect("a node"),
+            ("POST", "/v1/send"),
+            &[],
+            body.as_bytes(),
+        );
+        answer.is_ok_and(|response| response.status == 200 && !response.text().contains("failed"))
+    });
+}
+
+/// Sends message `number` to each room, and edits every third one.
+fn write(nodes: &[SocketAddr], number: usize) {
+    let each = |message: Value| {
+        let rooms = (0..ROOMS).map(|room| {
+            let mut message = message.clone();
+            message["to"] = json!({"room": format!("r{room}")});
+            message
+        });
+        post(nodes, &rooms.collect());
+    };
+    each(json!({"from": "ann", "id": number.to_string(), "body": "first"}));
+    if number.is_multiple_of(3) {
+        each(
+            json!({"type": "edit", "from": "ann", "id": format!("e{number}"), "target": number.to_string(), "body": "last"}),
+        );
+    }
+}
+
+#[test]
+fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything() {
+    let flags = [
+        "--archive",
+        "--webhook-events=message",
+        "--max-room-messages=10",
+    ];
+    let cluster = Cluster::reserve(3);
+    let Some(database) = Postgres::beside(&cluster) else {
+        return;
+    };
+    database.start();
+    let first = Receiver::start((cluster.ip, 0).into(), |_| 204);
+    let address = first.address;
+    let mut cluster = hooked(database.as_outbox_of(cluster, "disable"), address, &flags);
+    let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.admin).collect();
+    let (written, mut rows) = (&AtomicUsize::new(0), 0);
+    let mut commit_rows = || {
+        database.session().run(&format!(
+            "INSERT INTO ringpost_outbox (message)
+             SELECT json_build_object('from', 'shop', 'to', json_build_object('room', 'shop'), 'id', n::text, 'body', n)
+             FROM generate_series({rows}, {rows} + {ROWS} - 1) n"
+        ));
+        rows += ROWS;
+    };
+    let more_load = || {
+        let goal = written.load(Ordering::Relaxed) + 30;
+        wait_until(12 * PATIENCE, "messages go on", || {
+            written.load(Ordering::Relaxed) >= goal
+        });
+    };
+    let (mut events, second) = std::thread::scope(|scope| {
+        // The load also ends with a panic of this thread.
+        let (_running, is_running) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while is_running.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
+                write(&nodes, written.load(Ordering::Relaxed));
+                written.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        let kill = |cluster: &mut Cluster, node: usize| {
+            cluster.nodes[node].signal(Signal::Kill);
+            more_load();
+            cluster.nodes[node].start();
+            cluster.wait_agreed(3 * PATIENCE);
+            cluster.wait_settled(6 * PATIENCE);
+        };
+        let relay = relay_of(&cluster);
+        more_load();
+        commit_rows();
+        kill(&mut cluster, relay);
+        let events = first.end();
+        more_load();
+        commit_rows();
+        kill(&mut cluster, (relay + 1) % 3);
+        commit_rows();
+        database.crash();
+        more_load();
+        kill(&mut cluster, (relay + 2) % 3);
+        database.start();
+        (events, Receiver::start(address, |_| 204))
+    });
+    let (written, mut sql) = (written.load(Ordering::Relaxed), database.session());
+    sql.wait_sent();
+    wait_until(6 * PATIENCE, "the feed is empty", || {
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.metric("ringpost_feed_bytes") == 0)
+    });
+    events.extend(second.events());
+    // By stream: the ids of the messages in the order of their first arrival.
+    let (mut told, mut ids) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    for event in events
+        .iter()
+        .filter(|event| ids.insert(event["id"].to_string()))
+    {
+        let text = |name: &str| event[name].as_str().expect("a text");
+        told.entry(text("stream"))
+            .or_default()
+            .push(text("message_id"));
+    }
+    assert_eq!(told.len(), ROOMS + 1);
+    for (stream, told) in told {
+        let numbers = 0..if stream == "room:shop" { rows } else { written };
+        assert_eq!(
+            told,
+            numbers
+                .clone()
+                .map(|number| number.to_string())
+                .collect::<Vec<_>>(),
+            "{stream}"
+        );
+        let row = |number: usize| match stream {
+            "room:shop" => format!("{number}|{number}"),
+            _ if number.is_multiple_of(3) => format!(r#"{number}|"last""#),
+            _ => format!(r#"{number}|"first""#),
+        };
+        let found = sql.run(&format!(
+            "SELECT id, body FROM ringpost_messages WHERE stream = '{stream}' ORDER BY version"
+        ));
+        assert_eq!(found, numbers.map(row).collect::<Vec<_>>(), "{stream}");
+    }
+}

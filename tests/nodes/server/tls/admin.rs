@@ -1,0 +1,177 @@
+//! TLS at the admin address: `--admin-tls-cert` and `--admin-tls-key`.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use hyper::Uri;
+use hyper_util::rt::TokioIo;
+use rcgen::CertificateParams;
+use ringpost::api::api_client::ApiClient;
+use ringpost::api::{SendBatchRequest, SendRequest};
+use ringpost_testkit::node::{built_binary, run};
+use ringpost_testkit::{Cluster, Node, PATIENCE, http, wait_until};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::Endpoint;
+
+use super::client::{Authority, Issued, Secure};
+use super::write;
+
+/// A node with a certificate at its admin address.
+struct Admin {
+    cluster: Cluster,
+    authority: Authority,
+}
+
+impl Admin {
+    fn start() -> Self {
+        let cluster = Cluster::reserve(1);
+        let [cert, key] = ["cert.pem", "key.pem"].map(|name| {
+            let path = cluster.directory.join(name);
+            path.display().to_string()
+        });
+        let cluster = cluster.with(&["--admin-tls-cert", &cert, "--admin-tls-key", &key]);
+        let mut admin = Self {
+            cluster,
+            authority: Authority::new(),
+        };
+        admin.show(&admin.authority.issue(admin.cluster.ip));
+        admin.cluster.start_in_order(&[0]);
+        // Probes work without TLS.
+        wait_until(PATIENCE, "the node is ready", || {
+            admin.node().get_admin("/readyz").status == 200
+        });
+        admin
+    }
+
+    fn show(&self, certificate: &Issued) {
+        write(
+            &self.cluster.directory.join("key.pem"),
+            &certificate.key_pem,
+        );
+        write(
+            &self.cluster.directory.join("cert.pem"),
+            &certificate.cert_pem,
+        );
+    }
+
+    fn node(&self) -> &Node {
+        &self.cluster.nodes[0]
+    }
+
+    /// Connects with HTTP/1.1, like a browser without HTTP/2.
+    fn connect(&self) -> Secure {
+        let mut config = (*self.authority.client(rustls::DEFAULT_VERSIONS)).clone();
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Secure::connect(self.node().admin, &config.into()).expect("a handshake")
+    }
+
+    /// Runs `ringpost status` with the node's `https://` URL. Returns standard output and standard error.
+    fn status(&self, trusted: &Authority) -> (String, String) {
+        let ca = self.cluster.directory.join("ca.pem");
+        write(&ca, &trusted.pem());
+        let mut command = std::process::Command::new(built_binary());
+        command.args([
+            "status",
+            "--node",
+            &format!("https://{}", self.node().admin),
+        ]);
+        let output = command.arg("--ca").arg(ca).output().unwrap();
+        let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
+        (text(output.stdout), text(output.stderr))
+    }
+}
+
+#[test]
+fn the_admin_address_requires_tls_except_for_probes() {
+    let admin = Admin::start();
+    let node = admin.node();
+    for path in ["/v1/cluster", "/metrics", "/"] {
+        let rejected = node.get_admin(path);
+        assert_eq!(rejected.status, 400, "{path}: {rejected:?}");
+        assert!(rejected.text().contains("use https://"), "{rejected:?}");
+        assert_eq!(admin.connect().get(path).status, 200, "{path}");
+    }
+    let plain = node.admin.to_string();
+    assert!(run(&["health", "--ready", "--node", &plain]).1);
+    let rejected = http::call(node.admin, ("POST", "/v1/send"), &[], b"{}").unwrap();
+    assert_eq!(rejected.status, 400, "{rejected:?}");
+    drop(std::net::TcpStream::connect(node.admin).unwrap());
+    wait_until(PATIENCE, "the failed handshake is counted", || {
+        let metrics = admin.connect().get("/metrics").text();
+        metrics.contains("ringpost_admin_tls_errors_total 1\n")
+    });
+}
+
+#[test]
+fn commands_verify_the_certificate_of_the_admin_address() {
+    let admin = Admin::start();
+    let (said, error) = admin.status(&admin.authority);
+    assert!(said.contains("seen by   n1"), "{said}{error}");
+    let (said, error) = admin.status(&Authority::new());
+    assert!(said.is_empty(), "{said}");
+    assert!(error.contains("--ca names the root"), "{error}");
+    // Replace the certificate while the node runs, first by one for another host name.
+    let names = vec!["n1.example".to_owned()];
+    let params = CertificateParams::new(names).unwrap();
+    admin.show(&admin.authority.issue_with(&params));
+    wait_until(PATIENCE, "the new certificate is refused", || {
+        let (_, error) = admin.status(&admin.authority);
+        error.contains("but for n1.example")
+    });
+    let renewed = admin.authority.issue(admin.cluster.ip);
+    admin.show(&renewed);
+    wait_until(PATIENCE, "the valid certificate is accepted", || {
+        admin.status(&admin.authority).0.contains("seen by   n1")
+    });
+    assert_eq!(admin.connect().certificate(), renewed.cert_der);
+}
+
+#[test]
+fn the_grpc_api_works_over_tls() {
+    let admin = Admin::start();
+    let node = admin.node();
+    let mut config = (*admin.authority.client(rustls::DEFAULT_VERSIONS)).clone();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    let over_tls = OverTls(config.into());
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let endpoint = Endpoint::from_shared(format!("https://{}", node.admin)).unwrap();
+        let channel = endpoint.connect_with_connector(over_tls).await.unwrap();
+        let messages = vec![SendRequest {
+            id: "o1".to_owned(),
+            ..SendRequest::default()
+        }];
+        let mut api = ApiClient::new(channel);
+        let sent = api.send_batch(SendBatchRequest { messages }).await;
+        assert_eq!(sent.unwrap().into_inner().receipts[0].id, "o1");
+    });
+}
+
+/// A TLS connector for tonic, which is built without TLS.
+struct OverTls(Arc<ClientConfig>);
+
+impl tower_service::Service<Uri> for OverTls {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = std::io::Error;
+    type Future = Pin<Box<dyn Future<Output = std::io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connector = TlsConnector::from(Arc::clone(&self.0));
+        Box::pin(async move {
+            let authority = uri.authority().expect("the URL has an authority").as_str();
+            let stream = TcpStream::connect(authority).await?;
+            let name = ServerName::from(stream.peer_addr()?.ip());
+            let stream = connector.connect(name, stream).await?;
+            assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+            Ok(TokioIo::new(stream))
+        })
+    }
+}

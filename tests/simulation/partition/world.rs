@@ -1,0 +1,671 @@
+//! The queue of events, and the part of a node that drives its partitions as the router does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringpost::config::MinCopies;
+use ringpost::id::Generation;
+use ringpost_chat::{Millis, Process};
+use ringpost_cluster::map::{EntryChange, EntryChanges, Record};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::{Output, Partition, ReplicaMessage, Step};
+use ringpost_testkit::agreed::{Agreed, News, applicant};
+
+use super::clients::{Answer, Asker, Reader, Sender, Ticket};
+use super::cluster::Cluster;
+use super::disks::{Disk, Ending, Storage, Waiting};
+use super::ledger::{Ledger, STREAMS};
+use super::node::{Input, Node, PARTITIONS, Phase, Placement, unix_us};
+use super::random::Rng;
+
+const TICK_MS: Millis = 250;
+/// `--drain-timeout`.
+const DRAIN_MS: Millis = 10_000;
+/// A history with more events has nodes that answer each other without end.
+const EVENTS_MAX: u64 = 500_000;
+
+/// The names under which the bytes of all transfers are counted.
+pub const CHUNK_BYTES: &str = "bytes of chunks";
+pub const RECALLED_BYTES: &str = "bytes of recalled operations";
+
+/// The settings of a cluster, and of its surroundings.
+#[derive(Debug, Clone, Copy)]
+pub struct Setup {
+    pub machines: usize,
+    pub replicas: usize,
+    pub min_copies: MinCopies,
+    pub storage: Storage,
+    /// The longest usual delay of a message.
+    pub latency_ms: Millis,
+    /// The longest pause of a sender.
+    pub pace_ms: Millis,
+    pub chunk_bytes: usize,
+    /// The longest wait for a chunk, while a node copies other partitions.
+    pub copying_ms: Millis,
+    pub repair_after_ms: Option<Millis>,
+    /// Messages, marks and epochs expire.
+    pub ages: bool,
+    /// If set, one in so many proposals and changes of the map is followed at once by a fault of a node that takes part in it.
+    pub strike_one_in: Option<u64>,
+}
+
+pub enum Event {
+    /// A message reaches the end of a connection.
+    Arrive {
+        from: usize,
+        to: Process,
+        connection: u64,
+        input: Input,
+    },
+    Input(Process, Input),
+    Tick(Process),
+    /// The end of a pause.
+    Wake(Process),
+    /// The drain of a process goes from this phase to the next.
+    Drain(Process, Phase),
+    Agree,
+    Sender(usize),
+    Use,
+    Fault,
+    /// A fault hits this machine.
+    Strike(usize),
+    Start(usize),
+    /// The operator mounts a machine's volume, and restarts its node.
+    Remount(usize),
+    Reconnect(usize, usize),
+}
+
+/// What a scenario holds up.
+#[derive(Debug, Default)]
+pub struct Held {
+    pub chunks: bool,
+    /// The proposals that were lost, while all of them are.
+    pub proposals: Option<Vec<EntryChange>>,
+}
+
+pub struct World {
+    pub setup: Setup,
+    pub rng: Rng,
+    queue: BTreeMap<(Millis, u64), Event>,
+    events: u64,
+    pub cluster: Cluster,
+    pub agreed: Agreed,
+    pub disks: Vec<Disk>,
+    pub ledgers: Vec<Ledger>,
+    pub senders: Vec<Sender>,
+    pub readers: Vec<[Reader; STREAMS]>,
+    pub tickets: Ticket,
+    pub answers: BTreeMap<Ticket, Answer>,
+    /// Random faults happen.
+    pub has_faults: bool,
+    pub held: Held,
+    pub counts: BTreeMap<&'static str, u64>,
+    is_traced: bool,
+}
+
+impl World {
+    /// Returns a world in which the first `nodes` machines have just started.
+    pub fn new(setup: Setup, nodes: usize, mut rng: Rng, is_traced: bool) -> Self {
+        let mut world = Self {
+            setup,
+            agreed: Agreed::new(rng.next()),
+            rng,
+            queue: BTreeMap::new(),
+            events: 0,
+            cluster: Cluster::new(setup.machines),
+            disks: (0..setup.machines).map(|_| Disk::default()).collect(),
+            ledgers: PARTITIONS.all().map(|_| Ledger::default()).collect(),
+            senders: Vec::new(),
+            readers: PARTITIONS.all().map(|_| Default::default()).collect(),
+            tickets: 0,
+            answers: BTreeMap::new(),
+            has_faults: false,
+            held: Held::default(),
+            counts: BTreeMap::new(),
+            is_traced,
+        };
+        world.log(|| format!("{setup:?}"));
+        (0..nodes).for_each(|machine| world.start(machine));
+        world.after(0, Event::Agree);
+        world
+    }
+
+    pub fn after(&mut self, delay: Millis, event: Event) {
+        self.events += 1;
+        assert!(self.events < EVENTS_MAX, "an endless exchange of messages");
+        self.queue
+            .insert((self.cluster.now + delay, self.events), event);
+    }
+
+    pub fn log(&self, text: impl FnOnce() -> String) {
+        if self.is_traced {
+            println!("{:>7} {}", self.cluster.now, text());
+        }
+    }
+
+    pub fn count(&mut self, name: &'static str) {
+        *self.counts.entry(name).or_default() += 1;
+    }
+
+    // ---- time ------------------------------------------------------------------------------------
+
+    /// Handles events until a condition holds, for at most this time. Returns whether it holds.
+    pub fn run_until(&mut self, time: Millis, is_done: impl Fn(&Self) -> bool) -> bool {
+        let deadline = self.cluster.now + time;
+        while !is_done(self) {
+            let next = self.queue.first_entry();
+            let Some(next) = next.filter(|next| next.key().0 <= deadline) else {
+                self.cluster.now = deadline;
+                return false;
+            };
+            self.cluster.now = next.key().0;
+            let event = next.remove();
+            self.handle(event);
+        }
+        true
+    }
+
+    pub fn run_for(&mut self, time: Millis) {
+        self.run_until(time, |_| false);
+    }
+
+    /// Runs until everything is at rest.
+    #[track_caller]
+    pub fn settle(&mut self) {
+        let deadline = self.cluster.now + 90_000;
+        self.run_for(TICK_MS);
+        while let Some(what) = self.unsettled() {
+            assert!(self.cluster.now < deadline, "not settled: {what}");
+            self.run_for(TICK_MS);
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Arrive {
+                from,
+                to,
+                connection,
+                input,
+            } => {
+                let Some(machine) = self.cluster.find(to) else {
+                    return;
+                };
+                let link = &self.cluster.links[from][machine];
+                if link.connection == connection {
+                    self.deliver(to, Some(input));
+                } else if let Some(delay) = link.straggle_ms {
+                    self.after(delay, Event::Input(to, input));
+                }
+            }
+            Event::Input(to, input) => self.deliver(to, Some(input)),
+            Event::Wake(process) => self.deliver(process, None),
+            Event::Tick(process) => {
+                if let Some(machine) = self.cluster.find(process) {
+                    self.after(TICK_MS, Event::Tick(process));
+                    self.tick(machine);
+                }
+            }
+            Event::Drain(process, phase) => {
+                if let Some(machine) = self.cluster.find(process) {
+                    self.end_phase(machine, phase);
+                }
+            }
+            Event::Agree => self.agree(),
+            Event::Sender(index) => self.send_next(index),
+            Event::Use if self.has_faults => {
+                self.use_somehow();
+                let delay = self.rng.below(self.setup.pace_ms / 2);
+                self.after(delay, Event::Use);
+            }
+            Event::Fault if self.has_faults => self.fault(),
+            Event::Strike(machine) if self.has_faults => self.strike(machine),
+            Event::Use | Event::Fault | Event::Strike(_) => {}
+            Event::Start(machine) => self.start(machine),
+            Event::Remount(machine) => self.remount(machine),
+            Event::Reconnect(one, other) => self.reconnect(one, other),
+        }
+    }
+
+    // ---- processes -------------------------------------------------------------------------------
+
+    /// Starts a process on a machine, unless it has one.
+    pub fn start(&mut self, machine: usize) {
+        let (now, disk) = (self.cluster.now, &mut self.disks[machine]);
+        if self.cluster.nodes[machine].is_some() {
+            return;
+        }
+        let mut node = Node::new(machine, now);
+        node.clock_ahead = self.rng.below(1000);
+        let has_disk = self.setup.storage != Storage::Memory;
+        if has_disk {
+            disk.load(&mut node, now, self.setup.storage == Storage::Strict);
+        }
+        let directory = has_disk.then_some(disk.number.wrapping_add(machine as u64));
+        let mut applicant = applicant(&node.id, Generation(now), directory);
+        applicant.inherited = std::mem::take(&mut disk.tokens);
+        applicant.had_copies = node.slots.iter().any(|slot| slot.state.copy().is_some());
+        if self.has_faults && self.rng.one_in(6) {
+            // At another address it cannot prove that the last process has stopped.
+            applicant.resources.peer = now.to_string().into();
+        }
+        disk.tokens = applicant.tokens();
+        self.agreed.start(applicant, Duration::ZERO);
+        self.log(|| format!("n{machine} STARTS as {:?}", node.process));
+        let delay = self.rng.below(TICK_MS);
+        self.after(delay, Event::Tick(node.process));
+        self.cluster.nodes[machine] = Some(node);
+        PARTITIONS
+            .all()
+            .for_each(|partition| self.check_named(partition));
+    }
+
+    /// Ends the process of a machine, if it has one that has not just started.
+    pub fn stop(&mut self, machine: usize, ending: Ending) {
+        let now = self.cluster.now;
+        // Two processes of one node differ in the time of their start.
+        let node = self.cluster.nodes[machine].take_if(|node| node.process.started_ms < now);
+        if let Some(node) = node {
+            self.log(|| format!("n{machine} STOPS: {ending:?}"));
+            self.agreed.stop(&node.id);
+            self.leave_disk(machine, &node, ending);
+        }
+    }
+
+    pub fn pause(&mut self, machine: usize, time: Millis) {
+        self.log(|| format!("n{machine} PAUSES for {time} ms"));
+        let now = self.cluster.now;
+        if let Some(node) = &mut self.cluster.nodes[machine] {
+            node.paused_until = now + time;
+            let process = node.process;
+            self.after(time, Event::Wake(process));
+        }
+    }
+
+    /// Lets a process drain. It `restarts` as after SIGTERM if it has a disk, and else leaves for good.
+    pub fn drain(&mut self, machine: usize, restarts: bool) {
+        let node = self.cluster.nodes[machine].as_mut();
+        if let Some(node) = node.filter(|node| node.phase == Phase::Running) {
+            let (process, restarts) = (node.process, restarts && node.journal.is_some());
+            (node.phase, node.restarts) = (Phase::Draining, restarts);
+            self.log(|| format!("n{machine} DRAINS, and is expected back: {restarts}"));
+            self.after(1000, Event::Drain(process, Phase::Draining));
+            self.after(DRAIN_MS, Event::Drain(process, Phase::Leaving));
+        }
+    }
+
+    fn end_phase(&mut self, machine: usize, phase: Phase) {
+        let node = self.cluster.node_mut(machine);
+        if phase == Phase::Draining {
+            node.phase = Phase::Leaving;
+            self.agreed
+                .applicant_mut(&node.id)
+                .expect("it runs")
+                .is_leaving = !node.restarts;
+            return;
+        }
+        let is_member = self.agreed.map().members.contains_key(&node.id);
+        self.stop(machine, Ending::Clean);
+        self.count(if is_member {
+            "drains of nodes that stay members"
+        } else {
+            "drains"
+        });
+    }
+
+    // ---- links -----------------------------------------------------------------------------------
+
+    pub fn transmit(
+        &mut self,
+        from: usize,
+        to: Process,
+        partition: PartitionId,
+        message: ReplicaMessage,
+    ) {
+        let (now, node) = (self.cluster.now, self.cluster.node(from));
+        let Some(machine) = self.cluster.find(to).filter(|_| node.sees(to)) else {
+            return;
+        };
+        let input = Input::Message(partition, node.process, message);
+        let link = &mut self.cluster.links[from][machine];
+        if now < link.blocked_until.max(link.muted_until) {
+            return;
+        }
+        let is_slow = self.has_faults && self.rng.one_in(50);
+        let delay = self
+            .rng
+            .below(if is_slow { 400 } else { self.setup.latency_ms });
+        link.last_arrival = link.last_arrival.max(now + 1 + delay);
+        let (delay, connection) = (link.last_arrival - now, link.connection);
+        self.after(
+            delay,
+            Event::Arrive {
+                from,
+                to,
+                connection,
+                input,
+            },
+        );
+    }
+
+    /// Replaces the connection from one machine to another, and perhaps the one back. Both nodes are told.
+    pub fn reconnect(&mut self, one: usize, other: usize) {
+        let ways = [(one, other), (other, one)];
+        for (from, to) in ways.into_iter().take(1 + self.rng.index(2)) {
+            let link = &mut self.cluster.links[from][to];
+            let straggles = self.has_faults && self.rng.one_in(2);
+            link.straggle_ms = straggles.then(|| 1 + self.rng.below(4000));
+            (link.connection, link.last_arrival) = (link.connection + 1, 0);
+        }
+        for (from, to) in ways {
+            if let (Some(from), Some(to)) = (&self.cluster.nodes[from], &self.cluster.nodes[to]) {
+                self.after(0, Event::Input(to.process, Input::Connected(from.process)));
+            }
+        }
+    }
+
+    // ---- the map ---------------------------------------------------------------------------------
+
+    fn agree(&mut self) {
+        let (now, delay) = (self.cluster.now, 10 + self.rng.below(100));
+        self.after(delay, Event::Agree);
+        let time = Duration::from_millis(now);
+        for news in self.agreed.step(time, unix_us(now), &self.cluster) {
+            match &news {
+                News::Elected(node) => self.log(|| format!("{node} is the COORDINATOR")),
+                News::Decided(_) => {}
+                News::Applied {
+                    change,
+                    before,
+                    after,
+                    ..
+                } => {
+                    if let Some(change) = &change {
+                        self.log(|| format!("MAP: {change}"));
+                    }
+                    for partition in PARTITIONS.all() {
+                        let old = before.entries.of(partition);
+                        if old.version != after.entries.of(partition).version {
+                            self.check_entry(partition, old, after);
+                            self.check_named(partition);
+                        }
+                    }
+                }
+                News::Founded { map, is_exact } => {
+                    self.log(|| format!("FOUNDED {:?}, exact: {is_exact}", map.stamp));
+                    if map.stamp.map.generation == 1 {
+                        // No node remembers an earlier cluster, so nothing is left to decide on.
+                        self.ledgers
+                            .iter_mut()
+                            .for_each(|ledger| ledger.lose(map.stamp));
+                    } else {
+                        self.count(if *is_exact {
+                            "exact maps"
+                        } else {
+                            "maps in doubt"
+                        });
+                    }
+                }
+            }
+            self.strike_after(&news);
+        }
+        for machine in self.cluster.running() {
+            let node = self.cluster.node_mut(machine);
+            let standing = self.agreed.standing(&node.id).expect("it runs");
+            let is_same = Arc::ptr_eq(&standing.map, &node.standing.map)
+                && standing.voters == node.standing.voters;
+            node.standing.lease_until = standing.lease_until;
+            if !is_same {
+                node.standing = standing.clone();
+                self.update(machine, true);
+            }
+        }
+    }
+
+    /// Tells the partitions of a node what is new in its map, in its view, and about its majority.
+    fn update(&mut self, machine: usize, has_news: bool) {
+        let now = self.cluster.now;
+        let node = self.cluster.node_mut(machine);
+        let mut has_other_members = false;
+        let settings = (node.placement.replicas, node.placement.repair_after_ms);
+        if has_news || settings != (self.setup.replicas, self.setup.repair_after_ms) {
+            let placement = Placement::new(node, &self.setup);
+            has_other_members = placement != node.placement;
+            node.placement = placement;
+        }
+        has_other_members |= node.had_majority != node.has_majority(now);
+        node.had_majority = node.has_majority(now);
+        let map = Arc::clone(&node.standing.map);
+        for partition in PARTITIONS.all() {
+            let (old, entry) = (
+                self.cluster.node(machine).of(partition).entry(),
+                map.entries.of(partition),
+            );
+            if has_other_members || !Arc::ptr_eq(old, entry) {
+                self.change(machine, partition, |state, step| state.update(step, entry));
+            }
+        }
+    }
+
+    pub fn submit(&mut self, machine: usize, record: Record) {
+        let (now, node) = (
+            Duration::from_millis(self.cluster.now),
+            self.cluster.node(machine),
+        );
+        self.agreed.submit(now, &node.id, record, &self.cluster);
+    }
+
+    // ---- the work of a node ----------------------------------------------------------------------
+
+    fn tick(&mut self, machine: usize) {
+        if !self.cluster.works(machine) {
+            return;
+        }
+        let old = Arc::clone(&self.cluster.node(machine).view);
+        for other in self.cluster.gossip(machine) {
+            self.reconnect(machine, other);
+        }
+        let node = self.cluster.node(machine);
+        let has_news = !Arc::ptr_eq(&old, &node.view);
+        if has_news {
+            let live = node.rumours.iter().filter(|rumour| !rumour.is_down);
+            let live = live.map(|rumour| rumour.machine);
+            self.log(|| format!("n{machine} sees {:?}", live.collect::<Vec<_>>()));
+        }
+        self.update(machine, has_news);
+        for partition in PARTITIONS.all() {
+            if self.cluster.node(machine).slots[partition.get()].is_active {
+                self.change(machine, partition, Partition::tick);
+            }
+            if self.setup.ages {
+                self.sweep(machine, partition);
+            }
+        }
+        let now = self.cluster.now;
+        for (from, partition) in self.cluster.node_mut(machine).transfers.take_stalled(now) {
+            self.change(machine, partition, |state, _| state.give_up_transfer(from));
+        }
+        self.request_chunks(machine);
+        let node = self.cluster.node(machine);
+        let is_needed = |partition| node.of(partition).is_needed(&node.members(now, partition));
+        if node.phase == Phase::Leaving && !PARTITIONS.all().any(is_needed) {
+            self.agreed
+                .applicant_mut(&node.id)
+                .expect("it runs")
+                .has_drained = !node.restarts;
+            if self.agreed.has_left(&node.id) || node.restarts {
+                self.end_phase(machine, Phase::Leaving);
+            }
+        }
+    }
+
+    /// Adds an input to the inbox of a process, which handles all of them unless it stands still.
+    fn deliver(&mut self, to: Process, input: Option<Input>) {
+        let Some(machine) = self.cluster.find(to) else {
+            return;
+        };
+        self.cluster.node_mut(machine).inbox.extend(input);
+        while self.cluster.works(machine)
+            && let Some(input) = self.cluster.node_mut(machine).inbox.pop_front()
+        {
+            self.take_input(machine, input);
+            self.request_chunks(machine);
+        }
+    }
+
+    fn take_input(&mut self, machine: usize, input: Input) {
+        if !matches!(input, Input::Written) {
+            self.log(|| format!("n{machine} gets {input:?}"));
+        }
+        let now = self.cluster.now;
+        let node = self.cluster.node_mut(machine);
+        match input {
+            Input::Connected(peer) => {
+                node.transfers.connected(peer);
+                for partition in PARTITIONS.all() {
+                    let slot = &self.cluster.node(machine).slots[partition.get()];
+                    if slot.is_active || slot.state.is_owner() {
+                        self.change(machine, partition, |state, step| {
+                            state.connected(step, peer);
+                        });
+                    }
+                }
+            }
+            Input::Message(partition, from, message) => {
+                if message.answers_fetch() {
+                    node.transfers.answered(now, from, partition, &message);
+                    let kind = match message {
+                        ReplicaMessage::Recalled(_) => RECALLED_BYTES,
+                        _ => CHUNK_BYTES,
+                    };
+                    *self.counts.entry(kind).or_default() += message.size() as u64;
+                }
+                self.change(machine, partition, |state, step| {
+                    state.receive(step, from, message);
+                });
+            }
+            Input::Request(ticket, partition, request) => {
+                self.serve(machine, partition, ticket, request);
+            }
+            Input::WantsChunk(partition, from, priority) => {
+                node.transfers.want(from, partition, priority);
+            }
+            Input::Written => self.end_write(machine),
+        }
+    }
+
+    fn request_chunks(&mut self, machine: usize) {
+        let now = self.cluster.now;
+        while !self.held.chunks
+            && let Some(request) = self.cluster.node_mut(machine).transfers.next_request(now)
+        {
+            if !self.change(machine, request.partition, |state, step| {
+                state.next_chunk(step, request.from)
+            }) {
+                self.cluster.node_mut(machine).transfers.withdraw(request);
+            }
+        }
+    }
+
+    /// Makes one step of a partition on a node, checks the invariants, and carries out the outputs.
+    pub fn change<R>(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        change: impl FnOnce(&mut Partition<Asker>, &mut Step<'_, Asker>) -> R,
+    ) -> R {
+        let now = self.cluster.now;
+        let node = self.cluster.node_mut(machine);
+        let moment = node.moment(now, self.setup.chunk_bytes);
+        let mut step = Step::new(node.placement.members(partition, moment));
+        let slot = &mut node.slots[partition.get()];
+        let served = |state: &Partition<Asker>| {
+            state
+                .served()
+                .map(|(copy, committed)| copy.history().position(committed))
+        };
+        let before = served(&slot.state);
+        let result = change(&mut slot.state, &mut step);
+        slot.is_active = !slot.state.is_settled(&step);
+        let outputs = step.out;
+        if !slot
+            .state
+            .copy()
+            .is_some_and(|copy| copy.is_complete() && Some(copy.end()) == slot.compared)
+        {
+            slot.compared = None;
+        }
+        if let Some((copy, committed)) = slot
+            .state
+            .served()
+            .filter(|_| served(&slot.state) != before)
+        {
+            self.ledgers[partition.get()].commit(node.standing.map.stamp, copy, committed);
+        }
+        self.check_named(partition);
+        for output in outputs {
+            self.carry_out(machine, partition, output);
+        }
+        self.begin_write(machine);
+        result
+    }
+
+    fn carry_out(&mut self, machine: usize, partition: PartitionId, output: Output<Asker>) {
+        let me = self.cluster.node(machine).process;
+        match output {
+            Output::Send { to, message } => self.transmit(machine, to, partition, message),
+            Output::Acknowledge {
+                to,
+                message,
+                is_just_filled,
+            } => {
+                let must_wait = is_just_filled || self.setup.storage == Storage::Strict;
+                self.await_disk(machine, partition, Waiting::Ack(to, message), must_wait);
+            }
+            Output::AwaitDisk(position) => {
+                self.await_disk(machine, partition, Waiting::Own(position), true);
+            }
+            Output::Flush {
+                to,
+                attempt,
+                offset,
+            } => {
+                let answer = ReplicaMessage::Flushed { attempt, offset };
+                self.await_disk(
+                    machine,
+                    partition,
+                    Waiting::Flushed(to.unwrap_or(me), answer),
+                    true,
+                );
+            }
+            Output::Propose(change) => {
+                self.log(|| format!("{partition:?} n{machine} PROPOSES {change:?}"));
+                if let Some(lost) = &mut self.held.proposals {
+                    return lost.push(change);
+                }
+                let (unix_us, all) = (unix_us(self.cluster.now), vec![change]);
+                self.submit(machine, Record::Entries(EntryChanges { unix_us, all }));
+                self.strike_perhaps(machine);
+            }
+            Output::WantsChunk(from, priority) => {
+                let delay = self.rng.below(self.setup.copying_ms);
+                self.after(
+                    delay,
+                    Event::Input(me, Input::WantsChunk(partition, from, priority)),
+                );
+            }
+            Output::Settled {
+                to,
+                copies,
+                outcomes,
+                ..
+            } => {
+                let outcome = outcomes[0];
+                self.answer(machine, partition, to, Answer { outcome, copies });
+            }
+            Output::Serving => self.log(|| format!("{partition:?} n{machine} OPENS")),
+            Output::Committed(_) | Output::Silent(_) => {}
+        }
+    }
+}

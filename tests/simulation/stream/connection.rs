@@ -1,0 +1,310 @@
+//! Connections between clients and nodes. Each direction keeps its order, and takes some milliseconds.
+
+use std::collections::VecDeque;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use rand::RngExt as _;
+use ringpost_testkit::frames;
+
+use super::observer::Observed;
+use super::scenario::{MS, SECOND};
+use super::socket::{Received, Socket};
+use super::world::{Event, Pid, World};
+
+/// A connection of a client to a node.
+pub struct Connection {
+    pub client: usize,
+    /// The start number is 0 if the machine had no node.
+    pub pid: Pid,
+    pub made_at: u64,
+    /// `None` before the node has accepted the connection, and after either side has ended it there.
+    socket: Option<Socket>,
+    to_node: Direction<ToNode>,
+    to_client: Direction<Vec<Received>>,
+    /// A slow client reads nothing before this time.
+    next_read: u64,
+    /// The client has ended the connection, or has noticed its end.
+    pub has_ended: bool,
+    pub observed: Observed,
+}
+
+/// What is on its way to a node.
+#[derive(Debug)]
+enum ToNode {
+    /// The first bytes, which open the connection.
+    Handshake(Vec<u8>),
+    Frames(Vec<u8>),
+    End,
+}
+
+/// What is on its way in one direction.
+struct Direction<T> {
+    queue: VecDeque<T>,
+    /// When the last of it arrives.
+    last_at: u64,
+}
+
+impl<T> Direction<T> {
+    fn new() -> Self {
+        Self {
+            queue: VecDeque::new(),
+            last_at: 0,
+        }
+    }
+
+    /// Queues something that arrives at `at`, or right behind what is before it. Returns that time.
+    fn push(&mut self, item: T, at: u64) -> u64 {
+        self.queue.push_back(item);
+        self.last_at = self.last_at.max(at);
+        self.last_at
+    }
+}
+
+// The client's side.
+impl World {
+    /// Begins a connection to a machine with these bytes, and returns its number.
+    pub fn connect(&mut self, client: usize, machine: usize, handshake: Vec<u8>) -> usize {
+        let is_online = self.clients[client].offline_until <= self.now;
+        let process = self.machines[machine]
+            .process
+            .as_ref()
+            .filter(|_| is_online);
+        let pid = process.map_or(Pid { machine, start: 0 }, |process| process.pid);
+        let id = self.connections.len();
+        self.connections.push(Connection {
+            client,
+            pid,
+            made_at: self.now,
+            socket: None,
+            to_node: Direction::new(),
+            to_client: Direction::new(),
+            next_read: 0,
+            has_ended: false,
+            observed: Observed::default(),
+        });
+        self.clients[client].connections.push(id);
+        self.trace.say(format_args!(
+            "client {client} connects to {pid:?} as connection {id}"
+        ));
+        self.send_to_node(id, ToNode::Handshake(handshake), 15 * MS);
+        id
+    }
+
+    /// Writes text messages. Most that are written together arrive in one read.
+    pub fn write_texts(&mut self, id: usize, texts: &[impl AsRef<[u8]>]) {
+        let mut bytes = Vec::new();
+        for (index, text) in texts.iter().enumerate() {
+            self.show_text(id, "says", text.as_ref());
+            bytes.extend(frames::encode(true, frames::TEXT, text.as_ref()));
+            if index + 1 == texts.len() || self.rng.random_bool(0.3) {
+                self.send_to_node(id, ToNode::Frames(std::mem::take(&mut bytes)), 15 * MS);
+            }
+        }
+    }
+
+    /// Ends a connection in order, with a Close frame.
+    pub fn close(&mut self, id: usize) {
+        if !self.connections[id].has_ended {
+            let close = frames::encode(true, frames::CLOSE, &1000_u16.to_be_bytes());
+            self.send_to_node(id, ToNode::Frames(close), 15 * MS);
+            self.hang_up(id, 15 * MS);
+        }
+    }
+
+    /// Breaks a connection. What is on its way may be lost, and the node may notice it only after seconds.
+    pub fn break_connection(&mut self, id: usize) {
+        self.trace.say(format_args!("connection {id} breaks"));
+        if self.rng.random_bool(0.5) {
+            let on_its_way = self.connections[id].to_node.queue.iter_mut();
+            on_its_way.for_each(|sent| *sent = ToNode::End);
+        }
+        let is_silent = self.rng.random_bool(0.3);
+        self.hang_up(id, if is_silent { 3 * SECOND } else { 15 * MS });
+    }
+
+    fn hang_up(&mut self, id: usize, delay_max: u64) {
+        let connection = &mut self.connections[id];
+        connection.has_ended = true;
+        self.clients[connection.client]
+            .connections
+            .retain(|other| *other != id);
+        self.send_to_node(id, ToNode::End, delay_max);
+    }
+
+    fn send_to_node(&mut self, id: usize, sent: ToNode, delay_max: u64) {
+        let at = self.now + self.rng.random_range(100..delay_max);
+        let at = self.connections[id].to_node.push(sent, at);
+        self.after(at - self.now, Event::ReachesNode(id));
+    }
+
+    /// Gives a client the next things that its node has sent.
+    pub fn reaches_client(&mut self, id: usize) {
+        let batch = self.connections[id].to_client.queue.pop_front();
+        for received in batch.into_iter().flatten() {
+            if self.connections[id].has_ended {
+                return;
+            }
+            match &received {
+                Received::Text(text) => self.show_text(id, "hears", text.as_bytes()),
+                other => self
+                    .trace
+                    .say(format_args!("connection {id} hears {other:?}")),
+            }
+            match received {
+                Received::Upgrade | Received::Text(_) => {}
+                Received::Ping => {
+                    let pong = frames::encode(true, frames::PONG, b"");
+                    self.send_to_node(id, ToNode::Frames(pong), 15 * MS);
+                }
+                Received::Close(_) => self.close(id),
+                Received::Redirect(_) | Received::Rejection { .. } | Received::End => {
+                    self.hang_up(id, 15 * MS);
+                }
+            }
+            self.library_receives(id, received);
+        }
+    }
+
+    fn show_text(&mut self, id: usize, verb: &str, text: &[u8]) {
+        // No seed fixes the order of the keys in an object, or the length of a ticket.
+        if !text.starts_with(br#"{"type":"redirect""#) {
+            self.trace.bytes(&text.len().to_le_bytes());
+        }
+        if self.trace.is_shown() {
+            let (client, text) = (self.connections[id].client, String::from_utf8_lossy(text));
+            let text: String = text.replace("____", "").chars().take(1500).collect();
+            self.trace.say(format_args!(
+                "client {client}, connection {id} {verb} {text}"
+            ));
+        }
+    }
+}
+
+// The node's side.
+impl World {
+    /// Returns whether a node still serves the session of a connection. Its client may learn late that it does not.
+    pub fn is_served(&self, connection: &Connection) -> bool {
+        let process = self.process(connection.pid);
+        let mut sessions = process.into_iter().flat_map(|process| {
+            process
+                .router
+                .sessions_by_shard()
+                .flatten()
+                .map(|(session, _)| session)
+        });
+        sessions.any(|session| {
+            Some(session.id().to_string()) == connection.observed.session
+                && !session.outbox().is_closing()
+        })
+    }
+
+    /// Gives a node the next bytes of a client, or the end of their connection.
+    pub fn reaches_node(&mut self, id: usize) {
+        let connection = &mut self.connections[id];
+        let pid = connection.pid;
+        match connection.to_node.queue.pop_front() {
+            Some(ToNode::Handshake(bytes)) => self.accept(id, &bytes),
+            Some(ToNode::Frames(bytes)) => {
+                if let Some(socket) = &mut connection.socket {
+                    socket.write(&bytes);
+                }
+            }
+            Some(ToNode::End) | None => self.drop_socket(id),
+        }
+        self.touch(pid);
+    }
+
+    fn accept(&mut self, id: usize, handshake: &[u8]) {
+        let Connection { client, pid, .. } = self.connections[id];
+        let Some(process) = self.process_mut(pid) else {
+            return self.send_to_client(id, vec![Received::End], 10 * MS);
+        };
+        let (mut socket, of_node) = Socket::pair();
+        socket.write(handshake);
+        // Each client has an address of its own, because nodes limit the handshakes of each.
+        let address = Ipv4Addr::new(10, 0, 0, u8::try_from(client).expect("few clients"));
+        let remote = SocketAddr::from((address, 1));
+        process
+            .tasks
+            .run(|| process.client_side.accept(of_node, remote));
+        process.connections.push(id);
+        self.connections[id].socket = Some(socket);
+    }
+
+    /// Lets the tasks of a node run, and sends what they have written to its clients.
+    pub fn serve_clients(&mut self, pid: Pid) {
+        let Some(process) = self.process(pid) else {
+            return;
+        };
+        process.tasks.run(|| ());
+        if process.client_side.has_panicked() {
+            return self.ledger.fail(format!("a task of {pid:?} has panicked"));
+        }
+        for id in process.connections.clone() {
+            if self.connections[id].next_read <= self.now {
+                self.read_from_node(id);
+            }
+        }
+    }
+
+    fn read_from_node(&mut self, id: usize) {
+        let received = self.read_socket(id);
+        let connection = &mut self.connections[id];
+        let pid = connection.pid;
+        match received.last() {
+            None => return,
+            Some(Received::End) => self.drop_socket(id),
+            // A slow client could not read all that waits in the time that is left at the end, so it hurries then.
+            Some(_) if self.quiet => {}
+            Some(_) => {
+                let pause = self.clients[connection.client].habits.reads_every;
+                connection.next_read = self.now + pause;
+            }
+        }
+        self.send_to_client(id, received, 10 * MS);
+        // The node may have more to write now.
+        self.touch(pid);
+    }
+
+    fn read_socket(&mut self, id: usize) -> Vec<Received> {
+        let socket = self.connections[id].socket.as_mut();
+        let received = socket.map(Socket::read).unwrap_or_default();
+        for received in &received {
+            if let Received::Text(text) = received {
+                self.ledger.note_failure(text);
+            }
+        }
+        received
+    }
+
+    /// Ends a connection at its node. The client gets nothing more, but the ledger learns what the node had left to say.
+    fn drop_socket(&mut self, id: usize) {
+        let pid = self.connections[id].pid;
+        while self.connections[id].socket.is_some() {
+            if let Some(process) = self.process(pid) {
+                process.tasks.run(|| ());
+            }
+            if let None | Some(Received::End) = self.read_socket(id).last() {
+                self.connections[id].socket = None;
+            }
+        }
+        if let Some(process) = self.process_mut(pid) {
+            process.connections.retain(|other| *other != id);
+        }
+    }
+
+    /// Ends the connections of a node that is about to end. Its clients notice that within `notice_max`.
+    pub fn end_connections(&mut self, pid: Pid, notice_max: u64) {
+        let connections = self.process(pid).map(|process| process.connections.clone());
+        for id in connections.into_iter().flatten() {
+            self.drop_socket(id);
+            self.send_to_client(id, vec![Received::End], notice_max);
+        }
+    }
+
+    fn send_to_client(&mut self, id: usize, received: Vec<Received>, delay_max: u64) {
+        let at = self.now + self.rng.random_range(100..delay_max);
+        let at = self.connections[id].to_client.push(received, at);
+        self.after(at - self.now, Event::ReachesClient(id));
+    }
+}

@@ -1,0 +1,535 @@
+//! Machines, and the nodes that run on them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::RngExt as _;
+use ringpost::config::{Config, Shares};
+use ringpost::error::CloseCode;
+use ringpost::id::{Generation, StreamKey};
+use ringpost_chat::{Journal, StreamLimits};
+use ringpost_cluster::map::Standing;
+use ringpost_messaging::auth::login::TicketKey;
+use ringpost_replication::PartitionConfig;
+use ringpost_server::ClientSide;
+use ringpost_server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
+use ringpost_testkit::agreed::applicant;
+use tokio::sync::mpsc;
+
+use super::disks::Disk;
+use super::feed;
+use super::gossip::{Known, Record, machine_of, node_id};
+use super::permissions::SECRET_FILE;
+use super::scenario::{MS, SECOND, Scenario};
+use super::tasks::Tasks;
+use super::world::{Event, Pid, World};
+
+/// After this time, a node that has found no other node serves clients alone.
+const BOOTSTRAP_GRACE: u64 = 5 * SECOND;
+
+/// Time that the clients of a draining node have for their move.
+const MOVE_TIME: u64 = 5 * SECOND;
+
+#[derive(Default)]
+pub struct Machine {
+    pub process: Option<Process>,
+    pub starts: u32,
+    /// Stays empty in a scenario without disks.
+    pub disk: Disk,
+}
+
+/// A node from its start to its end.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct Process {
+    pub pid: Pid,
+    pub router: Arc<Router>,
+    pub client_side: ClientSide,
+    pub tasks: Tasks,
+    pub journal: Option<Arc<Journal>>,
+    /// One for each consumer of the feed.
+    pub senders: [feed::Sender; 2],
+    pub archive_requests: mpsc::Receiver<ArchiveRequest>,
+    /// A write to the disk is scheduled.
+    pub is_syncing: bool,
+    pub known: Known,
+    /// What the node knows of the map.
+    pub standing: Standing,
+    /// Gossip has brought the node into a cluster.
+    pub joined: bool,
+    /// The node does nothing. Its events wait in `deferred`.
+    pub paused: bool,
+    pub deferred: Vec<Event>,
+    /// A flush is scheduled, because something may wait to be sent.
+    pub flushing: bool,
+    pub carriers: Vec<Carrier>,
+    /// Streams that other nodes have opened to this node.
+    pub incoming: Vec<usize>,
+    /// Number of streams that each machine has opened to this node.
+    pub newest: BTreeMap<usize, u64>,
+    /// The connections of clients that this node has accepted and not ended.
+    pub connections: Vec<usize>,
+    /// When a drain has told the sessions to move.
+    moves_began_at: Option<u64>,
+    /// Time from the end of this node to the next start on its machine.
+    pub restart: Option<u64>,
+}
+
+/// The connection of one link.
+pub struct Carrier {
+    pub link: Arc<PeerLink>,
+    pub machine: usize,
+    /// The stream that is open or being opened.
+    pub stream: Option<usize>,
+    pub failures: u32,
+}
+
+impl Process {
+    pub fn me(&self) -> Record {
+        self.known[&self.pid.machine]
+    }
+
+    pub fn carrier(&mut self, link: &Arc<PeerLink>) -> Option<&mut Carrier> {
+        let mut carriers = self.carriers.iter_mut();
+        carriers.find(|carrier| Arc::ptr_eq(&carrier.link, link))
+    }
+}
+
+const LIMITS: StreamLimits = StreamLimits {
+    waiting_max: 1000,
+    waiting_bytes_max: 64 * 1024 * 1024,
+    read_max: 1000,
+    read_bytes_max: 64 * 1024 * 1024,
+    age_max_ms: 3_600_000,
+    ids_max: 100_000,
+    when_full: ringpost_chat::WhenFull::Reject,
+};
+
+/// Returns the key of the tickets for a node. Other nodes learn it when they connect.
+pub fn ticket_key(pid: Pid) -> TicketKey {
+    TicketKey(
+        [pid.machine.to_le_bytes()[0], pid.start.to_le_bytes()[0]]
+            .repeat(16)
+            .try_into()
+            .expect("32 bytes"),
+    )
+}
+
+fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
+    let mut settings = Config::new(node_id(0));
+    settings.limits.request_timeout = Duration::from_micros(scenario.request_timeout);
+    settings.users.jwt_secrets = vec![SECRET_FILE.into()];
+    settings.users.leeway = Duration::ZERO;
+    settings.users.expiry_warning = Duration::from_secs(2);
+    // Otherwise the processors of this machine would decide how many logins a node lets in at a time.
+    settings.threads = Some(1);
+    let mut config = RouterConfig::new(&settings, Arc::default());
+    config.ticket_key = Some(ticket_key(pid));
+    config.streams = PartitionConfig {
+        feed: feed::config(scenario),
+        min_copies: scenario.min_copies,
+        rooms: StreamLimits {
+            waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
+            read_max: scenario.room_max,
+            ..LIMITS
+        },
+        conversations: StreamLimits {
+            waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
+            read_max: scenario.room_max,
+            ..LIMITS
+        },
+        room_members_max: 100,
+        inboxes: StreamLimits {
+            waiting_max: scenario.inbox_max,
+            read_max: scenario.inbox_max,
+            ..LIMITS
+        },
+        ids_ms: 600_000,
+        repair_after_ms: Some(scenario.repair_after / MS),
+        absence_ms: 30 * 24 * 3_600_000,
+        node_bytes_max: scenario.memory,
+        message_bytes_max: 64 * 1024,
+        open_bytes_max: 512 * 1024,
+        shares: Shares {
+            user_of_node: 100,
+            user_of_inbox: 100,
+        },
+    };
+    // One member per turn, so that much can happen between two members.
+    config.fan_out_work = 3;
+    config
+}
+
+impl World {
+    pub fn start(&mut self, number: usize) {
+        if self.machines[number].process.is_some() {
+            return;
+        }
+        let machine = &mut self.machines[number];
+        machine.starts += 1;
+        let pid = Pid {
+            machine: number,
+            start: machine.starts,
+        };
+        let me = Record::new(pid, self.now);
+        let known = Known::from([(number, me)]);
+        let view = self.rings.view(number, &known, false);
+        let first_session = self.rng.random_range(0..1 << 40);
+        let tasks = Tasks::new(&self.clock);
+        let (config, clock) = (config(&self.scenario, pid), Arc::clone(&tasks.clock));
+        let (mut router, mut journal) = (Router::new(view, config, first_session, clock), None);
+        let directory = self
+            .scenario
+            .has_disks
+            .then_some(machine.disk.number << 8 | number as u64);
+        let mut applicant = applicant(&node_id(number), Generation(me.generation), directory);
+        if self.scenario.has_disks {
+            let opened = machine.disk.open(router);
+            (router, journal, applicant.had_copies) = (opened.0, Some(opened.1), opened.2);
+            applicant.inherited = std::mem::take(&mut machine.disk.tokens);
+            machine.disk.tokens = applicant.tokens();
+        }
+        let clock_zero = Duration::from_millis(router.wall_clock_at_zero());
+        self.agreement.log.start(applicant, clock_zero);
+        let (router, archive_requests) = router.with_archive();
+        let router = Arc::new(router);
+        let client_side = tasks.run(|| ClientSide::start(Arc::clone(&router)));
+        self.machines[number].process = Some(Process {
+            pid,
+            senders: feed::CONSUMERS.map(|consumer| feed::Sender::new(&router, consumer)),
+            router,
+            client_side: client_side.expect("the secret can be read"),
+            tasks,
+            journal,
+            archive_requests,
+            is_syncing: false,
+            known,
+            standing: Standing::default(),
+            joined: false,
+            paused: false,
+            deferred: Vec::new(),
+            flushing: false,
+            carriers: Vec::new(),
+            incoming: Vec::new(),
+            newest: BTreeMap::new(),
+            connections: Vec::new(),
+            moves_began_at: None,
+            restart: None,
+        });
+        self.trace.say(format_args!("{pid:?} starts"));
+        self.apart_at.insert(pid, self.now);
+        let first_tick = self.rng.random_range(0..50 * MS);
+        self.after(first_tick, Event::Tick(pid));
+        let first_word = self.rng.random_range(10 * MS..600 * MS);
+        self.after(first_word, Event::Join(pid));
+        self.after(BOOTSTRAP_GRACE, Event::Alone(pid));
+        self.after(SECOND, Event::Exchange(pid));
+    }
+
+    /// Joins the cluster: merges the records of a seed into those of the new node, and announces the node.
+    pub fn find_seed(&mut self, pid: Pid) {
+        let mut seeds: Vec<Pid> = self
+            .pids()
+            .into_iter()
+            .filter(|seed| seed.machine != pid.machine && !self.is_paused(*seed))
+            .filter(|seed| self.reaches(pid.machine, seed.machine))
+            .filter(|seed| self.reaches(seed.machine, pid.machine))
+            .collect();
+        // A node asks all seeds, so it finds a serving node if there is one.
+        let serves = |seed: &Pid| self.process(*seed).is_some_and(|process| process.joined);
+        if seeds.iter().any(serves) {
+            seeds.retain(serves);
+        }
+        if seeds.is_empty() {
+            self.after(300 * MS, Event::Join(pid));
+            return;
+        }
+        let seed = seeds[self.rng.random_range(0..seeds.len())];
+        let Some(mut theirs) = self.process(seed).map(|seed| seed.known.clone()) else {
+            return;
+        };
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        let me = process.me();
+        theirs.insert(pid.machine, me);
+        for (machine, record) in &mut process.known {
+            let other = theirs.entry(*machine).or_insert(*record);
+            *other = (*other).max(*record);
+        }
+        process.known = theirs;
+        process.joined = true;
+        self.publish(pid);
+        self.hear(seed, pid.machine, me);
+        self.spread(pid.machine, pid.machine, me);
+    }
+
+    /// Lets a node serve clients alone if it has found no other node.
+    pub fn serve_alone(&mut self, pid: Pid) {
+        if let Some(process) = self.process_mut(pid)
+            && !process.joined
+        {
+            process.joined = true;
+            process.router.cluster.found();
+            self.touch(pid);
+        }
+    }
+
+    /// Publishes a view after the records of a node have changed.
+    pub fn publish(&mut self, pid: Pid) {
+        let Some(process) = &mut self.machines[pid.machine].process else {
+            return;
+        };
+        let view = self.rings.view(pid.machine, &process.known, process.joined);
+        self.trace
+            .say(format_args!("{pid:?} sees {:?}", process.known));
+        let topology = process.router.apply_view(view);
+        let mut ended = Vec::new();
+        process.carriers.retain(|carrier| {
+            let gone = carrier.link.gone.is_cancelled();
+            ended.extend(carrier.stream.filter(|_| gone));
+            !gone
+        });
+        let mut dials = Vec::new();
+        for link in topology.links() {
+            if process.carrier(link).is_none() {
+                let machine = machine_of(link.node());
+                process.carriers.push(Carrier {
+                    link: Arc::clone(link),
+                    machine,
+                    stream: None,
+                    failures: 0,
+                });
+                dials.push(Arc::clone(link));
+            }
+        }
+        for link in dials {
+            let after = self.rng.random_range(0..10 * MS);
+            self.after(after, Event::Dial(pid, link));
+        }
+        for stream in ended {
+            self.end_stream(stream);
+        }
+        self.touch(pid);
+    }
+
+    pub fn tick(&mut self, pid: Pid) {
+        if let Some(process) = self.process_mut(pid) {
+            process.router.tick();
+        }
+        self.send_feed(pid);
+        self.answer_lookups(pid);
+        let late = self.rng.random_range(0..5 * MS);
+        let tick = u64::try_from(TICK.as_micros()).unwrap_or(u64::MAX);
+        self.after(tick + late, Event::Tick(pid));
+        self.touch(pid);
+    }
+
+    /// Schedules a flush, because something may wait to be sent.
+    pub fn touch(&mut self, pid: Pid) {
+        self.note_orders(pid);
+        self.begin_sync(pid);
+        if let Some(process) = self.process_mut(pid)
+            && !process.flushing
+        {
+            process.flushing = true;
+            let after = self.rng.random_range(10..800);
+            self.after(after, Event::Flush(pid));
+        }
+    }
+
+    pub fn flush(&mut self, pid: Pid) {
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        process.flushing = false;
+        if process.router.fan_out_next() {
+            self.touch(pid);
+        }
+        self.serve_clients(pid);
+        self.note_orders(pid);
+        self.begin_sync(pid);
+        self.submit_proposals(pid);
+        self.send_requests(pid);
+        self.send_replies(pid);
+    }
+
+    pub fn pause(&mut self, pid: Pid, time: u64) {
+        if let Some(process) = self.process_mut(pid)
+            && !process.paused
+        {
+            process.paused = true;
+            self.after(time, Event::Resume(pid));
+        }
+    }
+
+    /// Ends a pause. All deferred events happen now, with the ticks either first or last.
+    pub fn resume(&mut self, pid: Pid) {
+        self.note_who_is_apart();
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        process.paused = false;
+        let mut deferred = std::mem::take(&mut process.deferred);
+        let ticks_last = self.rng.random_bool(0.5);
+        deferred.sort_by_key(|event| matches!(event, Event::Tick(_)) == ticks_last);
+        for event in deferred {
+            self.after(0, event);
+        }
+    }
+
+    /// Ends a node and all its connections.
+    pub fn end_process(&mut self, pid: Pid, silent: bool) {
+        self.note_floors();
+        self.end_connections(pid, if silent { 3 * SECOND } else { 50 * MS });
+        let Some(process) = self.machines[pid.machine].process.take() else {
+            return;
+        };
+        self.agreement.log.stop(&node_id(pid.machine));
+        self.trace.say(format_args!("{pid:?} ends"));
+        let streams = 0..self.streams.len();
+        let touched: Vec<usize> = streams
+            .filter(|id| {
+                let stream = &self.streams[*id];
+                !stream.dead && (stream.from == pid || stream.to == pid)
+            })
+            .collect();
+        for stream in touched {
+            self.streams[stream].dead = true;
+            let notice = if silent {
+                self.rng.random_range(2 * SECOND..5 * SECOND)
+            } else {
+                self.rng.random_range(0..10 * MS)
+            };
+            self.after(notice, Event::Lost(stream));
+        }
+        // What had reached the node while it stood still now finds that it has ended.
+        for event in process.deferred {
+            if matches!(event, Event::ReachesNode(_)) {
+                self.after(0, event);
+            }
+        }
+    }
+
+    /// Asks a node to stop. The node leaves the ring, and runs until the map no longer needs it.
+    pub fn drain(&mut self, pid: Pid, restart: Option<u64>) {
+        let Some(process) = self
+            .process_mut(pid)
+            .filter(|process| !process.me().draining)
+        else {
+            return;
+        };
+        process.restart = restart;
+        process.router.start_draining();
+        self.announce_drain(pid, false);
+        self.after(200 * MS, Event::Drained(pid));
+    }
+
+    fn announce_drain(&mut self, pid: Pid, leaving: bool) {
+        // As after SIGTERM. The nodes of every third machine leave for good instead, as after `ringpost remove`.
+        let restarts = self.rings.has_disks && !pid.machine.is_multiple_of(3);
+        if let Some(applicant) = self.agreement.log.applicant_mut(&node_id(pid.machine)) {
+            applicant.is_leaving = !restarts;
+        }
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        let me = Record {
+            restarts,
+            draining: true,
+            leaving,
+            ..process.me()
+        };
+        self.announce(pid, me);
+    }
+
+    /// Lets a node say whether it should stand aside.
+    pub fn announce_unstable(&mut self, pid: Pid, unstable: bool) {
+        if let Some(me) = self.process(pid).map(Process::me) {
+            self.announce(pid, Record { unstable, ..me });
+        }
+    }
+
+    /// Spreads the next revision of a node's own record.
+    fn announce(&mut self, pid: Pid, mut me: Record) {
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        me.revision += 1;
+        process.known.insert(pid.machine, me);
+        self.publish(pid);
+        self.spread(pid.machine, pid.machine, me);
+    }
+
+    /// Tells the sessions of a draining node to move, and closes those that cannot, or have not in time.
+    fn move_sessions(&mut self, pid: Pid) {
+        let now = self.now;
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        let began_at = *process.moves_began_at.get_or_insert(now);
+        for (session, _) in process.router.sessions_by_shard().flatten() {
+            let must_close = if began_at == now {
+                !process.router.move_session(&session)
+            } else {
+                now > began_at + MOVE_TIME
+            };
+            if must_close {
+                session
+                    .outbox()
+                    .finish(CloseCode::Restart, "the node stops");
+            }
+        }
+        self.touch(pid);
+    }
+
+    /// Returns the owner of a stream, as the node `pid` sees it.
+    pub fn owner_by(&self, pid: Pid, stream: &StreamKey) -> Option<Pid> {
+        let topology = self.process(pid)?.router.topology();
+        let Some(owner) = topology.owner_elsewhere(stream.as_str()) else {
+            return Some(pid);
+        };
+        let process = self.machines[machine_of(&owner.id)].process.as_ref();
+        process.map(|process| process.pid)
+    }
+
+    pub fn leave_if_drained(&mut self, pid: Pid) {
+        let Some(process) = self.process(pid) else {
+            return;
+        };
+        let (node, sessions) = (node_id(pid.machine), process.router.stats().session_count());
+        // A node that was removed for its absence has nothing to give away.
+        let holds = process.standing.map.members.contains_key(&node) && process.router.is_needed();
+        let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
+        let (restarts, is_done) = (process.me().restarts, sessions == 0 && !holds);
+        if sessions > 0 {
+            self.move_sessions(pid);
+        } else if holds && lacking == 0 && !leaving {
+            self.announce_drain(pid, true);
+        }
+        if let Some(applicant) = self.agreement.log.applicant_mut(&node) {
+            applicant.has_drained = is_done && !restarts;
+        }
+        let log = &self.agreement.log;
+        if !(log.has_left(&node) || (is_done && restarts)) {
+            return self.after(100 * MS, Event::Drained(pid));
+        }
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        let restart = process.restart;
+        process.router.abandon();
+        let me = Record {
+            down: true,
+            ..process.me()
+        };
+        self.send_replies(pid);
+        self.serve_clients(pid);
+        self.spread(pid.machine, pid.machine, me);
+        self.sync(pid);
+        self.end_process(pid, false);
+        if let Some(after) = restart {
+            self.after(after, Event::Start(pid.machine));
+        }
+    }
+}
