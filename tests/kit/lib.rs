@@ -18,6 +18,7 @@ pub mod client;
 pub mod cluster;
 pub mod difference;
 pub mod frames;
+pub mod generated;
 pub mod herd;
 pub mod http;
 pub mod issuer;

@@ -19,3 +19,8 @@ mod server {
     pub mod dashboard;
     pub mod inspecting;
 }
+mod reference {
+    mod configuration;
+    mod http;
+    mod metrics;
+}
