@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::{Config, Node};
 use ringpost_chat::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
-use ringpost_cluster::map::{Entry, Holder, NamedCopy, Owner};
+use ringpost_cluster::map::{Entry, Incarnation, NamedCopy, Owner};
 use ringpost_cluster::ring::PartitionId;
-use ringpost_replication::{HolderStatus, Members, Partition, Step};
+use ringpost_replication::{IncarnationStatus, Members, Partition, Step};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
@@ -165,15 +165,15 @@ fn allocated() -> usize {
 }
 
 /// Returns the entry of a partition that has only its owner's copy.
-fn owned_by(member: &HolderStatus) -> Arc<Entry> {
-    let (node, holder, process) = (member.node.clone(), member.holder, member.process);
+fn owned_by(member: &IncarnationStatus) -> Arc<Entry> {
+    let (node, incarnation, process) = (member.node.clone(), member.incarnation, member.process);
     Arc::new(Entry {
         epoch: EpochId::numbered(1),
-        owner: Some(Owner { holder, process }),
+        owner: Some(Owner { incarnation, process }),
         named: vec![NamedCopy {
             node,
             directory: ringpost_cluster::map::DirectoryId(1),
-            holder,
+            incarnation,
             first: 0,
         }],
         ..Entry::default()
@@ -189,9 +189,9 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
     const MEMBERS: usize = 100;
     let _alone = ALONE.lock();
     let (live, version) = ([Process::default()], Version(1));
-    let holders = [HolderStatus {
+    let incarnations = [IncarnationStatus {
         node: NodeId::new("n1").expect("a valid id"),
-        holder: Holder(1),
+        incarnation: Incarnation(1),
         process: live[0],
         is_live: true,
         intent: ringpost_cluster::ring::view::Intent::Stay,
@@ -202,8 +202,8 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         now: 1000,
         clock: version,
         map: 1,
-        me: Some(holders[0].holder),
-        holders: &holders,
+        me: Some(incarnations[0].incarnation),
+        incarnations: &incarnations,
         missing: &[],
         has_majority: true,
         awaits_leases: false,
@@ -218,7 +218,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
     let budget = Arc::new(Budget::default());
     let open = |_| {
         let mut partition = Partition::<()>::new(PartitionId(0), live[0], Arc::clone(&budget));
-        partition.update(&mut Step::new(members), &owned_by(&holders[0]));
+        partition.update(&mut Step::new(members), &owned_by(&incarnations[0]));
         partition
     };
     let mut all: Vec<_> = (0..PARTITIONS).map(open).collect();

@@ -41,7 +41,7 @@ pub async fn assist(node: &Node, census: impl Fn() -> Census) -> Infallible {
             node.force_removal(ended);
             led_at = Instant::now();
         }
-        // All processes that exist are members, so none can serve under the lease of a holder that is gone.
+        // All processes that exist are members, so none can serve under the lease of a incarnation that is gone.
         let has_joined = |id: &NodeId| map.members.get(id).is_some_and(|member| member.has_joined);
         if let Some(index) = map.awaits_leases
             && running.iter().all(has_joined)
@@ -55,7 +55,7 @@ pub async fn assist(node: &Node, census: impl Fn() -> Census) -> Infallible {
 fn waits_for(map: &PartitionMap, ended: &[NodeId]) -> bool {
     map.entries.all.iter().any(|entry| {
         let mut running = map.members.iter().filter(|(id, _)| !ended.contains(id));
-        !running.any(|(_, member)| entry.is_in_sync(member.holder))
+        !running.any(|(_, member)| entry.is_in_sync(member.incarnation))
             && ended.iter().any(|id| entry.mentions(id))
     })
 }

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use ringpost::config::DiskSync;
 use ringpost::id::NodeId;
 use ringpost::{Config, Node};
-use ringpost_cluster::map::{Holder, Record, Standing};
+use ringpost_cluster::map::{Incarnation, Record, Standing};
 use ringpost_protocol::wire::Wire;
 use ringpost_testkit::client::Client;
 use ringpost_testkit::cluster::{Cluster, embedded_configs, log_directory};
@@ -92,7 +92,7 @@ impl Nodes {
             let standings = self.standings();
             standings.iter().all(|one| {
                 let voters = one.voters.iter().filter(|voter| ids.contains(voter));
-                let has_lease = one.holder.is_some() && !one.lease_until.is_zero();
+                let has_lease = one.incarnation.is_some() && !one.lease_until.is_zero();
                 let is_led = one.coordinator.as_ref().is_some_and(|id| ids.contains(id));
                 let agrees = one.map == standings[0].map;
                 has_lease && is_led && agrees && voters.count() == ids.len().min(5)
@@ -112,14 +112,14 @@ impl Drop for Nodes {
     }
 }
 
-fn holders(standing: &Standing) -> Vec<Holder> {
+fn incarnations(standing: &Standing) -> Vec<Incarnation> {
     let members = standing.map.members.values();
-    members.map(|member| member.holder).collect()
+    members.map(|member| member.incarnation).collect()
 }
 
-/// Returns for each member whether it is the same holder in both maps.
-fn same_holders(before: &Standing, after: &Standing) -> Vec<bool> {
-    let pairs = holders(before).into_iter().zip(holders(after));
+/// Returns for each member whether it is the same incarnation in both maps.
+fn same_incarnations(before: &Standing, after: &Standing) -> Vec<bool> {
+    let pairs = incarnations(before).into_iter().zip(incarnations(after));
     pairs.map(|(before, after)| before == after).collect()
 }
 
@@ -200,7 +200,7 @@ fn a_node_without_a_majority_closes_its_sessions_once_and_admits_those_that_retu
 }
 
 #[test]
-fn nodes_with_intact_disks_stay_the_same_holders_and_voters() {
+fn nodes_with_intact_disks_stay_the_same_incarnations_and_voters() {
     let mut nodes = Nodes::new(3).with_disks();
     nodes.start(0..3);
     let before = nodes.settled();
@@ -209,7 +209,7 @@ fn nodes_with_intact_disks_stay_the_same_holders_and_voters() {
         nodes.start(0..count);
         let after = nodes.settled();
         assert_eq!(after.map.stamp.map, before.map.stamp.map);
-        assert_eq!(holders(&after), holders(&before));
+        assert_eq!(incarnations(&after), incarnations(&before));
     }
 }
 
@@ -241,7 +241,7 @@ fn the_log_is_cut_at_snapshots_and_a_node_that_has_missed_them_catches_up() {
     nodes.start(1..3);
     let after = nodes.settled();
     assert!(after.map.stamp.index > index);
-    assert_eq!(holders(&after), holders(&before));
+    assert_eq!(incarnations(&after), incarnations(&before));
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn restored_directories_found_their_map_again_in_doubt() {
         (after.map.cluster, generation(&after)),
         (before.map.cluster, 2)
     );
-    assert_eq!(same_holders(&before, &after), [false, false]);
+    assert_eq!(same_incarnations(&before, &after), [false, false]);
     assert!(after.map.awaits_leases.is_some());
 }
 
@@ -285,18 +285,18 @@ fn a_voter_that_cannot_write_its_log_follows_the_map_and_votes_again_when_it_can
     fs::remove_dir(&obstacle).unwrap();
     let after = nodes.settled();
     assert_eq!(after.map.stamp.map, before.map.stamp.map);
-    assert_eq!(holders(&after), holders(&before));
+    assert_eq!(incarnations(&after), incarnations(&before));
 }
 
 #[test]
-fn nodes_without_disks_return_as_new_holders_and_need_no_operator() {
+fn nodes_without_disks_return_as_new_incarnations_and_need_no_operator() {
     let mut nodes = Nodes::new(3);
     nodes.start(0..3);
     let first = nodes.settled();
     nodes.crash([0]);
     nodes.start([0]);
     let second = nodes.settled();
-    assert_eq!(same_holders(&first, &second), [false, true, true]);
+    assert_eq!(same_incarnations(&first, &second), [false, true, true]);
     assert_eq!(
         (second.map.stamp.map, second.map.awaits_leases),
         (first.map.stamp.map, None)
@@ -305,7 +305,7 @@ fn nodes_without_disks_return_as_new_holders_and_need_no_operator() {
     nodes.crash(1..3);
     nodes.start(1..3);
     let third = nodes.settled();
-    assert_eq!(same_holders(&second, &third), [true, false, false]);
+    assert_eq!(same_incarnations(&second, &third), [true, false, false]);
     assert_eq!(
         (third.map.cluster, generation(&third)),
         (first.map.cluster, 2)
@@ -362,7 +362,7 @@ fn nodes_that_all_drain_keep_their_map() {
     nodes.start(0..3);
     let after = nodes.settled();
     assert_eq!(after.map.stamp.map, before.map.stamp.map);
-    assert_eq!(holders(&after), holders(&before));
+    assert_eq!(incarnations(&after), incarnations(&before));
 }
 
 #[test]
@@ -377,7 +377,7 @@ fn a_node_without_seeds_that_has_forgotten_its_cluster_returns_to_it() {
     let moved = embedded_configs(1).remove(0);
     nodes.configs[0].peer_listen = moved.peer_listen;
     nodes.start([0]);
-    let has_map = || nodes.standings()[0].holder.is_some();
+    let has_map = || nodes.standings()[0].incarnation.is_some();
     wait_until(PATIENCE, "n1 has a map of its own", has_map);
     assert_ne!(nodes.standings()[0].map.cluster, before.map.cluster);
 
@@ -391,7 +391,7 @@ fn a_node_without_seeds_that_has_forgotten_its_cluster_returns_to_it() {
     nodes.start([2]);
     let after = nodes.settled();
     assert_eq!(after.map.cluster, before.map.cluster);
-    assert_eq!(same_holders(&before, &after), [false, true]);
+    assert_eq!(same_incarnations(&before, &after), [false, true]);
     assert_eq!(
         (after.maps_given_up, nodes.standings()[1].maps_given_up),
         (1, 0)

@@ -349,7 +349,7 @@ impl World {
         let is_quiet = self.senders.iter().all(|sender| sender.left == 0);
         let policy = RetentionPolicy {
             ids_ms: if is_quiet { 5000 } else { 1 << 40 },
-            floors_ms: MESSAGE_MS,
+            low_watermarks_ms: MESSAGE_MS,
             marks_ms: MARK_MS,
             longest_ms: MESSAGE_MS,
             shortest_ms: MARK_MS,

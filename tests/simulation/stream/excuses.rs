@@ -107,7 +107,7 @@ impl World {
         let is_lost = self.losses_until(stream, after.epoch) < self.losses(stream).len();
         let may_drop =
             self.may_forget(stream) || self.has_removal(stream) || self.chat.has_erasure(stream);
-        let has_dropped = may_drop && self.floor(stream) > after.offset;
+        let has_dropped = may_drop && self.low_watermark(stream) > after.offset;
         self.excuse(Excuse::GapAfterDrop, has_dropped) || self.excuse(Excuse::GapAfterLoss, is_lost)
     }
 
@@ -126,7 +126,7 @@ impl World {
         let floors = self.processes().filter_map(|process| {
             process
                 .router
-                .look_at(id, |partition| Some(partition.copy()?.floor(&key)))
+                .look_at(id, |partition| Some(partition.copy()?.low_watermark(&key)))
         });
         floors
             .chain(self.floors.get(&stream).copied())
@@ -137,7 +137,7 @@ impl World {
     /// Remembers the floors of all streams before a node ends. What it has told its clients may still be on its way.
     pub fn note_floors(&mut self) {
         for stream in self.scenario.streams() {
-            self.floors.insert(stream, self.floor(stream));
+            self.floors.insert(stream, self.low_watermark(stream));
         }
     }
 
