@@ -120,7 +120,7 @@ impl World {
     }
 
     /// Returns the offset up to which some copy of a stream has dropped messages, or 0.
-    pub fn floor(&self, stream: Target) -> Offset {
+    pub fn low_watermark(&self, stream: Target) -> Offset {
         let key = stream.key();
         let id = self.rings.partition(&key);
         let floors = self.processes().filter_map(|process| {
