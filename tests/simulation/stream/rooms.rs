@@ -206,7 +206,7 @@ impl World {
         if !began_late && !self.may_have_gap(stream, Position::START) {
             return self.wrong_at(client, &format!("needless news of a gap in r{room}"));
         }
-        let has_dropped = self.may_forget(stream) && self.floor(stream) > 0;
+        let has_dropped = self.may_forget(stream) && self.low_watermark(stream) > 0;
         let program = &mut self.clients[client];
         if let Some(wanted) = program
             .rooms

@@ -259,7 +259,7 @@ impl World {
             }
             Some("not_allowed") => !has_own_right && self.may_be_rejected(client, number, began),
             Some("not_found") => {
-                !is_archived && room.may_drop && self.floor(Target::Room(number)) > 0
+                !is_archived && room.may_drop && self.low_watermark(Target::Room(number)) > 0
                     || loss.is_since(message.sent.began)
                     || room.may_be_erased(message)
                     || room.may_be_hidden(user, message)

@@ -152,7 +152,7 @@ impl World {
                 ));
             }
         }
-        let has_dropped = room.may_drop && self.floor(Target::Room(number)) > 0;
+        let has_dropped = room.may_drop && self.low_watermark(Target::Room(number)) > 0;
         // A room drops its oldest messages. An answer is as old as its end, so it may outlast later ones.
         let stays = stored.texts.keys().map(|number| &room.messages[*number]);
         let first = stays

@@ -327,7 +327,7 @@ impl World {
                 let is_archived = self.scenario.has_feed
                     && self.scenario.memory >= MEMORY_AMPLE
                     && matches!(write.part, Part::Revision(index) if matches!(message.revisions[index].0, Revision::Edit | Revision::Delete));
-                !is_archived && room.may_drop && self.floor(Target::Room(write.room)) > 0
+                !is_archived && room.may_drop && self.low_watermark(Target::Room(write.room)) > 0
                     || is_lost
                     || room.may_be_erased(message)
                     || is_cancel && message.may_be_deleted()
