@@ -19,8 +19,9 @@ fn post(cluster: &Cluster, sender: &str) {
     cluster.nodes[0].call_admin("POST", "/v1/send", &list.to_string());
 }
 
-/// Partitions an archive that has so many events, and waits until the node has written them again into the new table.
-fn partition(cluster: &Cluster, sql: &mut Psql, events: u64) {
+/// Partitions an archive that holds `events` events, and waits until the node has rewritten them to
+/// the new table. Archive reads fail with `unreachable` during that rewrite.
+pub(super) fn partition(cluster: &Cluster, sql: &mut Psql, events: u64) {
     run_documented(sql, "partition.sql");
     wait_until(PATIENCE, "the node has seen the new table", || {
         cluster.nodes[0].metric("ringpost_archive_setbacks_total") == 1

@@ -6,7 +6,8 @@ use ringpost_testkit::{Client, Cluster, PATIENCE};
 use serde_json::{Value, json};
 
 use super::archive::{change, post, small};
-use super::{connect, documented};
+use super::connect;
+use super::partitions::partition;
 use crate::chat::conversations::around::around;
 
 const FIRST: &str = "SELECT body, reactions FROM ringpost_messages WHERE id = '0'";
@@ -125,7 +126,7 @@ fn erasing_a_user_takes_its_reactions_out_of_a_partitioned_table() {
     post(&cluster, 0..9);
     wait_archived(&cluster);
     let mut sql = database.session();
-    sql.run(&documented("docs/guides/postgres.md", "partition.sql"));
+    partition(&cluster, &mut sql, 9);
     for (user, target, name) in [
         ("dan", 0, "z"),
         ("bob", 0, "z"),
