@@ -1,4 +1,4 @@
-//! Limits for the connections and handshakes of clients, for the whole node and for each address.
+//! Admission control for client connections and handshakes, per node and per IP address.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -10,26 +10,32 @@ use ringpost_base::util::networks::is_in;
 
 use super::rate::{Bucket, Rate};
 
-/// Maximum number of connections beyond a limit that are accepted only to answer them with an error. An estimate.
+/// Maximum number of over-limit connections that are kept open just to send them an error. The
+/// value is an estimate.
 const REJECTING_MAX: usize = 1_000;
-/// Maximum number of such connections from one address, so that one address cannot use up all of them.
+/// The per-address part of [`REJECTING_MAX`], so that one address cannot exhaust it.
 const REJECTING_PER_ADDRESS_MAX: usize = 250;
-/// Unused addresses are removed when the table has at least this many entries, and twice as many as after the last sweep.
+/// Minimum size of the address table before idle entries are swept. The table must also have
+/// doubled in size since the last sweep.
 const SWEEP_MIN: usize = 1024;
 
-/// Counts the connections of the node and of each address. Times count from an arbitrary, common origin.
+/// Tracks connection counts and rates for the node and for each address. Times are measured from an
+/// arbitrary common origin.
 #[derive(Debug)]
 pub struct Admission {
     connections_max: usize,
     per_address_max: usize,
     handshakes: Rate,
-    /// The rate of new connections from one address. Beyond it a TLS connection is closed without an answer, which would
-    /// cost a TLS handshake. A plain connection still gets an answer, because a proxy takes a silent node for dead.
+    /// The per-address rate limit for new connections.
+    ///
+    /// An excess TLS connection is closed silently, because responding would cost a TLS handshake.
+    /// An excess plaintext connection still gets an error response, because a proxy would treat a
+    /// silent node as dead.
     connects: Rate,
-    /// Networks whose addresses have no limits of their own.
+    /// Networks that are exempt from the per-address limits.
     exempt: Vec<IpNet>,
     connections: usize,
-    /// Connections beyond a limit that wait for their answer.
+    /// Over-limit connections that are waiting for their error response.
     rejecting: usize,
     addresses: Map<IpAddr, Address>,
     sweep_at: usize,
@@ -37,38 +43,38 @@ pub struct Admission {
 
 #[derive(Debug, Default)]
 struct Address {
-    /// Connections that were admitted and have not ended.
+    /// Admitted connections that are still open.
     connections: usize,
-    /// Connections beyond a limit that wait for their answer.
+    /// Over-limit connections that are waiting for their error response.
     rejecting: usize,
     handshakes: Bucket,
     connects: Bucket,
 }
 
-/// What happens to a new connection.
+/// How to handle a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdmissionVerdict {
-    /// Serve it.
+    /// Serve the connection.
     Admitted,
-    /// Answer that there are too many.
+    /// Respond with an error for the exceeded limit.
     Over(Limit),
-    /// Close it without an answer.
+    /// Close the connection without a response.
     Dropped(Limit),
 }
 
-/// The limit that a connection exceeds.
+/// The limit that a connection exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
-    /// Open connections of the node.
+    /// Open connections on the node.
     Node,
-    /// Open connections of the address.
+    /// Open connections from one address.
     Address,
-    /// New connections or handshakes of the address in a time.
+    /// The rate of new connections or handshakes from one address.
     Rate,
 }
 
 impl Admission {
-    /// Creates the state of a node without connections.
+    /// Creates the admission state for a node with no connections.
     pub fn new(config: &Config) -> Self {
         let limits = &config.limits;
         let (rate, burst) = (limits.handshake_rate, limits.handshake_burst);
@@ -77,7 +83,8 @@ impl Admission {
             per_address_max: limits.connections_per_address_max,
             handshakes: Rate::new(rate, burst),
             connects: Rate::new(rate.saturating_mul(2), burst.saturating_mul(2)),
-            // A trusted proxy is exempt itself. Its connections count against the addresses of the clients that it names.
+            // Trusted proxies are exempt. Their connections count against the client addresses that
+            // they forward.
             exempt: [&limits.exempt_networks[..], &config.trusted_proxies].concat(),
             connections: 0,
             rejecting: 0,
@@ -86,7 +93,8 @@ impl Admission {
         }
     }
 
-    /// Decides about a new connection. Its end must be reported to [`Self::close`].
+    /// Decides whether to admit a new connection. The caller must call [`Self::close`] when the
+    /// connection ends.
     pub fn open(&mut self, from: IpAddr, tls: bool, now: Duration) -> AdmissionVerdict {
         let (connects, per_address_max) = (self.connects, self.per_address_max);
         let is_limited = !is_in(&self.exempt, from);
@@ -113,7 +121,8 @@ impl Admission {
         AdmissionVerdict::Over(limit)
     }
 
-    /// Records the end of a connection. `verdict` is what [`Self::open`] has returned for it.
+    /// Records that a connection has ended. `verdict` must be the value that [`Self::open`]
+    /// returned for it.
     pub fn close(&mut self, from: IpAddr, verdict: AdmissionVerdict, now: Duration) {
         match verdict {
             AdmissionVerdict::Dropped(_) => {}
@@ -128,18 +137,19 @@ impl Admission {
         }
     }
 
-    /// Returns whether an address may make one more handshake now.
+    /// Counts a handshake from `from`, and returns whether it is within the rate limit.
     pub fn handshake(&mut self, from: IpAddr, now: Duration) -> bool {
         let rate = self.handshakes;
         is_in(&self.exempt, from) || rate.take(&mut self.address(from, now).handshakes, now)
     }
 
-    /// Returns the address whose limits apply to a client, or `None` if the client is exempt from them.
+    /// Returns the key under which a client is limited, or `None` if the client is exempt.
     pub fn limited(&self, from: IpAddr) -> Option<IpAddr> {
         (!is_in(&self.exempt, from)).then(|| address_key(from))
     }
 
-    /// Returns the state of an address, and creates it if needed. Now and then removes idle addresses whose buckets are full.
+    /// Returns an address's state, creating it if needed. Occasionally sweeps out addresses that
+    /// have no connections and whose buckets have refilled.
     fn address(&mut self, from: IpAddr, now: Duration) -> &mut Address {
         if self.addresses.len() >= self.sweep_at {
             self.addresses.retain(|_, address| {
@@ -153,12 +163,12 @@ impl Admission {
     }
 }
 
-/// Returns the key under which an address is limited. For IPv6 that is its /64
-/// network, because one customer usually has a whole one.
+/// Returns the key under which an address is limited. IPv6 addresses are grouped by /64 prefix,
+/// because a single customer usually controls an entire /64.
 pub fn address_key(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
-        IpAddr::V6(six) => Ipv6Addr::from_bits(six.to_bits() & (!0 << 64)).into(),
-        four @ IpAddr::V4(_) => four,
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (!0 << 64)).into(),
+        v4 @ IpAddr::V4(_) => v4,
     }
 }
 

@@ -1,8 +1,10 @@
-//! The ids of anonymous clients, and the limits for their sessions and subscriptions on one node.
+//! ID generation and per-node limits for anonymous clients.
 //!
-//! An anonymous client gets a new id with each connection, so limits for each user would not restrict it. The clients of one
-//! address therefore share an *account*, which is the first part of their ids and counts as one user; see
-//! [`ringpost_base::id::account_of`]. An attacker can have many addresses, so all accounts together also get only a part of the node.
+//! An anonymous client gets a new user ID on every connection, so per-user limits would not
+//! constrain it. Instead, all clients from one address share an *account*, which forms the first
+//! part of their IDs and counts as a single user. See [`ringpost_base::id::account_of`]. Because an
+//! attacker can control many addresses, all accounts combined are also limited to a fraction of the
+//! node's capacity.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -10,118 +12,125 @@ use std::net::IpAddr;
 use ringpost_base::id::{SessionId, UserId, account_of};
 use ringpost_base::util::map::Map;
 
-/// The first subscriptions of each session do not count towards the limit for all accounts together, so
-/// that a few greedy clients cannot lock out everybody else. The limit of sessions bounds their total.
+/// Number of subscriptions per session that are exempt from the node-wide limit, so that a few
+/// greedy clients cannot lock everyone else out. The session limit bounds their total.
 const FREE_SUBSCRIPTIONS: usize = 8;
-/// Beyond the free ones, all accounts together may have as many subscriptions as this number of users.
-const USERS: usize = 4;
+/// The node-wide limit on non-exempt subscriptions, as a multiple of the per-user limit.
+const NODE_LIMIT_IN_USERS: usize = 4;
 
-/// Makes the ids of anonymous clients. The account is a hash with a random key, so an id does not reveal the address.
+/// Generates user IDs for anonymous clients. The account is a randomly keyed hash of the address,
+/// so an ID does not reveal the address.
 #[derive(Debug, Default)]
 pub struct AnonymousIds(RandomState);
 
 impl AnonymousIds {
-    /// Returns an id for a client. Without an `address` that limits apply to, the client gets an account of its own.
+    /// Returns a new ID. `address` is `None` for a client that is exempt from per-address limits,
+    /// which gets its own account.
     pub fn issue(&self, address: Option<IpAddr>, random: u64) -> UserId {
         let account = self.0.hash_one(address.ok_or(random));
         UserId::anonymous(account, random)
     }
 }
 
-/// The limit that an anonymous client has reached. Nothing was counted, and a retry may succeed when others have left.
+/// A limit that an anonymous client has reached. Nothing was counted, and a retry may succeed after
+/// other clients have left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnonymousLimit {
-    #[error("this address has as many anonymous sessions as are allowed")]
-    SessionsOfAddress,
-    #[error("this node has as many anonymous sessions as are allowed")]
-    SessionsOfNode,
-    #[error("the anonymous clients of this address have as many subscriptions as are allowed")]
-    SubscriptionsOfAddress,
-    #[error("the anonymous clients of this node have as many subscriptions as are allowed")]
-    SubscriptionsOfNode,
+    #[error("too many anonymous sessions from this address")]
+    SessionsPerAddress,
+    #[error("too many anonymous sessions on this node")]
+    SessionsPerNode,
+    #[error("anonymous clients from this address have too many subscriptions")]
+    SubscriptionsPerAddress,
+    #[error("anonymous clients on this node have too many subscriptions")]
+    SubscriptionsPerNode,
 }
 
-/// The anonymous sessions of a node.
+/// Tracks a node's anonymous sessions and their subscriptions.
 #[derive(Debug)]
 pub struct AnonymousSessions {
-    of_address_max: usize,
-    of_node_max: usize,
-    /// For each session, the highest number of rooms and presence subscriptions that it has had at
-    /// a time. The peak counts, because a session's memory does not shrink when it leaves a room.
+    per_address_max: usize,
+    per_node_max: usize,
+    /// Each session's peak number of rooms and presence subscriptions. The limits apply to the peak
+    /// because a session's memory does not shrink when it leaves a room.
     peaks: Map<SessionId, usize>,
     accounts: Map<Box<str>, Account>,
-    /// The sum of all peaks, without [`FREE_SUBSCRIPTIONS`] of each.
+    /// The sum of all peaks, excluding each session's [`FREE_SUBSCRIPTIONS`].
     subscriptions: usize,
 }
 
 #[derive(Debug, Default)]
 struct Account {
     sessions: usize,
-    /// The sum of the peaks of its sessions.
+    /// The sum of the peaks of this account's sessions.
     subscriptions: usize,
 }
 
 impl AnonymousSessions {
-    /// Creates the counters. One address may have as many sessions as one user, and all
-    /// addresses together half of the node's connections.
+    /// Creates an empty tracker. Each address may have as many sessions as one user, and all
+    /// addresses combined may use half of the node's connections.
     pub fn new(sessions_per_user_max: usize, connections_max: usize) -> Self {
         Self {
-            of_address_max: sessions_per_user_max,
-            of_node_max: connections_max.div_ceil(2),
+            per_address_max: sessions_per_user_max,
+            per_node_max: connections_max.div_ceil(2),
             peaks: Map::default(),
             accounts: Map::default(),
             subscriptions: 0,
         }
     }
 
-    /// Returns whether there is no anonymous session.
+    /// Returns `true` if there are no anonymous sessions.
     pub fn is_empty(&self) -> bool {
         self.accounts.is_empty()
     }
 
-    /// Counts a new session until [`Self::close`].
+    /// Admits a new session, which counts against the limits until [`Self::close`].
     pub fn open(&mut self, user: &UserId, session: SessionId) -> Result<(), AnonymousLimit> {
         let account = account_of(user.as_str());
         if self
             .accounts
             .get(account)
-            .is_some_and(|counts| counts.sessions >= self.of_address_max)
+            .is_some_and(|counts| counts.sessions >= self.per_address_max)
         {
-            return Err(AnonymousLimit::SessionsOfAddress);
+            return Err(AnonymousLimit::SessionsPerAddress);
         }
-        if self.peaks.len() >= self.of_node_max {
-            return Err(AnonymousLimit::SessionsOfNode);
+        if self.peaks.len() >= self.per_node_max {
+            return Err(AnonymousLimit::SessionsPerNode);
         }
         self.accounts.entry(account.into()).or_default().sessions += 1;
         self.peaks.insert(session, 0);
         Ok(())
     }
 
-    /// Lets a session have `count` rooms and presence subscriptions. `of_user_max` is the limit for one user.
+    /// Checks and records that a session now has `count` rooms and presence subscriptions.
+    /// `per_user_max` is the limit for one user.
     pub fn subscribe(
         &mut self,
-        (user, session): (&UserId, SessionId),
+        user: &UserId,
+        session: SessionId,
         count: usize,
-        of_user_max: usize,
+        per_user_max: usize,
     ) -> Result<(), AnonymousLimit> {
         let account = self.accounts.get_mut(account_of(user.as_str()));
         let peak = self.peaks.get_mut(&session).filter(|peak| **peak < count);
         let (Some(account), Some(peak)) = (account, peak) else {
             return Ok(());
         };
-        let of_account = account.subscriptions + count - *peak;
-        let of_node = self.subscriptions + beyond_free(count) - beyond_free(*peak);
-        if of_account > of_user_max {
-            return Err(AnonymousLimit::SubscriptionsOfAddress);
+        let account_total = account.subscriptions + count - *peak;
+        let node_total = self.subscriptions + beyond_free(count) - beyond_free(*peak);
+        if account_total > per_user_max {
+            return Err(AnonymousLimit::SubscriptionsPerAddress);
         }
-        if of_node > of_user_max.saturating_mul(USERS) {
-            return Err(AnonymousLimit::SubscriptionsOfNode);
+        if node_total > per_user_max.saturating_mul(NODE_LIMIT_IN_USERS) {
+            return Err(AnonymousLimit::SubscriptionsPerNode);
         }
-        (*peak, account.subscriptions, self.subscriptions) = (count, of_account, of_node);
+        *peak = count;
+        account.subscriptions = account_total;
+        self.subscriptions = node_total;
         Ok(())
     }
 
-    /// Records the end of a session. It has no effect for one that was refused.
+    /// Records that a session has ended. Does nothing if the session was rejected.
     pub fn close(&mut self, user: &UserId, session: SessionId) {
         let name = account_of(user.as_str());
         let (Some(peak), Some(account)) = (
@@ -152,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ids_of_one_address_differ_and_share_an_account() {
+    fn ids_from_one_address_are_distinct_but_share_an_account() {
         let ids = AnonymousIds::default();
         let (here, there) = ("192.0.2.1".parse().ok(), "192.0.2.2".parse().ok());
         let clients = [(here, 1), (here, 2), (there, 3), (None, 4), (None, 5)];
@@ -163,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_the_sessions_of_one_user_and_all_have_half_of_the_node() {
+    fn limits_sessions_per_address_and_per_node() {
         let mut sessions = AnonymousSessions::new(2, 6);
         let clients = [
             client(1, 1),
@@ -176,8 +185,8 @@ mod tests {
             .each_ref()
             .map(|(user, id)| sessions.open(user, *id).err());
         let (address, node) = (
-            AnonymousLimit::SessionsOfAddress,
-            AnonymousLimit::SessionsOfNode,
+            AnonymousLimit::SessionsPerAddress,
+            AnonymousLimit::SessionsPerNode,
         );
         assert_eq!(rejections, [None, None, Some(address), None, Some(node)]);
         for (user, id) in &clients {
@@ -187,28 +196,28 @@ mod tests {
     }
 
     #[test]
-    fn subscriptions_are_bounded_for_an_address_and_for_all_but_a_few_are_always_left() {
+    fn limits_subscriptions_but_always_allows_a_few() {
         let mut sessions = AnonymousSessions::new(10, 100);
         let mut subscribe = |address, number, count| {
             let (user, id) = client(address, number);
             sessions.open(&user, id).unwrap();
-            sessions.subscribe((&user, id), count, 100).err()
+            sessions.subscribe(&user, id, count, 100).err()
         };
         for address in 1..=4 {
             assert_eq!(subscribe(address, address, 100), None);
         }
         assert_eq!(
             subscribe(1, 5, 1),
-            Some(AnonymousLimit::SubscriptionsOfAddress)
+            Some(AnonymousLimit::SubscriptionsPerAddress)
         );
         assert_eq!(subscribe(5, 6, 40), None);
         assert_eq!(
             subscribe(6, 7, 9),
-            Some(AnonymousLimit::SubscriptionsOfNode)
+            Some(AnonymousLimit::SubscriptionsPerNode)
         );
         assert_eq!(subscribe(6, 8, FREE_SUBSCRIPTIONS), None);
         let (user, id) = client(1, 1);
         sessions.close(&user, id);
-        assert_eq!(sessions.subscribe((&user, SessionId(5)), 100, 100), Ok(()));
+        assert_eq!(sessions.subscribe(&user, SessionId(5), 100, 100), Ok(()));
     }
 }

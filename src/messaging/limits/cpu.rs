@@ -1,18 +1,18 @@
-//! The handle through which measured CPU time reaches whoever pays for it.
+//! A shared counter that attributes measured CPU time to an account.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Accumulates CPU time for a user, or for one request of a peer. Clones share the total, and any
-/// thread may add to it under any lock.
+/// Accumulates CPU time for a user or for a single peer request. Clones share the same total. The
+/// counter is lock-free, so any thread can add to it while holding any lock.
 #[derive(Debug, Clone, Default)]
 pub struct CpuCounter {
     nanos: Arc<AtomicU64>,
 }
 
 impl CpuCounter {
-    /// Adds CPU time.
+    /// Adds `time` to the total.
     pub fn add(&self, time: Duration) {
         let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.nanos.fetch_add(nanos, Ordering::Relaxed);

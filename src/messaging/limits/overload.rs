@@ -1,9 +1,12 @@
-//! Decides which messages a node refuses because it, or the owner of their stream, has more work than it can do.
+//! Overload detection: decides which messages to reject when this node or a stream's owner cannot
+//! keep up.
 //!
-//! A [`MessageBacklog`] counts the messages that wait at one stage of their way. As in `CoDel` (RFC 8289), it is too long if
-//! even the quickest message of an interval has waited for longer than a target. So neither a burst nor the messages of a
-//! partition that fails over count as overload. A backlog that is too long gets a limit: as many messages as it finishes
-//! within the target (Little's law). The senders with most [`RecentWork`] are refused first, so a quiet user still finds room.
+//! A [`MessageBacklog`] counts the messages waiting at one stage of the send path. As in `CoDel`
+//! (RFC 8289), the stage is overloaded only if even the fastest message in an interval waited
+//! longer than a target delay, so neither a burst nor a partition failover counts as overload. An
+//! overloaded backlog is limited to the number of messages that it can finish within the target
+//! (Little's law). Senders with the most [`RecentWork`] are rejected first, which leaves capacity
+//! for light users.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -12,56 +15,57 @@ use std::time::Duration;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::util::lock::locked;
 
-/// How long a refused client should wait. A full backlog is worked off in less than that.
+/// How long a rejected client should wait before retrying. A full backlog drains in less time.
 pub const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Time between two adjustments of a limit. It equals the period of a container's
-/// CPU quota, so that no interval lies wholly within a pause for throttling.
+/// Interval between limit adjustments. It matches the period of a container's CPU quota, so that no
+/// interval falls entirely within a throttling pause.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The rate at which a backlog finishes messages is averaged over about this many intervals.
+/// Approximate number of intervals over which a backlog's completion rate is averaged.
 const RATE_INTERVALS: f64 = 8.0;
-/// A limit ends when it was not needed for this time.
-const CALM_TIME: Duration = Duration::from_secs(2);
-/// Time in which a sender's past work loses 63 % of its weight.
+/// A limit is lifted after it has not been needed for this long.
+const COOLDOWN: Duration = Duration::from_secs(2);
+/// Time constant for the decay of a sender's past work, which loses 63% of its weight in this time.
 const DECAY_TIME: Duration = Duration::from_secs(4);
-/// The work of the typical sender is averaged over about this many requests.
+/// Approximate number of requests over which [`TypicalSender`] is averaged.
 const TYPICAL_REQUESTS: f64 = 64.0;
 
-/// Returns the refusal of a request that was not begun because of overload.
+/// Returns the rejection for a request that was shed before any work was done.
 pub fn rejection() -> Rejection {
     let message = "the cluster is overloaded: try again later";
     Rejection::new(ErrorCode::RateLimited, message).with_retry_after(RETRY_AFTER)
 }
 
-/// When a backlog counts as too long.
+/// The thresholds at which a backlog counts as overloaded.
 #[derive(Debug, Clone, Copy)]
 pub struct Tolerance {
-    /// The longest wait that is no overload.
+    /// The longest acceptable queuing delay.
     pub target: Duration,
-    /// Lower bound of the limit. If fewer messages than this are late, they are waiting
-    /// for a slow disk or network, not for each other.
+    /// The lowest possible limit. If fewer messages than this are late, they are waiting for a slow
+    /// disk or network rather than for each other.
     pub limit_min: usize,
 }
 
-/// The messages that were admitted to one stage and are not finished yet. Only [`Self::adjust`] takes a lock.
+/// Tracks the messages that have entered one stage and not yet finished. All methods except
+/// [`Self::adjust`] are lock-free.
 #[derive(Debug)]
 pub struct MessageBacklog {
     len: AtomicUsize,
-    /// `usize::MAX` unless there is overload.
+    /// `usize::MAX` unless the stage is overloaded.
     limit: AtomicUsize,
-    /// Number of messages that were finished in this interval.
+    /// Number of messages finished in the current interval.
     finished: AtomicUsize,
-    /// The shortest wait among them, in microseconds.
+    /// The shortest wait among those messages, in microseconds.
     shortest_us: AtomicU64,
     previous: Mutex<Intervals>,
 }
 
-/// What a backlog remembers of its earlier intervals.
+/// State carried over from a backlog's previous intervals.
 #[derive(Debug, Default)]
 struct Intervals {
     last_ended: Duration,
     was_late: bool,
     len: usize,
-    /// Finished messages a second, as a moving average.
+    /// Moving average of messages finished per second.
     rate: f64,
     /// The end of the last interval in which the limit was needed.
     needed_at: Duration,
@@ -86,7 +90,7 @@ impl Default for MessageBacklog {
     reason = "limits are estimates, and a conversion to an integer saturates"
 )]
 impl MessageBacklog {
-    /// Counts messages that are sent at `now`, until the returned guard is dropped.
+    /// Adds `messages` sent at `now` to the backlog, until the returned guard is dropped.
     pub fn enter(self: Arc<Self>, messages: usize, now: Duration) -> InFlight {
         self.add(messages);
         InFlight {
@@ -96,35 +100,36 @@ impl MessageBacklog {
         }
     }
 
-    /// Counts messages until [`Self::finish_all`]. Returns the new length.
+    /// Adds `messages` to the backlog until [`Self::finish_all`]. Returns the new length.
     pub fn add(&self, messages: usize) -> usize {
         self.len.fetch_add(messages, Relaxed) + messages
     }
 
-    /// Ends the wait of all messages that were [added](Self::add).
+    /// Marks all [added](Self::add) messages as finished after waiting for `waited`.
     pub fn finish_all(&self, waited: Duration) {
         self.record(self.len.swap(0, Relaxed), waited);
     }
 
-    /// Records that messages were finished after this wait. Do not record failed ones:
-    /// they say nothing about the speed of the stage.
+    /// Records that `messages` finished after waiting for `waited`. Do not record failures, which
+    /// do not reflect the stage's throughput.
     fn record(&self, messages: usize, waited: Duration) {
         let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         self.finished.fetch_add(messages, Relaxed);
         self.shortest_us.fetch_min(waited_us, Relaxed);
     }
 
-    /// Returns whether there is overload, so that messages may be refused.
+    /// Returns whether a limit is in effect, in which case messages may be rejected.
     pub fn is_limited(&self) -> bool {
         self.limit.load(Relaxed) != usize::MAX
     }
 
-    /// Returns whether there is room for a message of a sender with this [share](TypicalSender::share_of) of the limit.
-    pub fn has_room(&self, share: f64) -> bool {
-        (self.len.load(Relaxed) as f64) < self.limit.load(Relaxed) as f64 * share
+    /// Returns whether the backlog can admit a message from a sender with the given [limit
+    /// factor](TypicalSender::limit_factor).
+    pub fn has_room(&self, factor: f64) -> bool {
+        (self.len.load(Relaxed) as f64) < self.limit.load(Relaxed) as f64 * factor
     }
 
-    /// Ends the present interval if its time is over, and sets the limit for the next one.
+    /// Closes the current interval if it has elapsed, and sets the limit for the next one.
     pub fn adjust(&self, tolerance: Tolerance, now: Duration) {
         let previous = &mut *locked(&self.previous);
         let elapsed = now.saturating_sub(previous.last_ended);
@@ -134,42 +139,43 @@ impl MessageBacklog {
         let (finished, len) = (self.finished.swap(0, Relaxed), self.len.load(Relaxed));
         let shortest = Duration::from_micros(self.shortest_us.swap(u64::MAX, Relaxed));
         previous.last_ended = now;
-        let (rate, limit) = (
-            finished as f64 / elapsed.as_secs_f64(),
-            self.limit.load(Relaxed),
-        );
+        let rate = finished as f64 / elapsed.as_secs_f64();
+        let limit = self.limit.load(Relaxed);
         let is_in_use = len >= limit / 2;
-        // If a limit is set and little used, the refused senders are backing off, and the measured
-        // rate understates the capacity. Such an interval may raise the estimate, but not lower it.
+        // If a limit is set but mostly unused, rejected senders are backing off, and the measured
+        // rate understates the capacity. Such an interval may raise the estimate but not lower it.
         if is_in_use || !self.is_limited() || rate > previous.rate {
             previous.rate += (rate - previous.rate) / RATE_INTERVALS;
         }
         let is_late = finished > 0 && shortest >= tolerance.target;
-        // After a burst or a failover all messages are late, too, but their backlog shrinks by itself.
-        let is_overload =
+        // All messages are also late after a burst or a failover, but in those cases the backlog
+        // shrinks on its own.
+        let is_overloaded =
             is_late && previous.was_late && len >= previous.len.max(tolerance.limit_min);
-        // Keep the limit only while it is in use and even the quickest message has to wait. If it is filled
-        // only by the stuck messages of a failing partition, it just keeps out those of other partitions.
-        if is_overload || is_in_use && finished > 0 && shortest >= tolerance.target / 4 {
+        // Keep the limit only while it is in use and even the fastest message has to wait. A limit
+        // that is filled only by a failing partition's stuck messages would just block other
+        // partitions.
+        if is_overloaded || is_in_use && finished > 0 && shortest >= tolerance.target / 4 {
             previous.needed_at = now;
         }
-        let limit = if is_overload || self.is_limited() && now < previous.needed_at + CALM_TIME {
-            // If messages finish faster than the target, this exceeds the present backlog. So
-            // the limit grows again when the load allows.
+        let limit = if is_overloaded || self.is_limited() && now < previous.needed_at + COOLDOWN {
+            // If messages finish faster than the target, this exceeds the current backlog, so the
+            // limit grows again as the load allows.
             let within_target = (previous.rate * tolerance.target.as_secs_f64()) as usize;
             within_target.max(tolerance.limit_min)
         } else {
             usize::MAX
         };
         self.limit.store(limit, Relaxed);
-        // Under overload, receipts come in bursts. An interval without any says nothing, so it does not reset `was_late`.
+        // Under overload, receipts arrive in bursts. An interval with no receipts carries no
+        // information, so it does not reset `was_late`.
         if finished > 0 || len < tolerance.limit_min {
             (previous.was_late, previous.len) = (is_late, len);
         }
     }
 }
 
-/// Counts the messages of one request in a [`MessageBacklog`] until it is dropped.
+/// A guard that keeps one request's messages in a [`MessageBacklog`] until it is dropped.
 #[derive(Debug)]
 pub struct InFlight {
     backlog: Arc<MessageBacklog>,
@@ -178,7 +184,7 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// Records the latency of the request, of whose messages this many were accepted.
+    /// Records the request's latency for the `accepted` messages that succeeded.
     pub fn record(&self, accepted: usize, now: Duration) {
         if accepted > 0 {
             let waited = now.saturating_sub(self.sent_at);
@@ -193,7 +199,8 @@ impl Drop for InFlight {
     }
 }
 
-/// The [estimated](super::work) work that a sender has requested in the last seconds, rejected or not.
+/// The [estimated](super::work) work that a sender has requested in the last few seconds, including
+/// rejected requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RecentWork {
     amount: f64,
@@ -201,7 +208,8 @@ pub struct RecentWork {
 }
 
 impl RecentWork {
-    /// Adds work, and returns the total. Earlier work decays exponentially; see [`DECAY_TIME`].
+    /// Adds `cost` and returns the new total. Earlier work decays exponentially with
+    /// [`DECAY_TIME`].
     pub fn add(&mut self, cost: u32, now: Duration) -> f64 {
         let age = now.saturating_sub(self.at).div_duration_f64(DECAY_TIME);
         self.amount = self.amount * (-age).exp() + f64::from(cost);
@@ -210,16 +218,19 @@ impl RecentWork {
     }
 }
 
-/// The geometric mean of the [`RecentWork`] of the senders of the last requests.
-/// Heavy senders make most of the requests, so the mean is close to their work.
+/// The geometric mean of [`RecentWork`] over the senders of recent requests. Heavy senders make
+/// most requests, so the mean is close to their level.
 #[derive(Debug, Default)]
 pub struct TypicalSender {
     log2_of_work: Option<f64>,
 }
 
 impl TypicalSender {
-    /// Counts a request. Returns the multiple of a limit up to which its sender is admitted: 1 for a typical sender, 2 for one
-    /// with a quarter of its work, 3 with a sixteenth, and at most 4. One with twice the work gets only half.
+    /// Records a request, and returns the multiple of the backlog limit up to which its sender is
+    /// admitted.
+    ///
+    /// The factor is 1 for a typical sender, 2 for a sender with a quarter of the typical work, 3
+    /// for a sixteenth, and at most 4. A sender with twice the typical work or more gets 0.5.
     pub fn share_of(&mut self, recent_work: f64) -> f64 {
         let own = recent_work.max(1.0).log2();
         let typical = self.log2_of_work.get_or_insert(own);

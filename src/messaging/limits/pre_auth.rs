@@ -1,15 +1,17 @@
-//! A budget for the memory that connections hold before they are authenticated.
+//! A memory budget for connections that have not yet authenticated.
 //!
-//! When it is exceeded, the oldest holders are evicted, because an honest client needs its share only for
-//! a moment. If the newest were refused instead, a few requests that never end would keep all others out.
+//! When the budget is exceeded, the oldest holders are evicted, because a legitimate client needs
+//! its memory only briefly. Rejecting the newest instead would let a few stalled requests lock
+//! everyone else out.
 //!
-//! To limit the number of connections instead, give each a size of 1.
+//! To limit the number of connections rather than their memory, give each one a size of 1.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// The holders of memory, the oldest first. Evicting a holder drops its `T`. Each
-/// operation scans all holders, so callers must keep them to a few thousand.
+/// Tracks the connections that hold memory, oldest first. Evicting a holder drops its `T`.
+///
+/// Operations scan all holders, so callers must keep their number to a few thousand.
 #[derive(Debug)]
 pub struct PreAuthBudget<T> {
     total_max: usize,
@@ -21,14 +23,14 @@ pub struct PreAuthBudget<T> {
 #[derive(Debug)]
 struct Holder<T> {
     id: u64,
-    /// `None` if the address has no limit of its own.
+    /// `None` if the address is exempt from the per-address limit.
     address: Option<IpAddr>,
     bytes: usize,
     handle: T,
 }
 
 impl<T> PreAuthBudget<T> {
-    /// Creates a budget with these limits for all addresses and for each, in bytes.
+    /// Creates a budget with the given total and per-address limits, in bytes.
     pub fn new(total_max: usize, per_address_max: usize) -> Self {
         Self {
             total_max,
@@ -38,7 +40,7 @@ impl<T> PreAuthBudget<T> {
         }
     }
 
-    /// Adds a holder with a size of 0 bytes, and returns its id.
+    /// Adds a holder with a size of zero, and returns its ID.
     pub fn add(&mut self, address: Option<IpAddr>, handle: T) -> u64 {
         self.next_id += 1;
         self.holders.push_back(Holder {
@@ -50,7 +52,8 @@ impl<T> PreAuthBudget<T> {
         self.next_id
     }
 
-    /// Sets the bytes of a holder, and evicts others until the limits hold: first of its own address, then of any.
+    /// Sets a holder's size, and evicts other holders until the limits are met. Holders from the
+    /// same address are evicted first if that address is over its limit.
     pub fn resize(&mut self, id: u64, bytes: usize) {
         let Some(holder) = self.holders.iter_mut().find(|holder| holder.id == id) else {
             return;
@@ -62,7 +65,7 @@ impl<T> PreAuthBudget<T> {
         self.evict(id, self.total_max, |_| true);
     }
 
-    /// Evicts the oldest holders of a group, except `spared`, until the group has at most `bytes_max`.
+    /// Evicts a group's oldest holders, except `spared`, until the group uses at most `bytes_max`.
     fn evict(&mut self, spared: u64, bytes_max: usize, is_in_group: impl Fn(&Holder<T>) -> bool) {
         let group = self.holders.iter().filter(|holder| is_in_group(holder));
         let mut excess = group
@@ -78,12 +81,12 @@ impl<T> PreAuthBudget<T> {
         });
     }
 
-    /// Evicts the oldest holder. Returns whether there was one.
+    /// Evicts the oldest holder. Returns `false` if there are none.
     pub fn evict_oldest(&mut self) -> bool {
         self.holders.pop_front().is_some()
     }
 
-    /// Removes a holder, and returns its `T` unless it was evicted.
+    /// Removes a holder and returns its `T`, or `None` if it was already evicted.
     pub fn remove(&mut self, id: u64) -> Option<T> {
         let index = self
             .holders
@@ -98,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_evicts_its_own_oldest_holders_before_those_of_others() {
+    fn evicts_from_the_same_address_first() {
         let mut budget = PreAuthBudget::new(100, 40);
         let mut hold = |address: Option<u8>, bytes| {
             let id = budget.add(address.map(|last| IpAddr::from([10, 0, 0, last])), ());

@@ -1,28 +1,31 @@
-//! Token buckets: a number of events a second on average, and a burst after a pause.
+//! Token buckets, which enforce an average rate while allowing bursts.
 
 use std::time::Duration;
 
-/// Longest pause for which a source is held back. After a longer silence a client may give up the connection.
+/// The longest that a source is ever throttled. A client might treat a longer silence as a dead
+/// connection.
 pub const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A rate limit for each of many sources, by the generic cell rate algorithm (ITU-T I.371).
+/// A rate limit that uses the generic cell rate algorithm (ITU-T I.371). One `Rate` can be shared
+/// by many sources, each with its own [`Bucket`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
     interval_ns: u64,
     burst_ns: u64,
 }
 
-/// The token bucket of one source, stored as the time at which it is full again, in nanoseconds.
+/// One source's token bucket, stored as the time at which it will be full again, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bucket(u64);
 
 impl Rate {
-    /// Allows `per_second` events on average and `burst` at once after a pause. Both are at least 1.
+    /// Allows an average of `per_second` events, in bursts of up to `burst`. Zero is treated as 1
+    /// for both.
     pub fn new(per_second: u32, burst: u32) -> Self {
         Self::every(Duration::from_secs(1) / per_second.max(1), burst)
     }
 
-    /// Allows one event in each `interval` on average, and `burst` at once after a pause.
+    /// Allows an average of one event per `interval`, in bursts of up to `burst`.
     pub fn every(interval: Duration, burst: u32) -> Self {
         let interval_ns = nanoseconds(interval);
         Self {
@@ -31,65 +34,69 @@ impl Rate {
         }
     }
 
-    /// Returns whether one more event may pass now, and counts it if so. Times count from an arbitrary, common origin.
-    pub fn take(&self, used: &mut Bucket, now: Duration) -> bool {
+    /// Takes a token if one is available, and returns whether it did. Times are measured from an
+    /// arbitrary common origin.
+    pub fn take(&self, bucket: &mut Bucket, now: Duration) -> bool {
         let now = nanoseconds(now);
-        let full_at = used.0.max(now) + self.interval_ns;
-        let pass = full_at - now <= self.burst_ns;
-        if pass {
-            used.0 = full_at;
+        let full_at = bucket.0.max(now) + self.interval_ns;
+        let is_allowed = full_at - now <= self.burst_ns;
+        if is_allowed {
+            bucket.0 = full_at;
         }
-        pass
+        is_allowed
     }
 
-    /// Charges events that have already passed. Returns the pause until the source is within its burst again, at most
-    /// [`PAUSE_MAX`]. The debt above that is dropped.
-    pub fn charge(&self, used: &mut Bucket, events: u32, now: Duration) -> Duration {
+    /// Charges for events that have already happened. Returns how long the source must pause to get
+    /// back within its burst. The pause is capped at [`PAUSE_MAX`], and any debt beyond that is
+    /// forgiven.
+    pub fn charge(&self, bucket: &mut Bucket, events: u32, now: Duration) -> Duration {
         let now = nanoseconds(now);
         let cost = self.interval_ns.saturating_mul(u64::from(events));
-        let full_at = used.0.max(now).saturating_add(cost);
-        let within = now.saturating_add(self.burst_ns);
-        used.0 = full_at.min(within.saturating_add(nanoseconds(PAUSE_MAX)));
-        Duration::from_nanos(used.0.saturating_sub(within))
+        let full_at = bucket.0.max(now).saturating_add(cost);
+        let burst_end = now.saturating_add(self.burst_ns);
+        bucket.0 = full_at.min(burst_end.saturating_add(nanoseconds(PAUSE_MAX)));
+        Duration::from_nanos(bucket.0.saturating_sub(burst_end))
     }
 
-    /// Books events that will happen later. Returns how long the caller has to wait until the earlier
-    /// events are within the burst. If that is more than `wait_max`, books nothing and returns `None`.
-    /// Unlike [`Self::charge`] it drops no debt, so each caller gets a later time than the one before.
+    /// Books future events, and returns how long the caller must wait for earlier events to fall
+    /// within the burst. If that exceeds `wait_max`, books nothing and returns `None`.
+    ///
+    /// Unlike [`Self::charge`], this never forgives debt, so each caller is scheduled after the
+    /// previous one.
     pub fn book(
         &self,
-        used: &mut Bucket,
+        bucket: &mut Bucket,
         events: u32,
         wait_max: Duration,
         now: Duration,
     ) -> Option<Duration> {
         let now = nanoseconds(now);
-        let wait = Duration::from_nanos(used.0.saturating_sub(now.saturating_add(self.burst_ns)));
+        let wait = Duration::from_nanos(bucket.0.saturating_sub(now.saturating_add(self.burst_ns)));
         let cost = self.interval_ns.saturating_mul(u64::from(events));
         (wait <= wait_max).then(|| {
-            used.0 = used.0.max(now).saturating_add(cost);
+            bucket.0 = bucket.0.max(now).saturating_add(cost);
             wait
         })
     }
 
-    /// Charges an estimate. Returns the number of events that may be refunded, which
-    /// excludes the debt that [`Self::charge`] has dropped.
-    pub fn reserve(&self, used: &mut Bucket, events: u32, now: Duration) -> u32 {
-        let before = used.0.max(nanoseconds(now));
-        self.charge(used, events, now);
-        let added = used.0.saturating_sub(before).checked_div(self.interval_ns);
+    /// Charges an estimate. Returns the number of refundable events, which excludes any debt that
+    /// [`Self::charge`] forgave.
+    pub fn reserve(&self, bucket: &mut Bucket, events: u32, now: Duration) -> u32 {
+        let before = bucket.0.max(nanoseconds(now));
+        self.charge(bucket, events, now);
+        let added = bucket.0.saturating_sub(before).checked_div(self.interval_ns);
         added.map_or(0, |added| u32::try_from(added).unwrap_or(events))
     }
 
-    /// Takes back events that [`Self::reserve`] has returned.
-    pub fn refund(&self, used: &mut Bucket, events: u32) {
+    /// Refunds events that were returned by [`Self::reserve`].
+    pub fn refund(&self, bucket: &mut Bucket, events: u32) {
         let cost = self.interval_ns.saturating_mul(u64::from(events));
-        used.0 = used.0.saturating_sub(cost);
+        bucket.0 = bucket.0.saturating_sub(cost);
     }
 }
 
 impl Bucket {
-    /// Returns whether the bucket is full, so that the state of the source can be dropped.
+    /// Returns whether the bucket is full, in which case the source's state can be dropped.
     pub fn is_full(self, now: Duration) -> bool {
         self.0 <= nanoseconds(now)
     }
@@ -106,12 +113,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_source_has_a_burst_and_then_the_rate() {
+    fn each_source_gets_a_burst_and_then_the_steady_rate() {
         let rate = Rate::new(10, 30);
         let (mut one, mut other) = (Bucket::default(), Bucket::default());
-        let passed = |used: &mut Bucket, ms| {
+        let passed = |bucket: &mut Bucket, ms| {
             let now = Duration::from_millis(ms);
-            (0..100).filter(|_| rate.take(used, now)).count()
+            (0..100).filter(|_| rate.take(bucket, now)).count()
         };
         assert_eq!(passed(&mut one, 1_000), 30);
         assert_eq!(passed(&mut one, 1_500), 5);
@@ -122,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refund_takes_back_only_what_the_estimate_has_added() {
+    fn refunds_only_what_was_reserved() {
         let (rate, now) = (Rate::new(10, 10), Duration::from_secs(100));
         for events in [20, 55, 1000] {
-            let mut used = Bucket::default();
-            let debt = rate.charge(&mut used, events, now);
-            let reserved = rate.reserve(&mut used, 20, now);
-            rate.refund(&mut used, reserved);
-            assert_eq!(rate.charge(&mut used, 0, now), debt);
+            let mut bucket = Bucket::default();
+            let debt = rate.charge(&mut bucket, events, now);
+            let reserved = rate.reserve(&mut bucket, 20, now);
+            rate.refund(&mut bucket, reserved);
+            assert_eq!(rate.charge(&mut bucket, 0, now), debt);
         }
     }
 
@@ -141,12 +148,12 @@ mod tests {
             steps in proptest::collection::vec((0_u64..200_000, 1_usize..50), 1..200),
         ) {
             let rate = Rate::new(per_second, burst);
-            let (mut used, mut now_us, mut passed) = (Bucket::default(), 0, 0_u64);
+            let (mut bucket, mut now_us, mut passed) = (Bucket::default(), 0, 0_u64);
             for (us, tries) in steps {
                 now_us += us;
                 let now = Duration::from_micros(now_us);
-                passed += (0..tries).filter(|_| rate.take(&mut used, now)).count() as u64;
-                // The interval is rounded down to a nanosecond.
+                passed += (0..tries).filter(|_| rate.take(&mut bucket, now)).count() as u64;
+                // The interval is rounded down to whole nanoseconds.
                 let interval = 1_000_000_000 / u64::from(per_second);
                 prop_assert!(passed <= u64::from(burst) + now_us * 1_000 / interval);
             }

@@ -1,11 +1,11 @@
-//! Each user's CPU budget on a node, in microseconds. All sessions of the user share it.
+//! Per-user CPU budgets, in microseconds. All of a user's sessions on a node share one budget.
 //!
 //! The budget is charged with [measured](CpuCounter) time and a few [estimates](super::work). While
-//! a user is in debt, the node does not read from the user's sessions; nothing is rejected. The
-//! debt outlasts the sessions, so a reconnect gains nothing.
+//! a user is in debt, the node stops reading from the user's sessions, but rejects nothing. The
+//! debt outlives the sessions, so reconnecting does not clear it.
 //!
-//! A measurement comes too late for work that covers all of a user's rooms, which a hundred
-//! sessions could start at once. Such work is [booked](UserBudget::book) in advance.
+//! Measurement comes too late for work that touches all of a user's rooms, because a hundred
+//! sessions could start it simultaneously. Such work is [booked](UserBudget::book) in advance.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,31 +21,33 @@ use super::work;
 
 /// Shorter pauses are skipped, because their timers would cost more than the work.
 pub const PAUSE_MIN: Duration = Duration::from_millis(8);
-/// CPU time per second for each unit of `--message-rate`. The default rate gives 10 % of a core:
-/// enough for four sessions that send messages one at a time at that rate.
+/// CPU time per second for each unit of `--message-rate`. The default rate yields 10% of a core,
+/// which is enough for four sessions sending unbatched messages at that rate.
 const PER_MESSAGE_RATE_US: u32 = 500;
 /// Burst allowance for each unit of `--message-burst`.
 const PER_MESSAGE_BURST_US: u32 = 100;
-/// The burst also lets this many sessions each join `--max-rooms-per-session` rooms.
+/// The burst is also large enough for this many sessions to each join `--max-rooms-per-session`
+/// rooms.
 const JOINING_SESSIONS: u32 = 10;
-/// All anonymous clients together have the budget of this many users: half a core by default.
+/// The combined budget of all anonymous clients, as a multiple of one user's. This is half a core
+/// by default.
 const ANONYMOUS_USERS: u32 = 5;
-/// An anonymous account is *modest* while it stays within a user's rate and burst divided by these.
-/// With the defaults that is about 25 messages a second, after a join of 1,000 rooms.
+/// An anonymous account is *modest* while it stays within a user's rate and burst divided by these
+/// values. With the defaults, that allows joining 1,000 rooms and then sending about 25 messages
+/// per second.
 const MODEST_RATE_DIVISOR: u32 = 32;
 const MODEST_BURST_DIVISOR: u32 = 4;
-/// A `--message-rate` below this, its default, does not lower the budget, because joins would then
-/// time out.
+/// The default `--message-rate`. Lower settings do not shrink the budget, because joins would time
+/// out.
 const MESSAGE_RATE_MIN: u32 = 200;
 
-/// Returns the budget of each user, from the limits of a session: its rate and burst of messages,
-/// and its rooms.
+/// Derives the per-user CPU budget from a session's message rate, message burst and room limit.
 pub fn rate(message_rate: u32, message_burst: u32, rooms: usize) -> Rate {
     let (per_second, burst) = limit(message_rate, message_burst, rooms);
     Rate::new(per_second, burst)
 }
 
-/// Returns the microseconds that a user may use per second, and in a burst.
+/// Returns a user's allowance in microseconds, as `(per_second, burst)`.
 fn limit(message_rate: u32, message_burst: u32, rooms: usize) -> (u32, u32) {
     let message_rate = message_rate.max(MESSAGE_RATE_MIN);
     let for_joins = work::of_rooms(rooms.max(1000)).saturating_mul(JOINING_SESSIONS);
@@ -56,10 +58,12 @@ fn limit(message_rate: u32, message_burst: u32, rooms: usize) -> (u32, u32) {
     )
 }
 
-/// The work that all anonymous clients of a node have caused, and its limit: that of [`ANONYMOUS_USERS`] users.
+/// The CPU budget shared by all of a node's anonymous clients, which equals that of
+/// [`ANONYMOUS_USERS`] users.
 ///
-/// A few addresses can use up this budget, so modest accounts do not have to wait for it. Modest accounts have a lower rate
-/// of their own. If the user's rate were the measure, any number of accounts could run at that rate and escape this limit.
+/// A few addresses can exhaust this budget, so modest accounts do not have to wait for it. The
+/// threshold for being modest is well below the per-user rate. Otherwise, any number of accounts
+/// could each run at the per-user rate and bypass this limit.
 #[derive(Debug, Clone)]
 pub struct AnonymousBudget {
     rate: Rate,
@@ -68,7 +72,7 @@ pub struct AnonymousBudget {
 }
 
 impl AnonymousBudget {
-    /// Derives the limit from those of a session, as [`rate`] does.
+    /// Derives the budget from a session's limits, like [`rate`].
     pub fn new(message_rate: u32, message_burst: u32, rooms: usize) -> Self {
         let (per_second, burst) = limit(message_rate, message_burst, rooms);
         Self {
@@ -84,44 +88,44 @@ impl AnonymousBudget {
         }
     }
 
-    /// Charges the work of an account. Returns the time until either all accounts
-    /// together are within their limit, or this account is modest again.
+    /// Charges work to an account. Returns the time until either the shared budget is out of debt
+    /// or this account is modest again, whichever comes first.
     pub fn charge(&self, account: &UserBudget, cost: u32, now: Duration) -> Duration {
-        let of_all = self.rate.charge(&mut locked(&self.used), cost, now);
-        let modest = &mut locked(&account.spent).of_modest_rate;
-        of_all.min(self.modest_rate.charge(modest, cost, now))
+        let shared_debt = self.rate.charge(&mut locked(&self.used), cost, now);
+        let modest = &mut locked(&account.usage).modest_bucket;
+        shared_debt.min(self.modest_rate.charge(modest, cost, now))
     }
 }
 
-/// The work that one user has caused, and the number of rooms in which its sessions
-/// listen as members. The user's sessions share it.
+/// One user's CPU usage and member listener count, shared by all of the user's sessions.
 #[derive(Debug, Clone, Default)]
 pub struct UserBudget {
-    spent: Arc<Mutex<Spent>>,
+    usage: Arc<Mutex<Usage>>,
     measured: CpuCounter,
 }
 
 #[derive(Debug, Default)]
-struct Spent {
-    of_rate: Bucket,
-    /// Only for an anonymous account; see [`AnonymousBudget`].
-    of_modest_rate: Bucket,
-    /// What `of_rate` will be when all booked work is done.
+struct Usage {
+    bucket: Bucket,
+    /// Used only for anonymous accounts. See [`AnonymousBudget`].
+    modest_bucket: Bucket,
+    /// The value that `bucket` will have once all booked work is done.
     booked: Bucket,
-    /// The end of the last turn that [`UserBudget::queue_for_turn`] has handed out.
+    /// When the last turn scheduled by [`UserBudget::queue_for_turn`] ends.
     turns_end: Duration,
     recent: RecentWork,
     member_listeners: usize,
 }
 
 impl UserBudget {
-    /// Returns the counter for the user's measured CPU time. Whoever calls [`Self::charge`] drains it.
+    /// Returns the counter for the user's measured CPU time. The caller of [`Self::charge`] is
+    /// responsible for draining it.
     pub fn measured(&self) -> &CpuCounter {
         &self.measured
     }
 
-    /// Charges an estimate and measured time. Returns the user's *debt*: the time until the user is
-    /// within the budget again, as in [`Rate::charge`].
+    /// Charges estimated and measured time. Returns the user's *debt*, which is the time until the
+    /// user is back within budget. See [`Rate::charge`].
     pub fn charge(
         &self,
         rate: &Rate,
@@ -129,23 +133,25 @@ impl UserBudget {
         measured_us: u32,
         now: Duration,
     ) -> Duration {
-        let spent = &mut *locked(&self.spent);
-        // Load shedding compares users with backends, for which there are only estimates.
-        spent.recent.add(estimate_us, now);
+        let usage = &mut *locked(&self.usage);
+        // Record only the estimate: load shedding compares users with backends, whose work is never
+        // measured.
+        usage.recent.add(estimate_us, now);
         rate.charge(
-            &mut spent.of_rate,
+            &mut usage.bucket,
             estimate_us.saturating_add(measured_us),
             now,
         )
     }
 
-    /// Returns how long a session that has found this debt must wait, at most [`PAUSE_MAX`].
+    /// Returns how long a session that has observed `debt` must wait for its turn, up to
+    /// [`PAUSE_MAX`].
     ///
-    /// No session starts work while the user is in debt, so the debt is about the cost of one turn.
-    /// Spacing the sessions by that much serves them round-robin. If all woke together, the one that
-    /// caused the debt could always go first, and starve the others.
+    /// No session starts work while the user is in debt, so the debt approximates the cost of one
+    /// turn. Spacing the sessions that far apart serves them round-robin. If they all woke
+    /// together, the session that caused the debt could always go first and starve the others.
     pub fn queue_for_turn(&self, debt: Duration, now: Duration) -> Duration {
-        let turns_end = &mut locked(&self.spent).turns_end;
+        let turns_end = &mut locked(&self.usage).turns_end;
         let wait = turns_end.saturating_sub(now).max(debt);
         if wait <= PAUSE_MAX {
             *turns_end = now + wait + debt;
@@ -153,14 +159,16 @@ impl UserBudget {
         wait.min(PAUSE_MAX)
     }
 
-    /// Returns the work that was charged in the last seconds; see [`RecentWork`].
+    /// Returns the work charged in the last few seconds. See [`RecentWork`].
     pub fn recent_work(&self, now: Duration) -> f64 {
-        locked(&self.spent).recent.add(0, now)
+        locked(&self.usage).recent.add(0, now)
     }
 
-    /// Books large work before it is done. Returns the time until its turn, which comes after
-    /// the user's debt and all earlier bookings. The caller still charges the work when it
-    /// does it. Returns `None`, and books nothing, if the wait would exceed `wait_max`.
+    /// Books expensive work in advance. Returns how long to wait before starting it, which covers
+    /// the user's debt and all earlier bookings. If that exceeds `wait_max`, books nothing and
+    /// returns `None`.
+    ///
+    /// The caller must still charge the work when it runs.
     pub fn book(
         &self,
         rate: &Rate,
@@ -168,69 +176,70 @@ impl UserBudget {
         wait_max: Duration,
         now: Duration,
     ) -> Option<Duration> {
-        let spent = &mut *locked(&self.spent);
-        spent.booked = spent.booked.max(spent.of_rate);
-        rate.book(&mut spent.booked, cost, wait_max, now)
+        let usage = &mut *locked(&self.usage);
+        usage.booked = usage.booked.max(usage.bucket);
+        rate.book(&mut usage.booked, cost, wait_max, now)
     }
 
-    /// Returns the number of pairs of a session and a room in which that session listens because the user is a member.
+    /// Returns the number of (session, room) pairs in which the session listens because the user is
+    /// a member.
     pub fn member_listeners(&self) -> usize {
-        locked(&self.spent).member_listeners
+        locked(&self.usage).member_listeners
     }
 
-    /// Changes [`Self::member_listeners`].
+    /// Adjusts [`Self::member_listeners`] by `change`.
     pub fn count_member_listeners(&self, change: isize) {
-        let count = &mut locked(&self.spent).member_listeners;
+        let count = &mut locked(&self.usage).member_listeners;
         *count = count.saturating_add_signed(change);
     }
 
-    /// Charges an estimate. Returns the part to refund, as [`Rate::reserve`] does.
+    /// Charges an estimate, and returns the refundable amount. See [`Rate::reserve`].
     pub fn reserve(&self, rate: &Rate, cost: u32, now: Duration) -> u32 {
-        rate.reserve(&mut locked(&self.spent).of_rate, cost, now)
+        rate.reserve(&mut locked(&self.usage).bucket, cost, now)
     }
 
-    /// Takes back an estimate that was charged before.
+    /// Refunds a previously charged estimate.
     pub fn refund(&self, rate: &Rate, cost: u32) {
-        rate.refund(&mut locked(&self.spent).of_rate, cost);
+        rate.refund(&mut locked(&self.usage).bucket, cost);
     }
 
     fn is_paid(&self, now: Duration) -> bool {
-        let spent = locked(&self.spent);
-        spent.of_rate.max(spent.booked).is_full(now) && spent.of_modest_rate.is_full(now)
+        let usage = locked(&self.usage);
+        usage.bucket.max(usage.booked).is_full(now) && usage.modest_bucket.is_full(now)
     }
 }
 
-/// The budgets of the users of one shard who have a session, or had one some seconds ago.
+/// The budgets of one shard's users who are connected or have recently disconnected.
 #[derive(Debug, Default)]
 pub struct UserBudgets {
-    /// Each budget with the number of the user's sessions.
+    /// Each user's budget and session count.
     by_user: Map<UserId, (UserBudget, usize)>,
-    /// Users without a session whose debt may not be paid yet.
-    gone: Set<UserId>,
+    /// Users who have no sessions but may still be in debt.
+    disconnected: Set<UserId>,
 }
 
 impl UserBudgets {
-    /// Returns the budget for a new session.
+    /// Registers a new session and returns its user's budget.
     pub fn open(&mut self, user: &UserId) -> UserBudget {
-        self.gone.swap_remove(user);
+        self.disconnected.swap_remove(user);
         let (budget, sessions) = self.by_user.entry(user.clone()).or_default();
         *sessions += 1;
         budget.clone()
     }
 
-    /// Records the end of a session.
+    /// Records that one of the user's sessions has ended.
     pub fn close(&mut self, user: &UserId) {
         if let Some((_, sessions)) = self.by_user.get_mut(user) {
             *sessions -= 1;
             if *sessions == 0 {
-                self.gone.insert(user.clone());
+                self.disconnected.insert(user.clone());
             }
         }
     }
 
-    /// Forgets the users who have neither a session nor a debt.
+    /// Removes users who have no sessions and no debt.
     pub fn expire(&mut self, now: Duration) {
-        self.gone.retain(|user| {
+        self.disconnected.retain(|user| {
             let budget = self.by_user.get(user);
             let is_paid = budget.is_none_or(|(budget, _)| budget.is_paid(now));
             if is_paid {
@@ -248,7 +257,7 @@ mod tests {
     const NOW: Duration = Duration::from_secs(100);
 
     #[test]
-    fn a_debt_outlasts_the_sessions_and_is_forgotten_when_it_is_paid() {
+    fn debt_outlives_sessions_until_it_is_paid() {
         let (rate, mut budgets) = (Rate::new(10, 10), UserBudgets::default());
         let [busy, other] = ["busy", "other"].map(|name| UserId::new(name).unwrap());
         let debt = budgets.open(&busy).charge(&rate, 30, 0, NOW);
@@ -263,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn booked_work_takes_turns_after_the_debt_and_work_that_is_rejected_takes_none() {
+    fn bookings_queue_behind_debt_and_rejected_bookings_are_free() {
         let (rate, budget) = (Rate::new(10, 10), UserBudget::default());
         budget.charge(&rate, 20, 0, NOW);
         let book = |now| budget.book(&rate, 30, Duration::from_secs(8), now);
@@ -287,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_sends_the_largest_messages_at_its_rate_is_not_slowed_down() {
+    fn does_not_throttle_maximum_size_messages_at_the_allowed_rate() {
         let (rate, budget) = (rate(200, 1000, 1000), UserBudget::default());
         let cost = work::of_message(64 * 1024);
         for number in 0..10_000 {
@@ -313,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn many_addresses_that_each_keep_to_the_rate_of_a_user_are_slowed_down() {
+    fn throttles_many_addresses_that_each_stay_within_the_user_rate() {
         let (all, own) = (AnonymousBudget::new(200, 1000, 1000), rate(200, 1000, 1000));
         let accounts: Vec<_> = (0..100).map(|_| UserBudget::default()).collect();
         let mut pause = Duration::ZERO;
@@ -328,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_rate_of_a_load_test_turns_the_limit_off() {
+    fn a_load_test_message_rate_effectively_disables_the_limit() {
         let (rate, budget) = (rate(1_000_000, 1_000_000, 1000), UserBudget::default());
         let all_of_64_cores = 64_000_000;
         for second in 0..10 {

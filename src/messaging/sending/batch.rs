@@ -1,5 +1,5 @@
-//! Messages that arrive from a client together. Those to the same recipient are sent together, so they are routed and
-//! queued once for all, and not one by one.
+//! Batches the messages from one socket read by recipient, so that routing and queuing happen once
+//! per batch instead of once per message.
 
 use std::time::Duration;
 
@@ -8,25 +8,26 @@ use ringpost_chat::{Message, Meta, SendCondition};
 use ringpost_protocol::client::{Qos, Recipient, SendRequest, Shared, TransientMessages};
 use ringpost_protocol::link::{Contents, Envelope};
 
-/// Transient messages are sent when they have so many bytes for one recipient. An estimate: about what one write to a
-/// client takes.
+/// A transient batch is flushed when it reaches this size. The value approximates the size of one
+/// write to a client.
 const FULL_BYTES: usize = 16 * 1024;
-/// All batches are sent once they hold this many messages. That bounds the work of sending them,
-/// during which the session cannot yield.
+/// All batches are flushed once they hold this many messages in total. This bounds the cost of a
+/// flush, during which the session cannot yield.
 const FULL_MESSAGES: usize = 32;
 
-/// Messages of one session that were read and are not sent yet. They are sent when they are full,
-/// or at the end of the read.
+/// A session's messages that have been read but not yet sent. They are flushed when a batch is
+/// full, or at the end of the read.
 #[derive(Debug, Default)]
 pub struct Batches {
     transient: Vec<TransientBatch>,
-    /// Empty while `transient` is not, because messages to one recipient stay in order.
+    /// At most one of `stored` and `transient` is non-empty, which preserves the order of messages
+    /// to each recipient.
     stored: Vec<StoredBatch>,
-    /// Number of messages in all batches.
+    /// Total number of messages in all batches.
     messages: usize,
 }
 
-/// Messages with `qos` 1 to one recipient.
+/// Stored messages (`qos` 1) for one recipient.
 #[derive(Debug)]
 pub struct StoredBatch {
     pub to: StreamKey,
@@ -34,32 +35,34 @@ pub struct StoredBatch {
     pub condition: SendCondition,
 }
 
-/// Messages with `qos` 0 to one recipient.
+/// Transient messages (`qos` 0) for one recipient.
 #[derive(Debug)]
 pub struct TransientBatch {
     to: StreamKey,
     pub messages: TransientMessages,
-    /// The sender wants to get the messages, too.
+    /// Whether the sender also receives the messages.
     echo: bool,
     condition: SendCondition,
-    /// The time at which the first message was read. `None` if the messages have no receipts.
+    /// When the first message was read. `None` if the messages need no receipts.
     pub read_at: Option<Duration>,
-    /// The id of the first message for the recipient, if it came without one. The next ones count up.
+    /// The ID assigned to the first message if the sender supplied none. Later messages get
+    /// consecutive IDs.
     first_id: u64,
 }
 
-/// What a new batch of transient messages needs from the node.
+/// The time and randomness needed to start a transient batch.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchStart {
     pub now: Duration,
     pub unix_ms: u64,
-    /// A random number.
+    /// A random base for generated message IDs.
     pub first_id: u64,
 }
 
 impl Batches {
-    /// Returns whether the batches have to be sent before this message is added. Otherwise it could overtake an earlier one to
-    /// the same recipient, or would travel on the terms of that one.
+    /// Returns whether the batches must be flushed before `send` is added. Without a flush, it
+    /// could overtake an earlier message to the same recipient, or inherit that message's send
+    /// options.
     pub fn conflict_with(&self, to: &StreamKey, send: &SendRequest<'_>) -> bool {
         let condition = send.meta.condition;
         if send.qos == Qos::AtLeastOnce {
@@ -74,8 +77,8 @@ impl Batches {
         !self.stored.is_empty() || self.transient.iter().any(differs)
     }
 
-    /// Adds a stored message to those for the same recipient. Returns whether the batches have to
-    /// be sent now.
+    /// Adds a stored message to its recipient's batch. Returns `true` if the batches must be
+    /// flushed now.
     pub fn add_stored(
         &mut self,
         to: &StreamKey,
@@ -94,16 +97,19 @@ impl Batches {
         self.messages >= FULL_MESSAGES
     }
 
-    /// Adds a transient message to those for the same recipient. Returns whether the batches have to be sent now.
+    /// Adds a transient message to its recipient's batch. Returns `true` if the batches must be
+    /// flushed now.
     pub fn add_transient(
         &mut self,
-        (from, to): (&UserId, &StreamKey),
-        (send, meta): (&SendRequest<'_>, Meta<'_>),
+        from: &UserId,
+        to: &StreamKey,
+        send: &SendRequest<'_>,
+        meta: Meta<'_>,
         start: impl FnOnce() -> BatchStart,
     ) -> bool {
         let has_receipt = !send.id.is_empty();
-        let known = self.transient.iter().position(|batch| batch.to == *to);
-        let index = known.unwrap_or_else(|| {
+        let existing = self.transient.iter().position(|batch| batch.to == *to);
+        let index = existing.unwrap_or_else(|| {
             let (start, recipient) = (start(), Recipient::Stream(to.clone()));
             self.transient.push(TransientBatch {
                 to: to.clone(),
@@ -127,7 +133,7 @@ impl Batches {
         self.messages >= FULL_MESSAGES || batch.messages.size() >= FULL_BYTES
     }
 
-    /// Takes all batches. Only one of the two lists has any.
+    /// Removes and returns all batches. At most one of the two lists is non-empty.
     pub fn take(&mut self) -> (Vec<StoredBatch>, Vec<TransientBatch>) {
         let Self {
             transient, stored, ..
@@ -137,12 +143,12 @@ impl Batches {
 }
 
 impl TransientBatch {
-    /// Returns the stream of the recipient.
+    /// Returns the recipient's stream.
     pub fn to(&self) -> &StreamKey {
         &self.to
     }
 
-    /// Returns the envelope for the messages of this session.
+    /// Converts the batch into an envelope sent by the session `sender`.
     pub fn into_envelope(mut self, sender: SessionId) -> Envelope {
         self.messages.shrink_to_fit();
         Envelope {

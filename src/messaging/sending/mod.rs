@@ -1,11 +1,9 @@
-//! Sending: the way of a message from its sender to the owner of its stream, and of the receipt back.
+//! The send path: carries a message from its sender to the stream's owner, and returns a receipt.
 //!
-//! | file | subject |
-//! | --- | --- |
-//! | `batch` | the messages that one read brings for the same recipient |
-//! | `send_queue` | the order and the retries of stored messages |
-//! | `held` | transient messages that wait until a new owner knows its readers |
-//! | `receipts` | what an outcome means for the sender |
+//! - `batch` groups the messages from one socket read by recipient.
+//! - `send_queue` orders and retries stored messages.
+//! - `held` buffers transient messages until a new owner's readers have registered.
+//! - [`receipts`] translates outcomes into receipts and error messages.
 
 mod batch;
 mod held;
@@ -19,7 +17,7 @@ use std::time::Duration;
 pub use self::batch::Batches;
 pub use self::batch::{BatchStart, TransientBatch};
 pub use self::held::{Held, HeldMessages};
-use self::send_queue::{Item, SendQueues, Ticket};
+use self::send_queue::{Item, SendQueues, AttemptId};
 pub use self::send_queue::{SenderHandle, Source};
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
@@ -33,55 +31,57 @@ use crate::limits::cpu::CpuCounter;
 use crate::limits::overload::InFlight;
 use crate::subsystem::{Context, Effects, PeerRequest, Response};
 
-/// The sender of a stored message: a session, or the call of a backend.
+/// The sender of a stored message: either a session or a backend request.
 pub trait Sender: SenderHandle {
-    /// Returns true for a session that has ended. Its client sends its messages again, which a backend may not do.
+    /// Returns `true` if the sender is a session that has ended. Its queued messages can be dropped
+    /// because the client resends them, whereas a backend might not.
     fn is_gone(&self) -> bool;
 
-    /// Returns when the node has read the call of a backend. `None` for all other senders.
+    /// Returns when the node read the backend's request, or `None` for other senders.
     fn read_at(&self) -> Option<Duration>;
 
-    /// Returns the counter that pays for this sender's attempts. `None` for a backend.
+    /// Returns the CPU counter to charge for this sender's attempts, or `None` for a backend.
     fn account(&self) -> Option<&CpuCounter>;
 }
 
-/// The stored messages of this node's senders to the streams of one shard, until they have an outcome.
+/// Tracks the stored messages that local senders have sent to one shard's streams, until each has a
+/// final outcome.
 #[derive(Debug)]
 pub struct Sending<S> {
     queues: SendQueues<S>,
     receipts: Effects<Receipts<S>>,
 }
 
-/// An attempt to send some messages to their owner.
+/// The continuation for an attempt to send messages to their owner.
 #[derive(Debug)]
 pub struct Awaited {
-    ticket: Ticket,
-    is_owner_here: bool,
-    /// Only an attempt counts towards overload. A message that waits in its send queue says nothing
-    /// about the owner: its sender can cause that wait at will, and only its sender suffers it.
+    attempt_id: AttemptId,
+    is_local: bool,
+    /// Only in-flight attempts count toward overload. Time spent in a send queue does not reflect
+    /// the owner's load: a sender can cause that delay at will, and no one else is affected by it.
     in_flight: InFlight,
     /// See [`Sender::account`].
     pub account: Option<CpuCounter>,
 }
 
-/// The receipt of messages that one sender has sent together, and that have the same outcome.
+/// A shared receipt for messages that were sent together and have the same outcome.
 #[derive(Debug)]
 pub struct Receipts<S> {
     pub to: StreamKey,
-    /// At least one.
+    /// Never empty.
     pub messages: Vec<SentMessage<S>>,
     pub outcome: Outcome,
     pub receipt: Receipt,
-    /// The time since the messages were queued.
-    took: Duration,
+    /// Time elapsed since the messages were queued.
+    elapsed: Duration,
 }
 
-/// A message that has its outcome.
+/// A message with a final outcome.
 #[derive(Debug)]
 pub struct SentMessage<S> {
     pub sender: S,
     pub message: Message,
-    /// Its place in the stream. Owners tell only that of a backend's message.
+    /// The message's position in the stream. Owners report it only for messages from a backend.
     pub position: Option<Position>,
 }
 
@@ -95,7 +95,8 @@ impl<S> Default for Sending<S> {
 }
 
 impl<S: Sender> Sending<S> {
-    /// Queues messages behind the earlier ones of the same source to the same stream. `trace` is that of the first one.
+    /// Queues messages behind any earlier ones from the same source to the same stream. `trace`
+    /// applies to the first message.
     pub fn send(
         &mut self,
         ctx: &Context<'_>,
@@ -109,8 +110,10 @@ impl<S: Sender> Sending<S> {
             .push(queue, messages, condition, trace, ctx.deadline());
     }
 
-    /// Notes that a message was refused because its sender is too fast. If it is a part of a text, the next appends fail, too,
-    /// until it is repeated. The sender's earlier messages must be queued already. `session` is `None` for a backend.
+    /// Records that a message was rejected by the sender's rate limit. If it is part of an open
+    /// message, later appends also fail until it is retried.
+    ///
+    /// The sender's earlier messages must already be queued. `session` is `None` for a backend.
     pub fn note_over_rate(
         &mut self,
         ctx: &Context<'_>,
@@ -119,32 +122,33 @@ impl<S: Sender> Sending<S> {
         message: &Message,
     ) {
         self.queues
-            .rejected(ctx.now, queue, session, message, Outcome::RateLimited);
+            .record_rejection(ctx.now, queue, session, message, Outcome::RateLimited);
     }
 
-    /// Takes the next receipts for a sender.
+    /// Returns the next receipt to deliver to a sender.
     pub fn next_receipts(&mut self) -> Option<Receipts<S>> {
         self.receipts.pop()
     }
 
-    /// Takes the next messages for an owner.
+    /// Returns the next append request to send to an owner.
     pub fn next_request(&mut self, ctx: &Context<'_>) -> Option<PeerRequest<Awaited>> {
         loop {
-            let (append, ticket) = self.queues.next_attempt()?;
-            // The backend may have repeated its call at another node while this one stood still.
+            let (append, attempt_id) = self.queues.next_attempt()?;
+            // While this process was paused, the backend may have retried its request on another
+            // node.
             let is_stale = |sender: &S| sender.read_at().is_some_and(ctx.is_stale);
-            if matches!(ticket.send_queue.1, Source::Backends(_))
-                && self.queues.expire_stale(ctx.now, &ticket, is_stale)
+            if matches!(attempt_id.send_queue.1, Source::Backends(_))
+                && self.queues.expire_stale(ctx.now, &attempt_id, is_stale)
             {
-                let not_sent = (Outcome::Busy, &Answer::None);
-                self.queues.outcome(ctx.now, &ticket, not_sent, |_, _| ());
+                self.queues
+                    .handle_response(ctx.now, &attempt_id, Outcome::Busy, &Answer::None, |_, _| ());
                 continue;
             }
             let owner = ctx.owner_of(&append.to);
             let awaited = Awaited {
-                account: self.queues.sender_of(&ticket).and_then(S::account).cloned(),
-                ticket,
-                is_owner_here: owner == ctx.me(),
+                account: self.queues.sender_of(&attempt_id).and_then(S::account).cloned(),
+                attempt_id,
+                is_local: owner == ctx.me(),
                 in_flight: (ctx.backlog_of)(owner).enter(append.messages.len(), ctx.now),
             };
             let request = Request::Append(append);
@@ -152,38 +156,38 @@ impl<S: Sender> Sending<S> {
         }
     }
 
-    /// Takes the response to an attempt. Messages whose outcome is not final stay in their queue.
+    /// Handles the response to an attempt. Messages without a final outcome stay in their queue.
     pub fn resume(&mut self, ctx: &Context<'_>, awaited: &Awaited, response: &Response) {
-        let (ticket, answer) = (&awaited.ticket, &response.answer);
-        let mut ended = Vec::new();
-        let all = (response.outcome, answer);
-        self.queues.outcome(ctx.now, ticket, all, |item, outcome| {
-            ended.push((item, outcome));
+        let (attempt_id, answer) = (&awaited.attempt_id, &response.answer);
+        let mut settled = Vec::new();
+        self.queues.handle_response(ctx.now, attempt_id, response.outcome, answer, |item, outcome| {
+            settled.push((item, outcome));
         });
         let is_accepted = |outcome| matches!(outcome, Outcome::Done | Outcome::Repeated);
-        let accepted = ended.iter().filter(|(_, outcome)| is_accepted(*outcome));
+        let accepted = settled.iter().filter(|(_, outcome)| is_accepted(*outcome));
         awaited.in_flight.record(accepted.count(), ctx.now);
-        let deliveries = if awaited.is_owner_here {
+        let latency = if awaited.is_local {
             &ctx.timings.local
         } else {
             &ctx.timings.hop
         };
-        let mut ended = ended.into_iter().peekable();
-        while let Some((first, outcome)) = ended.next() {
-            // Messages that were sent together have the same deadline.
+        let mut settled = settled.into_iter().peekable();
+        while let Some((first, outcome)) = settled.next() {
+            // Group consecutive messages into one receipt. Messages that were sent together have
+            // the same deadline.
             let deadline = first.deadline;
-            let is_alike = |(next, its_outcome): &(Item<S>, _)| {
-                (next.deadline, *its_outcome) == (deadline, outcome)
+            let shares_receipt = |(next, next_outcome): &(Item<S>, _)| {
+                (next.deadline, *next_outcome) == (deadline, outcome)
             };
-            let others = std::iter::from_fn(|| Some(ended.next_if(is_alike)?.0));
+            let others = std::iter::from_fn(|| Some(settled.next_if(shares_receipt)?.0));
             let sent = |item: Item<S>| SentMessage {
-                position: ticket.position_of(&item, answer),
+                position: attempt_id.position_of(&item, answer),
                 sender: item.sender,
                 message: item.message,
             };
             let messages = std::iter::once(first).chain(others).map(sent).collect();
-            let to = ticket.send_queue.0.clone();
-            let receipts = Receipts::count(ctx, to, messages, deadline, (outcome, answer));
+            let to = attempt_id.send_queue.0.clone();
+            let receipts = Receipts::record(ctx, to, messages, deadline, outcome, answer);
             if matches!(
                 receipts.receipt,
                 Receipt::Accepted {
@@ -191,61 +195,63 @@ impl<S: Sender> Sending<S> {
                     ..
                 }
             ) {
-                deliveries.record_many(receipts.took, receipts.messages.len() as u64);
+                latency.record_many(receipts.elapsed, receipts.messages.len() as u64);
             }
             self.receipts.push(receipts);
         }
     }
 
-    /// Repeats the attempts that are due, and fails the messages that are late. If streams `have_moved` to other owners, no
-    /// queue waits any longer.
-    pub fn tick(&mut self, ctx: &Context<'_>, have_moved: bool) {
-        for (to, item, outcome) in self.queues.tick(ctx.now, have_moved, S::is_gone) {
+    /// Schedules the retries that are due and fails expired messages. If `owners_changed` is set,
+    /// all queues retry immediately.
+    pub fn tick(&mut self, ctx: &Context<'_>, owners_changed: bool) {
+        for (to, item, outcome) in self.queues.tick(ctx.now, owners_changed, S::is_gone) {
             let message = SentMessage {
                 sender: item.sender,
                 message: item.message,
                 position: None,
             };
-            let failure = (outcome, &Answer::None);
-            let receipts = Receipts::count(ctx, to, vec![message], item.deadline, failure);
+            let receipts =
+                Receipts::record(ctx, to, vec![message], item.deadline, outcome, &Answer::None);
             self.receipts.push(receipts);
         }
     }
 
-    /// Returns the number of messages without an outcome.
+    /// Returns the number of messages that have no final outcome yet.
     pub fn pending(&self) -> usize {
         self.queues.len()
     }
 
-    /// Returns true if no message waits.
+    /// Returns `true` if no messages are queued.
     pub fn is_idle(&self) -> bool {
         self.queues.is_empty()
     }
 }
 
 impl<S> Receipts<S> {
-    /// Makes the receipt for messages with this deadline and outcome, and counts them in the metrics.
-    fn count(
+    /// Builds the receipt for messages that share a deadline and outcome, and records them in the
+    /// metrics.
+    fn record(
         ctx: &Context<'_>,
         to: StreamKey,
         messages: Vec<SentMessage<S>>,
         deadline: Duration,
-        (outcome, answer): (Outcome, &Answer),
+        outcome: Outcome,
+        answer: &Answer,
     ) -> Self {
-        let took = ctx.deadline().saturating_sub(deadline);
-        ctx.timings.receipts[1].record_many(took, messages.len() as u64);
-        let each = messages.iter().map(|sent| &sent.message);
+        let elapsed = ctx.deadline().saturating_sub(deadline);
+        ctx.timings.receipts[1].record_many(elapsed, messages.len() as u64);
+        let contents = messages.iter().map(|sent| &sent.message);
         Self {
-            receipt: receipts::of_stored(ctx.counters, each, outcome, answer),
+            receipt: receipts::stored_receipt(ctx.counters, contents, outcome, answer),
             to,
             messages,
             outcome,
-            took,
+            elapsed,
         }
     }
 }
 
-/// Appends messages to a stream that this node owns. `waiter` gets the outcome.
+/// Appends messages to a locally owned stream. The outcome is reported to `waiter`.
 pub fn append<W>(ctx: &Context<'_>, streams: &mut PartitionSet<W>, append: Append, waiter: W) {
     let to = &append.to;
     if let Some(trace) = &append.trace {

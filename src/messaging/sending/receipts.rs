@@ -1,4 +1,4 @@
-//! What the outcome of a message means for its sender, and how it is counted.
+//! Translates send outcomes into receipts and error messages, and counts them in the metrics.
 
 use ringpost_base::error::{ErrorCode, MessageState, Outcome, Rejection};
 use ringpost_base::metrics::counters::Counters;
@@ -6,18 +6,18 @@ use ringpost_chat::Message;
 use ringpost_protocol::client::Receipt;
 use ringpost_protocol::link::Answer;
 
-/// Returns the receipt of stored messages with the same outcome, and counts them.
-pub(super) fn of_stored<'a>(
+/// Builds the receipt for stored messages that share an outcome, and updates the counters.
+pub(super) fn stored_receipt<'a>(
     counters: &Counters,
     messages: impl ExactSizeIterator<Item = &'a Message>,
     outcome: Outcome,
     answer: &Answer,
 ) -> Receipt {
     let count = messages.len() as u64;
-    let code = error_of(counters, outcome, count);
+    let code = record_error(counters, outcome, count);
     let (None, &Answer::Appended { copies, .. }) = (code, answer) else {
         let code = code.unwrap_or(ErrorCode::Unknown);
-        let mut rejection = Rejection::new(code, why(outcome, code));
+        let mut rejection = Rejection::new(code, stored_error_text(outcome, code));
         if let Outcome::Closed(state) = outcome {
             rejection.state = state;
         }
@@ -35,18 +35,20 @@ pub(super) fn of_stored<'a>(
     Receipt::Accepted { copies, duplicate }
 }
 
-/// Returns the refusal of so many transient messages, or `None` if they were delivered. Counts it.
+/// Returns the rejection for a batch of `messages` transient messages, or `None` if they were
+/// delivered. Updates the error counters.
 pub fn rejection_of_transient(
     counters: &Counters,
     outcome: Outcome,
     messages: u64,
 ) -> Option<Rejection> {
-    let code = error_of(counters, outcome, messages)?;
-    Some(Rejection::new(code, why_transient(outcome, code)))
+    let code = record_error(counters, outcome, messages)?;
+    Some(Rejection::new(code, transient_error_text(outcome, code)))
 }
 
-/// Returns the client's error code for an outcome, or `None` for success. Counts it as the error of `messages` messages.
-fn error_of(counters: &Counters, outcome: Outcome, messages: u64) -> Option<ErrorCode> {
+/// Maps an outcome to the client's error code, and adds `messages` to the matching counter. Returns
+/// `None` on success.
+fn record_error(counters: &Counters, outcome: Outcome, messages: u64) -> Option<ErrorCode> {
     let (code, counter) = match outcome {
         Outcome::Done | Outcome::Repeated => return None,
         Outcome::Offline => (ErrorCode::Offline, &counters.offline),
@@ -75,47 +77,49 @@ fn error_of(counters: &Counters, outcome: Outcome, messages: u64) -> Option<Erro
     Some(code)
 }
 
-/// Returns the explanation for the sender of a refused transient message.
-fn why_transient(outcome: Outcome, code: ErrorCode) -> &'static str {
+/// Returns the error text for a rejected transient message.
+fn transient_error_text(outcome: Outcome, code: ErrorCode) -> &'static str {
     match outcome {
-        Outcome::Busy => "the recipient reads too slowly; nothing was delivered",
+        Outcome::Busy => "the recipient is reading too slowly; nothing was delivered",
         Outcome::Unreachable => {
-            "the recipient reads too slowly, or its node could not be reached; nothing was delivered"
+            "the recipient is reading too slowly, or its node could not be reached; nothing was delivered"
         }
         _ => code.message(),
     }
 }
 
-/// Returns the explanation for the sender of a refused stored message.
-fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
+/// Returns the error text for a rejected stored message.
+fn stored_error_text(outcome: Outcome, code: ErrorCode) -> &'static str {
     match outcome {
         Outcome::OverInboxShare => {
-            "your messages have filled your share of the recipient's inbox; it takes more once the recipient has \
-             acked some"
+            "your share of the recipient's inbox is full; try again after the recipient has \
+             acknowledged some of your messages"
         }
         Outcome::NodeFull => "the recipient's node has no memory left for more messages",
         Outcome::OverNodeShare => {
-            "your unread messages, your last ones of conversations, your reactions and settings, and the marks of those that you have deleted have \
-             filled your share of the memory of the recipient's node; it takes more once some of them are acked, answered \
-             or too old, or you delete long last messages"
+            "your share of the memory on the recipient's node is full; it holds your unread \
+             messages, reactions, settings and tombstones, and each conversation's last message \
+             if you sent it. Space is freed when they are acknowledged, get a reply or expire, or \
+             when you delete long last messages"
         }
         Outcome::TooLarge => {
-            "the change, or an append before it, would make its message larger than a message may be"
+            "this change, or an earlier append, would exceed the maximum message size"
         }
         Outcome::WrongForm => {
-            "`parts` needs a message whose body is a list, and `text` a string or a last part with a string in its field `text`"
+            "`parts` requires a message whose body is a list; `text` requires a string body, or a \
+             last part whose `text` field is a string"
         }
         Outcome::Closed(Some(MessageState::TimedOut)) => {
-            "the message is not open: it got no append within its `timeout_s`, \
+            "the message is not open: it received no append within its `timeout_s`, \
              or the cluster may have lost one"
         }
-        Outcome::NotAllowed => "you are not a member of this room, or one who may only read",
+        Outcome::NotAllowed => "you are not a member of this room, or have read-only access",
         Outcome::NoMember => "the room has no members, or the user is not one of them",
         Outcome::DataTooLarge => {
-            "the data of a room may have 8 KiB in all, and that of settings 1 KiB; nothing has changed"
+            "room data is limited to 8 KiB in total, and settings to 1 KiB; nothing was changed"
         }
         Outcome::TooManyReactions => {
-            "a message may have reactions with 20 names, 5 of one user, and 20,000 in all"
+            "a message is limited to 20 distinct reactions, 5 per user, and 20,000 in total"
         }
         _ => code.message(),
     }

@@ -1,4 +1,5 @@
-//! The stored messages of this node's senders, from the `send` until they have an outcome: their order and their retries.
+//! Ordering and retries for stored messages, from the moment they are sent until they have a final
+//! outcome.
 
 mod gaps;
 mod source;
@@ -16,52 +17,62 @@ use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Message, Position, SendCondition};
 use ringpost_protocol::link::{Answer, Append};
 
-/// Minimum wait before a send queue sends again. It waits for a quarter of the time since its first refusal.
+/// Minimum retry delay. The actual delay is a quarter of the time since the queue's first
+/// rejection.
 const RETRY_MIN: Duration = Duration::from_millis(50);
-/// Maximum wait before a send queue sends again. A new view ends the wait.
+/// Maximum retry delay. A change in the cluster view triggers a retry immediately.
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// No message joins an attempt with so many bytes.
+/// No more messages are added to an attempt once it reaches this size, in bytes.
 const ATTEMPT_BYTES: usize = 16 * 1024;
 
-/// The messages of this node's senders to some recipients, until they have an outcome. `S` is the handle of a sender.
+/// A set of send queues, one per [`Source`] and recipient. `S` is the sender handle.
 ///
-/// A send queue has the messages from one [`Source`] to one recipient, in order. Messages that wait are sent together. They
-/// name the message before them if that has no outcome either. The owner accepts them only after it and in their order,
-/// so a new owner keeps the order, too.
+/// # Ordering
 ///
-/// After a refusal that is not final, the send queue waits and then sends its first message again, with the same id, as
-/// another *attempt*. The others follow in order once the first one has an outcome. So an owner that is busy for some
-/// seconds gets one message at a time from each send queue. Repeats are safe, because the owner recognises the id.
+/// Queued messages are sent to the owner in batches called *attempts*. If the message before a
+/// batch has no outcome yet, the batch references it, and the owner accepts the batch only after
+/// that message. This preserves the order even across a change of owner.
 ///
-/// A part of a text waits for the outcomes of all messages before it, unless it travels with them. To name the last of them would
-/// not be enough: that may be a repeat, which the owner has although it has refused the one before. An append names the failed
-/// parts of its text instead; see [`Gaps`].
+/// # Retries
+///
+/// After a retryable rejection, the queue backs off and then resends only its first message, with
+/// the same ID. The rest follow in order once that message has an outcome, so a busy owner receives
+/// one message at a time from each queue. Retries are safe because the owner deduplicates by ID.
+///
+/// # Open messages
+///
+/// A *part* of an open message (its opening send or an append) waits until all earlier messages
+/// have an outcome, unless it is in the same attempt as them. Referencing the previous message
+/// would not be enough: that message could be a duplicate that the owner already has, even though
+/// the owner rejected the one before it. An append instead lists the parts that failed before it.
+/// See [`Gaps`].
 #[derive(Debug)]
 pub(crate) struct SendQueues<S> {
     by_key: Map<(StreamKey, Source), SendQueue<S>>,
-    /// Number of send queues so far.
-    begun: u64,
-    /// Send queues that may have a message to send.
+    /// Number of send queues created so far. Forms the upper 32 bits of each sequence number.
+    queues_created: u64,
+    /// Queues that may have a message ready to send.
     ready: VecDeque<(StreamKey, Source)>,
     gaps: Gaps<S>,
 }
 
 #[derive(Debug)]
 struct SendQueue<S> {
-    /// Messages, in the order of their numbers and deadlines.
+    /// Pending messages, ordered by sequence number and therefore by deadline.
     items: VecDeque<Item<S>>,
-    /// Number of the next message. No other send queue ever uses the same numbers.
-    next: u64,
+    /// The next sequence number to assign. Sequence numbers are unique across all queues.
+    next_number: u64,
+    /// Incremented on every retry, to recognize responses to earlier attempts.
     attempt: u32,
-    /// Number of the last message that was sent in this attempt.
-    sent: u64,
-    /// Time of the next attempt, if the send queue waits for it.
+    /// Sequence number of the last message sent since the most recent retry.
+    last_sent: u64,
+    /// When to retry, if the queue is backing off.
     retry_at: Option<Duration>,
-    /// Time of the first refusal since the last success or new view.
+    /// Time of the first rejection since the last success or view change.
     rejected_since: Option<Duration>,
 }
 
-/// A message without a final outcome.
+/// A queued message that has no final outcome yet.
 #[derive(Debug)]
 pub struct Item<S> {
     pub sender: S,
@@ -70,24 +81,28 @@ pub struct Item<S> {
     condition: SendCondition,
     trace: Option<Box<TraceContext>>,
     number: u64,
+    /// Number of attempts containing this message that are awaiting a response.
     in_flight: u32,
-    /// True if an attempt has ended without an answer. An owner may then have appended the message.
-    maybe: bool,
+    /// Whether an attempt ended without a response, in which case an owner may have stored the
+    /// message.
+    may_be_stored: bool,
 }
 
-/// Identifies an attempt to send some messages.
+/// Identifies an attempt, so that its response can be matched to the queued messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ticket {
+pub struct AttemptId {
     pub send_queue: (StreamKey, Source),
-    /// Numbers of the messages. Their ids are not enough, because the same id may come again.
+    /// Sequence numbers of the messages. Message IDs would be ambiguous, because a sender can queue
+    /// the same ID twice.
     numbers: Range<u64>,
     attempt: u32,
-    /// Set if the first message is an append behind a gap: its outcome if the owner lacks a part of that.
+    /// Set if the first message is an append that follows a gap. This is the outcome to report if
+    /// the owner is missing any of the gap's parts.
     rejection: Option<Outcome>,
 }
 
-impl Ticket {
-    /// Returns the position that the answer to this attempt gives one of its messages.
+impl AttemptId {
+    /// Returns the stream position that the owner's response assigns to `item`.
     pub fn position_of<S>(&self, item: &Item<S>, answer: &Answer) -> Option<Position> {
         let Answer::Appended { positions, .. } = answer else {
             return None;
@@ -101,7 +116,7 @@ impl<S> Default for SendQueues<S> {
     fn default() -> Self {
         Self {
             by_key: Map::default(),
-            begun: 0,
+            queues_created: 0,
             ready: VecDeque::new(),
             gaps: Gaps::default(),
         }
@@ -109,7 +124,8 @@ impl<S> Default for SendQueues<S> {
 }
 
 impl<S: SenderHandle> SendQueues<S> {
-    /// Queues messages. [`Self::next_attempt`] returns them when they are due. `trace` is that of the first one.
+    /// Queues messages, which [`Self::next_attempt`] returns when they are ready to send. `trace`
+    /// applies to the first message.
     pub fn push(
         &mut self,
         key: (StreamKey, Source),
@@ -119,13 +135,13 @@ impl<S: SenderHandle> SendQueues<S> {
         deadline: Duration,
     ) {
         let send_queue = self.by_key.entry(key.clone()).or_insert_with(|| {
-            self.begun += 1;
+            self.queues_created += 1;
             SendQueue {
                 items: VecDeque::new(),
-                // Above 0, because `sent` is 0 until a message is sent.
-                next: self.begun << 32 | 1,
+                // Start above 0, which `last_sent` uses to mean that nothing has been sent.
+                next_number: self.queues_created << 32 | 1,
                 attempt: 0,
-                sent: 0,
+                last_sent: 0,
                 retry_at: None,
                 rejected_since: None,
             }
@@ -137,17 +153,18 @@ impl<S: SenderHandle> SendQueues<S> {
                 condition,
                 trace: trace.take(),
                 deadline,
-                number: send_queue.next,
+                number: send_queue.next_number,
                 in_flight: 0,
-                maybe: false,
+                may_be_stored: false,
             });
-            send_queue.next += 1;
+            send_queue.next_number += 1;
         }
         self.ready.push_back(key);
     }
 
-    /// Notes that this node has refused a message instead of queueing it. `session` is `None` for a backend.
-    pub fn rejected(
+    /// Records that this node rejected a message without queuing it. `session` is `None` for a
+    /// backend.
+    pub fn record_rejection(
         &mut self,
         now: Duration,
         key: &(StreamKey, Source),
@@ -156,23 +173,23 @@ impl<S: SenderHandle> SendQueues<S> {
         outcome: Outcome,
     ) {
         let number = if let Some(send_queue) = self.by_key.get_mut(key) {
-            send_queue.next += 1;
-            send_queue.next - 1
+            send_queue.next_number += 1;
+            send_queue.next_number - 1
         } else {
-            self.begun += 1;
-            self.begun << 32
+            self.queues_created += 1;
+            self.queues_created << 32
         };
         self.gaps
-            .settle(now, (key, session), (number, message), outcome);
+            .settle(now, key, session, number, message, outcome);
     }
 
-    /// Returns the next messages to send, with the ticket for [`Self::outcome`].
-    pub fn next_attempt(&mut self) -> Option<(Append, Ticket)> {
+    /// Returns the next batch to send, and the ID to pass to [`Self::handle_response`].
+    pub fn next_attempt(&mut self) -> Option<(Append, AttemptId)> {
         while let Some(key) = self.ready.pop_front() {
             let Some(send_queue) = self.by_key.get_mut(&key) else {
                 continue;
             };
-            let Some(index) = send_queue.next() else {
+            let Some(index) = send_queue.next_to_send() else {
                 continue;
             };
             let gap_before =
@@ -180,66 +197,67 @@ impl<S: SenderHandle> SendQueues<S> {
             let gap = gap_before(&send_queue.items[index]);
             let previous = index
                 .checked_sub(1)
-                .map(|index| &send_queue.items[index].message);
-            let previous = previous.map(|message| message.key(&key.0));
+                .map(|index| send_queue.items[index].message.key(&key.0));
             let first = &send_queue.items[index];
             let (trace, condition) = (first.trace.clone(), first.condition);
             let (mut messages, mut bytes) = (Vec::new(), 0);
             for item in send_queue.items.range_mut(index..) {
-                // A part that begins an attempt waits for all before it, which a trace is not worth.
-                let begins_anew = send_queue.rejected_since.is_some()
+                // A traced message normally starts a new attempt. Parts are exempt, because they
+                // would then have to wait for all earlier messages.
+                let needs_new_attempt = send_queue.rejected_since.is_some()
                     || (item.trace.is_some() && !is_part(&item.message))
                     || item.condition != condition;
                 let fits =
-                    !begins_anew && bytes < ATTEMPT_BYTES && item.number == send_queue.sent + 1;
-                let waits = || is_part(&item.message) && (index > 0 || gap_before(item).is_some());
-                if !messages.is_empty() && (!fits || waits()) {
+                    !needs_new_attempt && bytes < ATTEMPT_BYTES && item.number == send_queue.last_sent + 1;
+                let must_wait = || is_part(&item.message) && (index > 0 || gap_before(item).is_some());
+                if !messages.is_empty() && (!fits || must_wait()) {
                     break;
                 }
                 item.in_flight += 1;
-                send_queue.sent = item.number;
+                send_queue.last_sent = item.number;
                 bytes += size_of::<Message>() + item.message.size();
                 messages.push(item.message.clone());
             }
-            if send_queue.next().is_some() {
+            if send_queue.next_to_send().is_some() {
                 self.ready.push_front(key.clone());
             }
-            let ticket = Ticket {
-                numbers: send_queue.sent + 1 - messages.len() as u64..send_queue.sent + 1,
+            let attempt_id = AttemptId {
+                numbers: send_queue.last_sent + 1 - messages.len() as u64..send_queue.last_sent + 1,
                 attempt: send_queue.attempt,
                 rejection: gap.map(Predecessors::rejection),
                 send_queue: key,
             };
             let append = Append {
-                to: ticket.send_queue.0.clone(),
+                to: attempt_id.send_queue.0.clone(),
                 messages,
                 previous,
                 failed: gap.map(Predecessors::keys).unwrap_or_default(),
                 condition,
                 trace,
             };
-            return Some((append, ticket));
+            return Some((append, attempt_id));
         }
         None
     }
 
-    /// Handles the outcome of an attempt: one for each message in `answer`, or else `all` for all of them. Calls
-    /// `settle` for each message whose outcome is final.
-    pub fn outcome(
+    /// Applies the response to an attempt, and calls `settle` for each message whose outcome is now
+    /// final. Uses the per-message outcomes in `answer` if it has any, and `overall` otherwise.
+    pub fn handle_response(
         &mut self,
         now: Duration,
-        ticket: &Ticket,
-        (all, answer): (Outcome, &Answer),
+        attempt_id: &AttemptId,
+        overall: Outcome,
+        answer: &Answer,
         mut settle: impl FnMut(Item<S>, Outcome),
     ) {
-        let Some((place, _, send_queue)) = self.by_key.get_full_mut(&ticket.send_queue) else {
+        let Some((queue_index, _, send_queue)) = self.by_key.get_full_mut(&attempt_id.send_queue) else {
             return;
         };
-        let is_current = ticket.attempt == send_queue.attempt;
-        for (position, number) in ticket.numbers.clone().enumerate() {
+        let is_current = attempt_id.attempt == send_queue.attempt;
+        for (position, number) in attempt_id.numbers.clone().enumerate() {
             let outcome = match answer {
                 Answer::Appended { outcomes, .. } => outcomes.get(position).copied(),
-                _ => Some(all),
+                _ => Some(overall),
             };
             let outcome = outcome.unwrap_or(Outcome::Unknown);
             let Ok(index) = send_queue
@@ -250,65 +268,69 @@ impl<S: SenderHandle> SendQueues<S> {
             };
             let item = &mut send_queue.items[index];
             item.in_flight = item.in_flight.saturating_sub(1);
-            item.maybe |= outcome == Outcome::Unknown;
-            let rejection = ticket
+            item.may_be_stored |= outcome == Outcome::Unknown;
+            let rejection = attempt_id
                 .rejection
                 .filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
-            let is_lasting = rejection.is_some() || outcome.is_lasting_rejection();
+            let is_permanent = rejection.is_some() || outcome.is_lasting_rejection();
             let is_final = match outcome {
                 Outcome::Done | Outcome::Repeated => true,
-                // A refusal is final only if no owner can have the message from another attempt.
+                // These rejections are final only if no other attempt can have stored the message.
                 Outcome::InboxFull
                 | Outcome::OverInboxShare
                 | Outcome::NodeFull
                 | Outcome::OverNodeShare
                 | Outcome::RateLimited
-                | Outcome::Unreachable => is_current && !item.maybe && item.in_flight == 0,
-                _ => is_lasting && is_current && item.in_flight == 0,
+                | Outcome::Unreachable => is_current && !item.may_be_stored && item.in_flight == 0,
+                _ => is_permanent && is_current && item.in_flight == 0,
             };
-            // An owner that is cut off may have accepted the message. But waiting for it would hold up the whole queue.
-            let is_unsure = item.maybe && is_lasting;
+            // A disconnected owner may have accepted the message, but waiting to find out would
+            // block the whole queue.
+            let is_ambiguous = item.may_be_stored && is_permanent;
             if is_final {
                 send_queue.rejected_since = None;
                 if let Some(item) = send_queue.items.remove(index) {
                     let outcome = rejection.unwrap_or(outcome);
-                    let from = (&ticket.send_queue, Some(&item.sender));
+                    let key = &attempt_id.send_queue;
                     self.gaps
-                        .settle(now, from, (number, &item.message), outcome);
-                    settle(item, if is_unsure { Outcome::Unknown } else { outcome });
+                        .settle(now, key, Some(&item.sender), number, &item.message, outcome);
+                    settle(item, if is_ambiguous { Outcome::Unknown } else { outcome });
                 }
             } else if is_current
                 && outcome == Outcome::OutOfOrder
-                && (index == 0 || send_queue.sent < number)
+                && (index == 0 || send_queue.last_sent < number)
             {
-                // The message before this one has its outcome now, so this one is sent again at once.
-                send_queue.sent = send_queue.sent.min(number - 1);
+                // The preceding message now has an outcome, so resend this one immediately.
+                send_queue.last_sent = send_queue.last_sent.min(number - 1);
             } else if is_current {
                 let since = *send_queue.rejected_since.get_or_insert(now);
-                let pause = (now.saturating_sub(since) / 4).clamp(RETRY_MIN, RETRY_MAX);
-                send_queue.retry_at.get_or_insert(now + pause);
+                let backoff = (now.saturating_sub(since) / 4).clamp(RETRY_MIN, RETRY_MAX);
+                send_queue.retry_at.get_or_insert(now + backoff);
             }
         }
         if send_queue.items.is_empty() {
-            self.by_key.swap_remove_index(place);
-        } else if send_queue.next().is_some() {
-            self.ready.push_back(ticket.send_queue.clone());
+            self.by_key.swap_remove_index(queue_index);
+        } else if send_queue.next_to_send().is_some() {
+            self.ready.push_back(attempt_id.send_queue.clone());
         }
     }
 
-    /// Returns whether the sender of a message in this attempt `is_stale`, so that the attempt must not be sent. The stale messages
-    /// at the start of the send queue expire with the next tick; any others when they have got there.
+    /// Returns `true` if the attempt must not be sent because it contains a message from a stale
+    /// sender.
+    ///
+    /// Stale messages at the front of the queue expire on the next tick. Any others expire once
+    /// they reach the front.
     pub fn expire_stale(
         &mut self,
         now: Duration,
-        ticket: &Ticket,
+        attempt_id: &AttemptId,
         is_stale: impl Fn(&S) -> bool,
     ) -> bool {
-        let Some(SendQueue { items, .. }) = self.by_key.get_mut(&ticket.send_queue) else {
+        let Some(SendQueue { items, .. }) = self.by_key.get_mut(&attempt_id.send_queue) else {
             return false;
         };
-        let place = |number| items.partition_point(|item| item.number < number);
-        let mut attempt = items.range(place(ticket.numbers.start)..place(ticket.numbers.end));
+        let index_of = |number| items.partition_point(|item| item.number < number);
+        let mut attempt = items.range(index_of(attempt_id.numbers.start)..index_of(attempt_id.numbers.end));
         if !attempt.any(|item| is_stale(&item.sender)) {
             return false;
         }
@@ -318,18 +340,21 @@ impl<S: SenderHandle> SendQueues<S> {
         true
     }
 
-    /// Begins the next attempt of each send queue that has waited long enough, or of all waiting send queues if there is `news`.
-    /// Drops send queues whose sender `is_gone`, because the client sends the messages again. Returns expired messages.
+    /// Schedules a retry for each queue whose backoff has elapsed, or for every queue that is
+    /// backing off if `owners_changed` is set. Returns the messages that have expired.
+    ///
+    /// Queues whose sender `is_gone` are dropped, because the client resends their messages.
     pub fn tick(
         &mut self,
         now: Duration,
-        news: bool,
+        owners_changed: bool,
         is_gone: impl Fn(&S) -> bool,
     ) -> Vec<(StreamKey, Item<S>, Outcome)> {
         self.gaps.expire(now, &is_gone);
         let (mut expired, ready) = (Vec::new(), &mut self.ready);
         self.by_key.retain(|key, send_queue| {
-            // All messages of a send queue are of the same session, or of backends, which are never gone.
+            // Checking the first message is enough: a queue belongs either to a single session or
+            // to backends, which are never gone.
             if send_queue
                 .items
                 .front()
@@ -343,25 +368,24 @@ impl<S: SenderHandle> SendQueues<S> {
                 .is_some_and(|item| item.deadline <= now)
                 && let Some(item) = send_queue.items.pop_front()
             {
-                let outcome = if item.maybe || item.in_flight > 0 {
+                let outcome = if item.may_be_stored || item.in_flight > 0 {
                     Outcome::Unknown
                 } else {
                     Outcome::Unreachable
                 };
-                let from = (key, Some(&item.sender));
                 self.gaps
-                    .settle(now, from, (item.number, &item.message), outcome);
+                    .settle(now, key, Some(&item.sender), item.number, &item.message, outcome);
                 expired.push((key.0.clone(), item, outcome));
             }
-            if send_queue.retry_at.is_some_and(|at| at <= now || news) {
+            if send_queue.retry_at.is_some_and(|at| at <= now || owners_changed) {
                 send_queue.retry_at = None;
                 send_queue.attempt += 1;
-                send_queue.sent = 0;
-                if news {
+                send_queue.last_sent = 0;
+                if owners_changed {
                     send_queue.rejected_since = Some(now);
                 }
             }
-            if send_queue.next().is_some() {
+            if send_queue.next_to_send().is_some() {
                 ready.push_back(key.clone());
             }
             !send_queue.items.is_empty()
@@ -369,18 +393,18 @@ impl<S: SenderHandle> SendQueues<S> {
         expired
     }
 
-    /// Returns the sender of the messages in an attempt.
-    pub fn sender_of(&self, ticket: &Ticket) -> Option<&S> {
-        let send_queue = self.by_key.get(&ticket.send_queue)?;
+    /// Returns the sender of an attempt's messages.
+    pub fn sender_of(&self, attempt_id: &AttemptId) -> Option<&S> {
+        let send_queue = self.by_key.get(&attempt_id.send_queue)?;
         send_queue.items.front().map(|item| &item.sender)
     }
 
-    /// Returns true if no message waits.
+    /// Returns `true` if no messages are queued.
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }
 
-    /// Returns the number of messages in all queues.
+    /// Returns the total number of queued messages.
     pub fn len(&self) -> usize {
         self.by_key
             .values()
@@ -390,10 +414,11 @@ impl<S: SenderHandle> SendQueues<S> {
 }
 
 impl<S> SendQueue<S> {
-    /// Returns the place of the next message to send. After a refusal, only the first message is sent. A part of a text begins an
-    /// attempt only as the first.
-    fn next(&self) -> Option<usize> {
-        let index = self.items.partition_point(|item| item.number <= self.sent);
+    /// Returns the index of the next message to send, if any. After a rejection, only the first
+    /// message may be sent. A part of an open message can start an attempt only from the front of
+    /// the queue.
+    fn next_to_send(&self) -> Option<usize> {
+        let index = self.items.partition_point(|item| item.number <= self.last_sent);
         let message = &self.items.get(index)?.message;
         let may_follow = || self.rejected_since.is_none() && !is_part(message);
         (self.retry_at.is_none() && (index == 0 || may_follow())).then_some(index)

@@ -20,7 +20,7 @@ impl Sender for char {
     }
 }
 
-/// Queues messages with these ids for a user of the node `n2`.
+/// Queues messages with the given IDs for a user owned by `n2`.
 fn sending(node: &TestNode, ids: &[&str]) -> Sending<char> {
     let (mut sending, user) = (Sending::default(), node.user_at("n2"));
     let messages = ids
@@ -31,7 +31,7 @@ fn sending(node: &TestNode, ids: &[&str]) -> Sending<char> {
     sending
 }
 
-/// Takes all receipts, each with its number of messages.
+/// Drains the receipts, and returns each with the number of messages that it covers.
 fn receipts(sending: &mut Sending<char>) -> Vec<(usize, Receipt)> {
     let all = std::iter::from_fn(|| sending.next_receipts());
     all.map(|receipts| (receipts.messages.len(), receipts.receipt))
@@ -39,7 +39,7 @@ fn receipts(sending: &mut Sending<char>) -> Vec<(usize, Receipt)> {
 }
 
 #[test]
-fn messages_go_to_their_owner_together_and_those_with_the_same_outcome_share_a_receipt() {
+fn batches_messages_and_groups_receipts_by_outcome() {
     let node = TestNode::among(&["n1", "n2"]);
     let mut sending = sending(&node, &["a", "b", "c"]);
     let request = sending.next_request(&node.ctx()).unwrap();
@@ -71,7 +71,7 @@ fn messages_go_to_their_owner_together_and_those_with_the_same_outcome_share_a_r
 }
 
 #[test]
-fn a_message_that_no_link_takes_is_repeated_until_its_deadline() {
+fn retries_on_a_busy_link_until_the_deadline() {
     let mut node = TestNode::among(&["n1", "n2"]);
     let (mut sending, deadline, mut attempts) = (sending(&node, &["a"]), node.ctx().deadline(), 0);
     while node.now < deadline {

@@ -1,97 +1,107 @@
-//! Waits for several responses, of which each comes back as a separate `Awaited`.
+//! Scatter-gather bookkeeping for operations that wait for several responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Names one wait of [`Gathers`].
+/// Identifies one gather in [`Gathers`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GatherId(u64);
 
-/// Waits that end when all their parts have ended, or at their deadline. `T` is what the subject needs then.
+/// A set of in-progress gathers. A *gather* waits for a number of *parts*, typically responses from
+/// other nodes, and ends when its last part completes or its deadline passes. `T` is the state that
+/// the subsystem needs to finish the operation.
 ///
-/// A part that ends after its wait has no effect. Those who begin waits bound their number.
+/// Parts that complete after their gather has ended are ignored. The set is unbounded, so callers
+/// must limit how many gathers they start.
 #[derive(Debug)]
 pub struct Gathers<T> {
-    open: BTreeMap<GatherId, Gather<T>>,
-    begun: u64,
+    active: BTreeMap<GatherId, Gather<T>>,
+    last_id: u64,
 }
 
 #[derive(Debug)]
 struct Gather<T> {
-    missing_parts: usize,
+    remaining_parts: usize,
     deadline: Duration,
     state: T,
 }
 
 impl<T> Default for Gathers<T> {
     fn default() -> Self {
-        let open = BTreeMap::new();
-        Self { open, begun: 0 }
+        Self {
+            active: BTreeMap::new(),
+            last_id: 0,
+        }
     }
 }
 
 impl<T> Gathers<T> {
-    /// Begins to wait for at least one part.
+    /// Starts a gather that waits for `parts` parts.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `parts` is zero.
     pub fn begin(&mut self, parts: usize, deadline: Duration, state: T) -> GatherId {
-        assert!(parts > 0, "a wait without parts would never end");
-        self.begun += 1;
-        let id = GatherId(self.begun);
+        assert!(parts > 0, "a gather needs at least one part");
+        self.last_id += 1;
+        let id = GatherId(self.last_id);
         let gather = Gather {
-            missing_parts: parts,
+            remaining_parts: parts,
             deadline,
             state,
         };
-        self.open.insert(id, gather);
+        self.active.insert(id, gather);
         id
     }
 
-    /// Returns the state of a wait that has not ended.
+    /// Returns a gather's state, or `None` if the gather has ended.
     pub fn state(&mut self, id: GatherId) -> Option<&mut T> {
-        Some(&mut self.open.get_mut(&id)?.state)
+        Some(&mut self.active.get_mut(&id)?.state)
     }
 
-    /// Lets a wait have more parts.
+    /// Makes a gather wait for `parts` additional parts.
     pub fn add_parts(&mut self, id: GatherId, parts: usize) {
-        if let Some(gather) = self.open.get_mut(&id) {
-            gather.missing_parts += parts;
+        if let Some(gather) = self.active.get_mut(&id) {
+            gather.remaining_parts += parts;
         }
     }
 
-    /// Replaces the deadline of a wait.
+    /// Changes a gather's deadline.
     pub fn set_deadline(&mut self, id: GatherId, deadline: Duration) {
-        if let Some(gather) = self.open.get_mut(&id) {
+        if let Some(gather) = self.active.get_mut(&id) {
             gather.deadline = deadline;
         }
     }
 
-    /// Ends one part. If it was the last one, ends the wait and returns its state.
+    /// Marks one part as complete. If it was the last, ends the gather and returns its state.
     pub fn end_part(&mut self, id: GatherId) -> Option<T> {
-        let gather = self.open.get_mut(&id)?;
-        gather.missing_parts -= 1;
-        if gather.missing_parts > 0 {
+        let gather = self.active.get_mut(&id)?;
+        gather.remaining_parts -= 1;
+        if gather.remaining_parts > 0 {
             return None;
         }
         self.end(id)
     }
 
-    /// Ends a wait before its parts, and returns its state.
+    /// Ends a gather without waiting for its remaining parts, and returns its state.
     pub fn end(&mut self, id: GatherId) -> Option<T> {
-        Some(self.open.remove(&id)?.state)
+        Some(self.active.remove(&id)?.state)
     }
 
-    /// Ends the waits whose deadline has passed, and returns their states.
+    /// Ends all gathers whose deadline has passed, and returns their states.
     pub fn expire(&mut self, now: Duration) -> Vec<T> {
-        let late = self
-            .open
+        let expired: Vec<GatherId> = self
+            .active
             .iter()
-            .filter(|(_, gather)| gather.deadline <= now);
-        let late: Vec<GatherId> = late.map(|(id, _)| *id).collect();
-        late.into_iter().filter_map(|id| self.end(id)).collect()
+            .filter(|(_, gather)| gather.deadline <= now)
+            .map(|(id, _)| *id)
+            .collect();
+        expired.into_iter().filter_map(|id| self.end(id)).collect()
     }
 
-    /// Returns true if nobody waits.
+    /// Returns `true` if no gather is in progress.
     pub fn is_empty(&self) -> bool {
-        self.open.is_empty()
+        self.active.is_empty()
     }
 }
 
@@ -100,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_ends_once_with_its_last_part_or_at_its_deadline() {
+    fn ends_once_on_its_last_part_or_deadline() {
         let (mut gathers, at) = (Gathers::default(), Duration::from_secs);
         let [complete, late] = ['c', 'l'].map(|state| gathers.begin(1, at(1), state));
         gathers.add_parts(complete, 1);

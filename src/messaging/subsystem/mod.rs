@@ -1,19 +1,22 @@
-//! What the subjects have in common. A *subject* is one part of the router's work with its own state: `sending`,
-//! `delivery`, `presence`, `conversations` and
-//! `feed`. No subject knows the router or another subject.
+//! Types and conventions shared by all subsystems.
 //!
-//! All of them are driven in the same way:
+//! A *subsystem* handles one part of the router's work and owns the state for it. There are five:
+//! `sending`, `delivery`, `presence`, `conversations` and `feed`. None of them depends on the
+//! router or on another subsystem, and the router drives them all in the same way:
 //!
-//! | word | meaning |
-//! | --- | --- |
-//! | `Context` | the time, the cluster and the settings during one call |
-//! | `Effect`, `next_effect` | what the subject wants from another subject or node. The router takes all effects after each call |
-//! | `PeerRequest` | the effect that asks a node, which may be this one. So "local" is no special case |
-//! | `Awaited`, `resume` | a subject puts an `Awaited` into its request, and gets it back with the [`Response`] |
-//! | `C` | stands for someone who waits for the subject's answer. The subject only keeps it, and returns it in an effect |
-//! | `tick` | repeats what has failed, and ends what is late |
+//! - Each call receives a [`Context`] with the current time, cluster state and configuration.
+//! - A subsystem requests outside work by queuing an `Effect`. After every call, the router drains
+//!   the queue with `next_effect`.
+//! - [`PeerRequest`] is the effect that sends a request to a node. The target may be the local
+//!   node, so local requests need no separate code path.
+//! - A request can carry a continuation value. The router passes it to the subsystem's `resume`
+//!   method together with the [`Response`].
+//! - The type parameter `C` is an opaque handle to a caller that is waiting for a result. The
+//!   subsystem stores it, and returns it in an effect when the result is ready.
+//! - `tick` retries failed work and expires overdue work.
 //!
-//! The sessions of clients are shared with their connections, so a subject reaches them through [`SessionHandle`].
+//! Client sessions are shared with their connection tasks, so subsystems access them through the
+//! [`SessionHandle`] trait.
 
 mod gather;
 mod session;
@@ -47,19 +50,21 @@ use ringpost_protocol::link::{Answer, Request};
 use crate::auth::access::Access;
 use crate::limits::overload::MessageBacklog;
 
-/// What a subject may know during one call. It can change nothing here but the metrics.
+/// A subsystem's view of the node for the duration of one call. Only the metrics are mutable.
 pub struct Context<'a> {
-    /// The time, the members, the ring and the partition map. `Context` dereferences to this.
+    /// The current time, cluster membership, ring and partition map. `Context` dereferences to this
+    /// field.
     pub cluster: ringpost_replication::Context<'a>,
     pub links: &'a dyn Links,
     pub settings: &'a Config,
-    /// The operator's rules. They may change during the call, so each use loads them anew.
+    /// The access rules. They can be reloaded during a call, so load them for each use.
     pub access: &'a ArcSwap<Access>,
     pub counters: &'a Counters,
     pub timings: &'a Timings,
-    /// Returns whether a backend's call that this node has read at some time may have waited while the node stood still.
+    /// Given the time at which a backend request was read, returns whether the request may have
+    /// been delayed by a process pause.
     pub is_stale: &'a dyn Fn(Duration) -> bool,
-    /// Returns the backlog of the stored messages that are in flight to an owner.
+    /// Returns the backlog of stored messages in flight to the given owner.
     pub backlog_of: &'a dyn Fn(&NodeId) -> Arc<MessageBacklog>,
 }
 
@@ -72,43 +77,43 @@ impl<'a> Deref for Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    /// Returns the id of this node.
+    /// Returns the local node's ID.
     pub fn me(&self) -> &'a NodeId {
         &self.cluster.view.me
     }
 
-    /// Returns the owner of a stream, which may be this node.
+    /// Returns a stream's owner, which may be the local node.
     pub fn owner_of(&self, key: &StreamKey) -> &'a NodeId {
         let owner = self.cluster.owner_elsewhere(self.partition(key));
         owner.map_or(self.me(), |owner| &owner.id)
     }
 
-    /// Returns the other members that are not down.
+    /// Returns all other cluster members that are not down.
     pub fn peers(&self) -> impl Iterator<Item = &'a Member> + use<'a> {
         let me = self.me();
         let members = self.cluster.view.members.iter();
         members.filter(move |member| member.id != *me && member.state != MemberState::Down)
     }
 
-    /// Returns another member, unless it is down.
+    /// Looks up a peer. Returns `None` if `node` is the local node, unknown or down.
     pub fn peer(&self, node: &NodeId) -> Option<&'a Member> {
         let member = self.cluster.view.member(node);
         member.filter(|member| member.id != *self.me() && member.state != MemberState::Down)
     }
 
-    /// Returns true for this node, and for members that are not down.
+    /// Returns `true` if `node` is the local node or a member that is not down.
     pub fn is_live(&self, node: &NodeId) -> bool {
         node == self.me() || self.peer(node).is_some()
     }
 
-    /// Returns the deadline of a request that begins now.
+    /// Returns the deadline for a request that starts now.
     pub fn deadline(&self) -> Duration {
         self.now + self.settings.limits.request_timeout
     }
 
-    /// Logs a traced message where it is stored or delivered.
+    /// Logs that a traced message was stored or delivered on this node.
     pub fn log_trace(&self, to: &StreamKey, trace: &TraceContext, id: &str) {
-        // A backend may trace all its messages, which must not cost a span each.
+        // A backend may trace every message, so avoid creating a span unless it will be logged.
         if tracing::enabled!(tracing::Level::DEBUG) {
             let _span = span::partition(self.me(), self.partition(to).0).entered();
             tracing::debug!(id, traceparent = %trace, "traced message");
@@ -116,23 +121,25 @@ impl<'a> Context<'a> {
     }
 }
 
-/// The state of the links to other nodes. For this node itself both answers are true.
+/// Reports the state of the links to other nodes. Both methods return `true` for the local node.
 pub trait Links {
-    /// Returns whether a connection to the node exists now.
+    /// Returns whether `node` is currently connected.
     fn is_connected(&self, node: &NodeId) -> bool;
 
-    /// Returns whether there is a connection, and its queue is at most half full.
+    /// Returns whether `node` is connected and its link's queue is at most half full.
     fn has_room(&self, node: &NodeId) -> bool;
 }
 
-/// A request for a node, which may be this one.
+/// An effect that sends a request to a node, which may be the local node.
 ///
-/// If there is no connection to the node, or its queue is full, nothing is sent and the outcome is [`Outcome::Busy`].
+/// If the node is disconnected or its link's queue is full, nothing is sent and the request fails
+/// with [`Outcome::Busy`].
 #[derive(Debug)]
 pub struct PeerRequest<T> {
     pub to: NodeId,
     pub request: Request,
-    /// Comes back exactly once, with the response. `None` if the request needs no reply.
+    /// The continuation, which is passed back exactly once with the response. `None` if no response
+    /// is needed.
     pub then: Option<T>,
     pub deadline: Duration,
     /// See [`Self::even_if_disconnected`].
@@ -140,7 +147,7 @@ pub struct PeerRequest<T> {
 }
 
 impl<T> PeerRequest<T> {
-    /// Creates a request that may take `--request-timeout`.
+    /// Creates a request that times out after `--request-timeout`.
     pub fn new(ctx: &Context<'_>, to: &NodeId, request: Request, then: Option<T>) -> Self {
         Self {
             to: to.clone(),
@@ -151,12 +158,13 @@ impl<T> PeerRequest<T> {
         }
     }
 
-    /// Replaces the deadline.
+    /// Overrides the deadline.
     pub fn until(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
 
-    /// Lets the request wait for a connection, because nobody would repeat it. If it cannot even wait, the outcome is
+    /// Queues the request until the node connects, instead of failing it. Use this for requests
+    /// that are never retried. If the request cannot be queued, it fails with
     /// [`Outcome::Unreachable`].
     pub fn even_if_disconnected(self) -> Self {
         Self {
@@ -165,7 +173,7 @@ impl<T> PeerRequest<T> {
         }
     }
 
-    /// Converts what comes back with the response.
+    /// Maps the continuation to another type.
     pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> PeerRequest<U> {
         PeerRequest {
             to: self.to,
@@ -177,17 +185,17 @@ impl<T> PeerRequest<T> {
     }
 }
 
-/// How a request or an operation of a stream has ended.
+/// The result of a peer request or stream operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// Whether it was carried out, or why not.
+    /// Whether the operation succeeded, or why it failed.
     pub outcome: Outcome,
-    /// [`Answer::None`] after most failures.
+    /// The response payload. Most failures have [`Answer::None`].
     pub answer: Answer,
 }
 
 impl Response {
-    /// Returns a success with this answer.
+    /// Creates a successful response with the given payload.
     pub fn done(answer: Answer) -> Self {
         let outcome = Outcome::Done;
         Self { outcome, answer }
@@ -207,18 +215,18 @@ impl From<Result<Answer, Outcome>> for Response {
     }
 }
 
-/// Someone outside the router who waits for a result: a task, or the request of a client.
+/// A completion handler for a task or client request that is waiting outside the router.
 ///
-/// The function may run under any lock of the router. So it must neither block nor call the router.
+/// The handler may run while any router lock is held, so it must not block or call into the router.
 pub struct Caller<T>(Box<dyn FnOnce(T) + Send + Sync>);
 
 impl<T> Caller<T> {
-    /// Wraps the function that takes the result.
-    pub fn new(take: impl FnOnce(T) + Send + Sync + 'static) -> Self {
-        Self(Box::new(take))
+    /// Creates a caller that passes its result to `on_result`.
+    pub fn new(on_result: impl FnOnce(T) + Send + Sync + 'static) -> Self {
+        Self(Box::new(on_result))
     }
 
-    /// Gives the caller its result.
+    /// Delivers the result.
     pub fn answer(self, result: T) {
         self.0(result);
     }
@@ -230,7 +238,10 @@ impl<T> fmt::Debug for Caller<T> {
     }
 }
 
-/// Work that the router takes right after the call that has made it, the oldest first. So one call bounds its length.
+/// A FIFO queue of effects.
+///
+/// The queue needs no explicit bound: the router drains it after every call, so it never holds more
+/// than one call's effects.
 #[derive(Debug)]
 pub struct Effects<E>(VecDeque<E>);
 
@@ -241,7 +252,8 @@ impl<E> Default for Effects<E> {
 }
 
 impl<E> Effects<E> {
-    /// An empty queue keeps so many places. After a failover one call may need thousands, in each of many queues.
+    /// Maximum capacity that an empty queue retains. After a failover, a single call can grow each
+    /// of many queues to thousands of entries.
     const KEPT_MAX: usize = 32;
 
     pub fn push(&mut self, effect: E) {

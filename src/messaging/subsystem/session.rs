@@ -1,4 +1,4 @@
-//! A client's session, as the subjects see it.
+//! The interface through which subsystems access a client session.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -15,169 +15,183 @@ use super::subscriptions::{MemberStatus, Subscriptions};
 use crate::auth::login::SessionClaims;
 use crate::limits::user_work::UserBudget;
 
-/// How a client continues from its position after a break.
+/// How a client resumes from its last position after a disconnect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recovery {
-    /// The client recognises repeats. So after a gap it gets all messages that are still stored.
+    /// The client deduplicates messages, so after a gap it receives everything that is still
+    /// stored.
     Partial,
-    /// The client recognises no repeats, and loads its state anew after a gap. So it gets all that it has missed in a room,
-    /// or nothing; of its inbox at least the unread messages. It also gets [`Event::Position`], so that it sees no gap in a
-    /// quiet stream.
+    /// The client does not deduplicate, and reloads its state after a gap. For a room, it receives
+    /// either all missed messages or none. For its inbox, it receives at least the unread messages.
+    /// It is also sent [`Event::Position`], so that a quiet stream does not appear to have a gap.
     AllOrNothing,
 }
 
-/// What the protocol of a session needs from the node.
+/// Protocol-specific behavior that a session requires from the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProtocolNeeds {
-    /// The session is told which clients join and leave, not which users; see [`ringpost_protocol::client::presence`].
+    /// Join and leave events refer to individual clients rather than users. See
+    /// [`ringpost_protocol::client::presence`].
     pub sees_clients: bool,
-    /// The protocol knows only subscriptions, so the session gets one for each room of which its user is a member.
+    /// The protocol has no concept of membership, so the node subscribes the session to every room
+    /// that its user is a member of.
     pub needs_subscriptions: bool,
-    /// What the client gets after a gap.
+    /// How the client recovers from a gap.
     pub recovery: Recovery,
 }
 
-/// What has become of something that was offered to a session.
+/// The result of offering a message or event to a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queued {
-    /// It waits in the outbox.
+    /// The item was added to the session's outbox.
     Yes,
-    /// The client reads too slowly. The session stays open.
+    /// The item was dropped because the client is reading too slowly. The session stays open.
     Dropped,
-    /// The session is closing, or takes no such entries.
+    /// The session is closing, or does not accept this kind of item.
     Closed,
 }
 
-/// A client's session. Its connection and all shards share it, so any answer may be outdated a moment later. No method calls
-/// a subject.
+/// A handle to a client session.
+///
+/// The session is shared between its connection task and all shards, so any value returned here may
+/// be stale by the time it is used. Implementations must not call into a subsystem.
 pub trait SessionHandle: Debug + Send + Sync + 'static {
-    // Who the client is.
+    // Identity.
 
-    /// Returns the id, which is unique on this node.
+    /// Returns the session ID, which is unique within this node.
     fn id(&self) -> SessionId;
-    /// Returns the user, who never changes.
+    /// Returns the session's user, which never changes.
     fn user(&self) -> &UserId;
-    /// Returns the key of the user's inbox.
+    /// Returns the stream key of the user's inbox.
     fn inbox(&self) -> &StreamKey;
-    /// Returns what the session's protocol needs.
+    /// Returns the requirements of the session's protocol.
     fn needs(&self) -> ProtocolNeeds;
-    /// Returns the claims of the present token; `None` without a token.
+    /// Returns the current token's claims, or `None` if the session has no token.
     fn claims(&self) -> Option<Arc<SessionClaims>>;
-    /// Returns what a token or a backend has last said about the session, a JSON value.
+    /// Returns the session's `info` as JSON, as last set by a token or the backend.
     fn info(&self) -> Option<Arc<str>>;
-    /// Returns when the client needs a fresh token, in milliseconds since the Unix epoch.
+    /// Returns when the client must refresh its token, in Unix milliseconds.
     fn renews_at(&self) -> Option<u64>;
 
-    // The life of the session.
+    // Lifecycle.
 
-    /// Lets the client have `welcome`, and then all that was queued before. Returns false, without any change, if the session
-    /// was welcomed or closed before.
+    /// Sends `welcome` to the client, followed by everything queued so far. Does nothing and
+    /// returns `false` if the session was already welcomed or closed.
     fn welcome(&self, welcome: Outgoing) -> bool;
-    /// Returns false while the client has heard nothing.
+    /// Returns `false` until the first message has been released to the client.
     fn is_welcomed(&self) -> bool;
-    /// Queues the end of the session. Returns false if one was queued before.
+    /// Queues a close. Returns `false` if one was already queued.
     fn close(&self, close: Close) -> bool;
-    /// Returns whether the end of the session is queued or written.
+    /// Returns whether a close has been queued or written.
     fn is_closing(&self) -> bool;
     /// Returns whether the router has removed the session.
     fn is_gone(&self) -> bool;
 
-    // The way to the client.
+    // Output.
 
-    /// Queues something that must not be dropped, and closes the session if too much of that waits. Returns whether it is
-    /// queued.
+    /// Queues an item that must not be dropped, and returns whether it was queued. Closes the
+    /// session if too many such items accumulate.
     fn push(&self, outgoing: Outgoing) -> bool;
-    /// Queues stored messages or a page, for which the caller has found space. Returns whether they are queued.
+    /// Queues stored messages or a page, and returns whether they were queued. The caller must have
+    /// checked that there is space.
     fn push_paced(&self, outgoing: Outgoing) -> bool;
-    /// Queues transient messages or a notice, or drops and counts them.
+    /// Queues transient messages or a notice. If the client is too slow, drops and counts them.
     fn offer(&self, contents: &Contents) -> Queued;
-    /// Queues an event, or drops and counts it.
+    /// Queues an event. If the client is too slow, drops and counts it.
     fn offer_event(&self, event: Shared<Event>) -> Queued;
 
     // Flow control.
 
-    /// Returns the size of the replies and stored messages that the client has not read, in bytes.
+    /// Returns the total size of the replies and stored messages in the outbox, in bytes.
     fn queued_bytes(&self) -> usize;
-    /// Returns the size of the sends and pages for which the session waits, in bytes.
+    /// Returns the total size of the session's in-flight sends and page requests, in bytes.
     fn pending_bytes(&self) -> usize;
-    /// Returns whether so much waits for the client that it must get no more stored messages of rooms.
+    /// Returns whether the outbox is too full to accept more stored messages from rooms.
     fn is_lagging(&self) -> bool;
-    /// Returns whether the session takes more of its inbox. If not, delivery is paused.
+    /// Returns whether the session can accept more inbox messages. Pauses delivery if it cannot.
     fn has_space_for_inbox(&self) -> bool;
-    /// Asks the connection to tell the router when the client has read more.
+    /// Pauses delivery. The connection notifies the router once the client has read more.
     fn pause_delivery(&self);
-    /// Lets the inbox add one delivery even to a full outbox, so that rooms which catch up cannot starve it.
+    /// Allows the next inbox delivery even if the outbox is full, so that rooms that are catching
+    /// up cannot starve the inbox.
     fn let_inbox_go_next(&self);
 
-    // The user's CPU budget, in microseconds; see `limits::user_work`.
+    // The user's CPU budget, in microseconds. See `limits::user_work`.
 
-    /// Returns the budget that the user's sessions share.
+    /// Returns the budget shared by all of the user's sessions.
     fn budget(&self) -> &UserBudget;
-    /// Charges an estimate. Returns the time until the user is within the budget again.
+    /// Charges an estimated cost. Returns the time until the user is back within budget.
     fn charge(&self, estimate_us: u32) -> Duration;
-    /// Books large work; see `UserBudget::book`.
+    /// Books expensive work in advance. See [`UserBudget::book`].
     fn book(&self, estimate_us: u32, wait_max: Duration) -> Option<Duration>;
-    /// Counts a requested page until [`Self::end_page`], and reserves an estimate of its cost.
-    /// Otherwise a user could request hundreds of pages before the first one is measured. Returns
-    /// the amount that was reserved.
+    /// Marks a page request as pending until [`Self::end_page`], and reserves its estimated cost.
+    /// Returns the amount reserved.
+    ///
+    /// Without the reservation, a user could request hundreds of pages before the first one is
+    /// measured.
     #[must_use]
     fn begin_page(&self, estimate_us: u32) -> u32;
-    /// Releases what [`Self::begin_page`] has reserved.
+    /// Releases a reservation made by [`Self::begin_page`].
     fn end_page(&self, reserved_us: u32);
 
-    // The rooms of the session.
+    // Rooms and subscriptions.
 
-    /// Reads the subscriptions. `read` must not use the session.
+    /// Calls `read` with the session's subscriptions. `read` must not access the session.
     fn subscriptions<T>(&self, read: impl FnOnce(&Subscriptions) -> T) -> T;
-    /// Changes the subscriptions in one step. `change` must not use the session, except for [`Self::is_gone`].
+    /// Updates the subscriptions atomically. `change` must not access the session, except to call
+    /// [`Self::is_gone`].
     fn change_subscriptions<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T;
-    /// Notes that the session listens in all rooms of its user's index.
+    /// Records that the session is now listening to every room in its user's room index.
     fn note_index_read(&self);
-    /// Returns whether the session needs a subscription for a membership that was just checked. That is true once for each
-    /// membership, and never for one that the session has got with its welcome. `is_another` if an earlier one has ended.
-    fn offer_membership(&self, room: &RoomName, is_another: bool) -> bool;
-    /// Shows operators that the client says how far it has read a stream.
+    /// Returns whether the session needs a subscription for a membership that was just checked.
+    ///
+    /// Returns `true` at most once per membership, and never for one that was included in the
+    /// welcome. Set `is_rejoin` if an earlier membership in the same room has ended.
+    fn offer_membership(&self, room: &RoomName, is_rejoin: bool) -> bool;
+    /// Records the client's acknowledgment of a stream position, for operators to inspect.
     fn note_acknowledged(&self, stream: &StreamKey, position: Option<Position>);
 
-    /// Returns whether the session has joined or is joining a room. An ended session is in no room.
+    /// Returns whether the session has joined or is joining `room`. Always `false` once the session
+    /// has ended.
     fn is_in(&self, room: &RoomName) -> bool {
-        // Check `is_gone` last: a join can still add a name after the end.
-        self.subscriptions(|all| all.has_room(room)) && !self.is_gone()
+        // Check `is_gone` last, because a racing join can add a room after the session has ended.
+        self.subscriptions(|all| all.contains_room(room)) && !self.is_gone()
     }
 
-    /// Removes a room from the subscriptions. Returns whether it was there.
+    /// Removes `room` from the subscriptions. Returns whether it was present.
     fn leave(&self, room: &RoomName) -> bool {
         self.change_subscriptions(|all| all.leave(room))
     }
 
-    /// Returns whether the session's user is a member of a room, as far as this node knows.
+    /// Returns the user's membership status in `room`, as known to this node.
     fn member_status(&self, room: &RoomName) -> MemberStatus {
         self.subscriptions(|all| all.member_status(room))
     }
 
-    /// Returns the position after which a membership brings the session the messages of its room. A session that needs
-    /// subscriptions has none, because each subscription has a position of its own.
+    /// Returns the position after which the session receives a room's messages through its
+    /// membership. Always `None` if the protocol needs subscriptions, because each subscription
+    /// tracks its own position.
     fn member_start(&self, room: &RoomName) -> Option<Position> {
         let start = self.subscriptions(|all| all.member_start(room));
         start.filter(|_| !self.needs().needs_subscriptions)
     }
 
-    /// Returns whether the session has joined a room, and may do so only because its user is a member.
+    /// Returns whether the session has joined `room` solely on the basis of its membership.
     fn has_joined_as_member(&self, room: &RoomName) -> bool {
         self.subscriptions(|all| all.has_joined_as_member(room))
     }
 
-    /// Returns whether the session has joined a room by another right than a membership.
+    /// Returns whether the session has joined `room` with a permission other than membership.
     fn has_own_right(&self, room: &RoomName) -> bool {
         self.is_in(room) && !self.has_joined_as_member(room)
     }
 
-    /// Returns whether this is the session's own message, which it does not want to receive.
+    /// Returns whether the session sent this message itself with `echo` disabled.
     fn is_muted(&self, stream: &StreamKey, from: &str, id: &str) -> bool {
         self.user().as_str() == from && self.subscriptions(|all| all.is_muted(stream, id))
     }
 
-    /// Returns the session as a client of its user's inbox.
+    /// Returns the session's presence entry for its user's inbox.
     fn entry(&self) -> ClientEntry {
         let profile = ProfileFields {
             session_info: self.info(),
@@ -190,20 +204,20 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
         }
     }
 
-    /// Queues a reply, unless it answers a send without an id.
+    /// Queues a reply. Sends without an ID get no reply.
     fn send_reply(&self, reply: Reply) {
         if !matches!(reply.ids(), [id] if id.is_empty()) {
             self.push(reply.into());
         }
     }
 
-    /// Answers the request `id` with an error.
+    /// Replies to request `id` with an error.
     fn fail(&self, id: &str, rejection: impl Into<Rejection>) {
         let (id, rejection) = (id.into(), rejection.into());
         self.send_reply(Reply::Failed { id, rejection });
     }
 
-    /// Closes the session after an error for its client.
+    /// Reports an error to the client and closes the session.
     fn reject(&self, code: ErrorCode, message: &str, close: CloseCode) {
         self.close(Close {
             error: Some(code),
@@ -212,7 +226,8 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     }
 }
 
-/// A client's request that other nodes have to answer, such as one for a page or a list. The number of such requests of a session is bounded.
+/// A client request that is waiting on other nodes, such as for a history page or a list. Each
+/// session can have only a limited number of these.
 #[derive(Debug)]
 pub(crate) struct OpenRequest<S> {
     pub session: Arc<S>,
@@ -221,7 +236,8 @@ pub(crate) struct OpenRequest<S> {
 }
 
 impl<S: SessionHandle> OpenRequest<S> {
-    /// Reserves an estimate of the work until the request ends. By then it has been measured.
+    /// Starts a request and reserves its estimated cost. The reservation is released when the
+    /// request ends, by which time the actual cost has been measured.
     pub fn begin(session: &Arc<S>, id: &str, estimate_us: u32) -> Self {
         Self {
             reserved_us: session.begin_page(estimate_us),
@@ -230,24 +246,24 @@ impl<S: SessionHandle> OpenRequest<S> {
         }
     }
 
-    /// Queues the page.
+    /// Completes the request with `page`.
     pub fn answer(self, page: Reply) {
         self.session.push_paced(page.into());
         self.end();
     }
 
-    /// Queues an error.
+    /// Completes the request with an error.
     pub fn fail(self, rejection: Rejection) {
         self.session.fail(&self.id, rejection);
         self.end();
     }
 
-    /// Tells the client that another node did not answer.
+    /// Fails the request because another node did not respond.
     pub fn unanswered(self, message: &'static str) {
         self.fail(Rejection::new(ErrorCode::Unreachable, message));
     }
 
-    /// Ends a request whose reply is queued already.
+    /// Completes a request whose reply has already been queued.
     pub fn end(self) {
         self.session.end_page(self.reserved_us);
     }

@@ -1,6 +1,9 @@
-//! The rooms, memberships and presence subscriptions of one session.
+//! Per-session state for joined rooms, memberships and presence subscriptions.
 //!
-//! They are authoritative. The shard of a room follows them a moment later, so whoever has waited for its lock reads them again.
+//! This state is the source of truth, and a room's shard is updated shortly after it changes. Code
+//! that has waited for a shard lock must therefore read it again.
+//!
+//! A session *listens* to a room if it has joined the room, or if its user is a member.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
@@ -15,27 +18,29 @@ use ringpost_protocol::link::MemberGrant;
 
 use crate::auth::access::{Basis, Lease, Leased};
 
-/// Recent sends with `echo` off that are remembered. A guess at the sends without a receipt.
+/// Number of recent sends with `echo` disabled to remember. This is an estimate of how many sends
+/// can be awaiting a receipt.
 const MUTED_MAX: usize = 1024;
-/// Maximum number of members that a session watches by their rooms. A user counts once for each room.
+/// Maximum number of room members whose presence a session can watch. A user counts once per room.
 pub const WATCHED_MEMBERS_MAX: usize = 8192;
 
-/// Whether the user of a session is a member of a room.
+/// A user's membership in a room, as known to one of the user's sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum MemberStatus {
-    /// Nothing suggests a membership.
+    /// There is no indication that the user is a member.
     #[default]
     NoMember,
-    /// The user may be a member with any rights. The room's owner is being asked.
+    /// The user may be a member, with unknown permissions. A query to the room's owner is pending.
     Unknown,
-    /// A membership begins or ends, and takes no right away. The room's owner is being asked.
+    /// The membership is starting or ending in a way that revokes no permission. A query to the
+    /// room's owner is pending.
     Changing,
-    /// The room's owner has confirmed this membership.
+    /// The room's owner has confirmed the membership.
     Member(MemberGrant),
 }
 
 impl MemberStatus {
-    /// Returns the membership, if it is certain.
+    /// Returns the grant if the membership is confirmed.
     pub fn grant(self) -> Option<MemberGrant> {
         match self {
             Self::Member(grant) => Some(grant),
@@ -44,79 +49,83 @@ impl MemberStatus {
     }
 }
 
-/// What counts against the limits of a session and of its user.
+/// The subscription counts that are subject to per-session and per-user limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SubscriptionCount {
-    /// Joined rooms, without conversations.
+    /// Joined rooms, excluding automatic subscriptions to conversations.
     pub rooms: usize,
     /// Presence subscriptions.
     pub watched: usize,
 }
 
-/// The rooms, memberships, presence subscriptions and muted messages of a session.
+/// A session's rooms, memberships, presence subscriptions and muted messages.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
-    /// The rooms that the session has joined or is joining.
+    /// Rooms that the session has joined or is joining.
     rooms: Set<RoomName>,
-    /// The rooms in which the session listens as that of a member. The user's index bounds their number. An entry changes only
-    /// under the lock of its room's shard.
+    /// Rooms that the session listens to because its user is a member. Bounded by the size of the
+    /// user's room index. An entry changes only while the room's shard is locked.
     memberships: Map<RoomName, Membership>,
-    /// `None` until first used, to save memory.
+    /// Allocated on first use to save memory.
     conversations: Option<Box<Conversations>>,
     watched: Set<StreamKey>,
-    /// The users that the client has asked to watch as members of rooms, each with at least one such room. While a user is here,
-    /// its subscription needs no other right: it falls back to [`Basis::Membership`].
+    /// Users whose presence is watched because they are room members, each with a non-empty list of
+    /// those rooms. A subscription to such a user needs no other permission, because it falls back
+    /// to [`Basis::Membership`].
     watched_members: Map<UserId, Vec<RoomName>>,
-    /// What the tokens for some of `rooms` say about the session.
+    /// The `info` claim from each room's subscription token, if any.
     infos: Map<RoomName, Arc<str>>,
-    /// The leases of `rooms` and `watched`, except those that are the default.
+    /// Leases for `rooms` and `watched`. Default leases are not stored.
     leases: Map<Leased, Lease>,
     /// See [`JoinRoom::data`](ringpost_protocol::client::JoinRoom::data).
     data: Map<RoomName, Arc<str>>,
-    /// Hashes of the ids of recent messages that the session does not want back.
+    /// Hashes of the stream and ID of recent messages that must not be echoed to the session.
     muted: VecDeque<u64>,
-    /// `None` until a room has to catch up, to save memory.
+    /// Allocated when a room first needs to catch up, to save memory.
     turns: Option<Box<RoundRobin>>,
 }
 
-/// What a session knows of its user's membership in one room.
+/// A session's view of its user's membership in one room.
 #[derive(Debug, Default)]
 struct Membership {
     status: MemberStatus,
-    /// The membership brings the session the messages after this position. `None` until a check has found it.
+    /// The position after which the session receives messages through this membership. `None` until
+    /// a membership check returns it.
     start: Option<Position>,
-    /// The session has been given its subscription for this membership. It gets no second one if that ends.
+    /// Whether the session was already subscribed for this membership. If that subscription ends,
+    /// it is not offered again.
     is_offered: bool,
 }
 
 impl Membership {
-    /// Returns whether the membership is certain and was not offered before. It is offered from now on.
+    /// Marks a confirmed membership as offered. Returns `false` if it is unconfirmed or was already
+    /// offered.
     fn offer(&mut self) -> bool {
         self.status.grant().is_some() && !std::mem::replace(&mut self.is_offered, true)
     }
 }
 
-/// The subscriptions that a session has for its user's memberships, if its protocol needs such.
+/// State for protocols in which each membership is represented by a subscription.
 #[derive(Debug, Default)]
 struct Conversations {
-    /// The number of rooms that the session is in on [`Basis::Conversation`].
+    /// Number of rooms joined with [`Basis::Conversation`].
     count: usize,
-    /// The positions that the client has come with, until they are used or the user's index lacks their rooms. There
-    /// are at most `--max-rooms-per-user`.
+    /// Resume positions that the client supplied when it connected, at most `--max-rooms-per-user`.
+    /// Each is kept until it is used, or its room turns out not to be in the user's room index.
     positions: Map<RoomName, Resume>,
 }
 
-/// The rooms of the session that wait for their next page.
+/// The order in which a session's rooms fetch their next catch-up page.
 #[derive(Debug, Default)]
 struct RoundRobin {
-    /// The next one first. Only rooms in which the session listens.
+    /// Waiting rooms in FIFO order. Contains only rooms that the session listens to.
     rooms: Set<RoomName>,
-    /// When the user has paid the debt that the waiting replay has found.
+    /// When the waiting replay may proceed, based on the CPU debt that it first observed.
     replay_at: Option<Duration>,
 }
 
 impl Subscriptions {
-    /// Begins with the positions in conversations that the client has come with.
+    /// Creates the state for a client that supplied resume positions for its conversations.
     pub fn with_positions(positions: Vec<(RoomName, Resume)>) -> Self {
         let conversations = (!positions.is_empty()).then(|| {
             let positions = positions.into_iter().collect();
@@ -131,7 +140,7 @@ impl Subscriptions {
         }
     }
 
-    /// Returns true if there is nothing to remember.
+    /// Returns `true` if there is no state worth keeping.
     pub fn is_empty(&self) -> bool {
         self.rooms.is_empty()
             && self.memberships.is_empty()
@@ -149,9 +158,9 @@ impl Subscriptions {
         }
     }
 
-    // ---- joined rooms ---------------------------------------------------------------------------
+    // Joined rooms.
 
-    pub fn has_room(&self, room: &RoomName) -> bool {
+    pub fn contains_room(&self, room: &RoomName) -> bool {
         self.rooms.contains(room)
     }
 
@@ -160,15 +169,19 @@ impl Subscriptions {
         self.rooms.iter().cloned().collect()
     }
 
-    /// Returns the rooms that the session has joined, and those in which it listens as that of a member, each once.
+    /// Returns every room that the session listens to, without duplicates.
     pub fn all_rooms(&self) -> Vec<RoomName> {
-        let of_member = self.memberships.keys();
-        let others = of_member.filter(|room| !self.rooms.contains(*room));
-        self.rooms.iter().chain(others).cloned().collect()
+        let member_only = self
+            .memberships
+            .keys()
+            .filter(|room| !self.rooms.contains(*room));
+        self.rooms.iter().chain(member_only).cloned().collect()
     }
 
-    /// Adds rooms. Adds none and returns `false` if the session would have more than `max`. A conversation among them becomes
-    /// a room like any other, which counts, and gets its lease from the caller.
+    /// Adds `rooms`. If the total would exceed `max`, adds none of them and returns `false`.
+    ///
+    /// Any automatic conversation subscription among them becomes a regular room. It then counts
+    /// toward the limit, and the caller must assign it a lease.
     pub fn enter(&mut self, rooms: &[RoomName], max: usize) -> bool {
         let is_conversation = |leased: &Leased| {
             self.leases
@@ -176,19 +189,20 @@ impl Subscriptions {
                 .is_some_and(|lease| lease.basis == Basis::Conversation)
         };
         let leased = rooms.iter().cloned().map(Leased::Room);
-        let taken_over: Set<_> = leased.filter(is_conversation).collect();
-        let max = max.saturating_add(self.conversation_count() - taken_over.len());
-        let has_space = taken_over.is_empty() || self.rooms.len() <= max;
+        let promoted: Set<_> = leased.filter(is_conversation).collect();
+        let max = max.saturating_add(self.conversation_count() - promoted.len());
+        let has_space = promoted.is_empty() || self.rooms.len() <= max;
         if !(has_space && extend(&mut self.rooms, rooms, max)) {
             return false;
         }
-        for leased in &taken_over {
+        for leased in &promoted {
             self.set_lease(leased, Lease::default());
         }
         true
     }
 
-    /// Adds a room of which the user is a member, whatever the limits. Returns false if the session is in it already.
+    /// Adds a room that the user is a member of, bypassing the limits. Returns `false` if the
+    /// session is already in the room.
     pub fn enter_conversation(&mut self, room: &RoomName) -> bool {
         let is_new = self.rooms.insert(room.clone());
         if is_new {
@@ -203,12 +217,12 @@ impl Subscriptions {
         self.remove(&Leased::Room(room.clone()))
     }
 
-    /// Returns what the token for a room says about the session, a JSON value.
+    /// Returns the `info` claim from the room's subscription token, as JSON.
     pub fn room_info(&self, room: &RoomName) -> Option<Arc<str>> {
         self.infos.get(room).cloned()
     }
 
-    /// Replaces [`Self::room_info`], if the session is in the room.
+    /// Sets [`Self::room_info`]. Ignored unless the session is in the room.
     pub fn set_room_info(&mut self, room: &RoomName, info: Option<Arc<str>>) {
         match info.filter(|_| self.rooms.contains(room)) {
             Some(info) => _ = self.infos.insert(room.clone(), info),
@@ -216,12 +230,12 @@ impl Subscriptions {
         }
     }
 
-    /// Returns what the client has sent along with its `join` of a room.
+    /// Returns the data that the client attached to its `join` request.
     pub fn room_data(&self, room: &RoomName) -> Option<Arc<str>> {
         self.data.get(room).cloned()
     }
 
-    /// Sets or removes [`Self::room_data`]. It is removed with the room.
+    /// Sets or clears [`Self::room_data`]. Leaving the room also clears it.
     pub fn set_room_data(&mut self, room: &RoomName, data: Option<Arc<str>>) {
         match data {
             Some(data) => _ = self.data.insert(room.clone(), data),
@@ -229,11 +243,10 @@ impl Subscriptions {
         }
     }
 
-    // ---- memberships ----------------------------------------------------------------------------
+    // Memberships.
 
     pub fn member_status(&self, room: &RoomName) -> MemberStatus {
-        let membership = self.memberships.get(room);
-        membership.map_or(MemberStatus::NoMember, |membership| membership.status)
+        self.memberships.get(room).map_or(MemberStatus::NoMember, |membership| membership.status)
     }
 
     pub(crate) fn member_start(&self, room: &RoomName) -> Option<Position> {
@@ -245,7 +258,7 @@ impl Subscriptions {
         lease.is_some_and(|lease| matches!(lease.basis, Basis::Membership | Basis::Conversation))
     }
 
-    /// Returns the rooms in which the session listens as that of a member.
+    /// Returns the rooms that the session listens to because its user is a member.
     pub fn member_rooms(&self) -> Vec<RoomName> {
         self.memberships.keys().cloned().collect()
     }
@@ -255,12 +268,13 @@ impl Subscriptions {
         self.memberships.len()
     }
 
-    /// Adds a room to [`Self::member_rooms`], unless it is there.
+    /// Adds a room to [`Self::member_rooms`] if it is not already present.
     pub(crate) fn add_membership(&mut self, room: &RoomName) {
         self.memberships.entry(room.clone()).or_default();
     }
 
-    /// Records what is known of one of [`Self::member_rooms`]. Without a `start`, the earlier one stays.
+    /// Updates the status of one of the [`Self::member_rooms`]. If `start` is `None`, the previous
+    /// start position is kept.
     pub(crate) fn set_member_status(
         &mut self,
         room: &RoomName,
@@ -281,28 +295,27 @@ impl Subscriptions {
         self.memberships.swap_remove(room);
     }
 
-    /// Returns the certain memberships for which the session has not been given a subscription. It has from now on.
+    /// Marks all confirmed memberships as offered, and returns those that were not offered before.
     pub fn offer_memberships(&mut self) -> Vec<RoomName> {
-        let all = self.memberships.iter_mut();
-        all.filter_map(|(room, membership)| membership.offer().then(|| room.clone()))
+        self.memberships.iter_mut().filter_map(|(room, membership)| membership.offer().then(|| room.clone()))
             .collect()
     }
 
-    /// Like [`Self::offer_memberships`], for one room.
+    /// Like [`Self::offer_memberships`], but for a single room.
     pub fn offer_membership(&mut self, room: &RoomName) -> bool {
         self.memberships
             .get_mut(room)
             .is_some_and(Membership::offer)
     }
 
-    /// Records that a membership has ended, so that the next one in this room gets a subscription again.
+    /// Records that a membership has ended, so that a later one in the same room is offered again.
     pub fn withdraw_offer(&mut self, room: &RoomName) {
         if let Some(membership) = self.memberships.get_mut(room) {
             membership.is_offered = false;
         }
     }
 
-    /// Takes the position in a room that the client has come with.
+    /// Removes and returns the resume position that the client supplied for `room`.
     pub fn take_position(&mut self, room: &RoomName) -> Option<Resume> {
         let positions = &mut self.conversations.as_mut()?.positions;
         let position = positions.swap_remove(room);
@@ -312,7 +325,7 @@ impl Subscriptions {
         position
     }
 
-    /// Forgets the client's positions in rooms of which its user is no member.
+    /// Discards the client's resume positions for rooms that its user is not a member of.
     pub fn forget_other_positions(&mut self) {
         if let Some(conversations) = &mut self.conversations {
             conversations
@@ -323,11 +336,10 @@ impl Subscriptions {
     }
 
     fn conversation_count(&self) -> usize {
-        let conversations = self.conversations.as_ref();
-        conversations.map_or(0, |conversations| conversations.count)
+        self.conversations.as_ref().map_or(0, |conversations| conversations.count)
     }
 
-    // ---- presence -------------------------------------------------------------------------------
+    // Presence.
 
     pub fn is_watching(&self, key: &StreamKey) -> bool {
         self.watched.contains(key)
@@ -338,18 +350,20 @@ impl Subscriptions {
         self.watched.iter().cloned().collect()
     }
 
-    /// Adds presence subscriptions. Adds none and returns `false` if the session would have more than `max`.
+    /// Adds presence subscriptions. If the total would exceed `max`, adds none of them and returns
+    /// `false`.
     pub fn watch(&mut self, keys: &[StreamKey], max: usize) -> bool {
         extend(&mut self.watched, keys, max)
     }
 
-    /// Removes a presence subscription. Returns whether there was one.
+    /// Removes a presence subscription. Returns whether it existed.
     pub fn unwatch(&mut self, key: &StreamKey) -> bool {
         self.remove(&Leased::Presence(key.clone()))
     }
 
-    /// Replaces the users that are watched as members of a room. Returns false, with none left, if they would be too many.
-    /// The caller changes the subscriptions themselves.
+    /// Replaces the set of watched members for `room`. If that would exceed
+    /// [`WATCHED_MEMBERS_MAX`], leaves the set empty and returns `false`. The caller must update
+    /// the presence subscriptions themselves.
     pub fn set_watched_members(&mut self, room: &RoomName, users: &[UserId]) -> bool {
         self.watched_members.retain(|_, rooms| {
             rooms.retain(|other| other != room);
@@ -368,30 +382,32 @@ impl Subscriptions {
         true
     }
 
-    /// Stops watching a user as a member of the rooms for which `ends` is true. Returns whether there was such a room.
+    /// Stops watching `user` as a member of each room that matches `should_remove`. Returns whether
+    /// any room matched.
     pub fn unwatch_member(
         &mut self,
         user: &UserId,
-        mut ends: impl FnMut(&RoomName) -> bool,
+        mut should_remove: impl FnMut(&RoomName) -> bool,
     ) -> bool {
         let Some(rooms) = self.watched_members.get_mut(user) else {
             return false;
         };
         let before = rooms.len();
-        rooms.retain(|room| !ends(room));
-        let left = rooms.len();
-        if left == 0 {
+        rooms.retain(|room| !should_remove(room));
+        let remaining = rooms.len();
+        if remaining == 0 {
             self.watched_members.swap_remove(user);
         }
-        left < before
+        remaining < before
     }
 
-    /// Returns whether the presence of this user is watched as that of a member of some room.
+    /// Returns whether `key` refers to a user who is watched as a member of any room.
     pub fn is_watched_member(&self, key: &StreamKey) -> bool {
         matches!(key, StreamKey::Inbox(user) if self.watched_members.contains_key(user))
     }
 
-    /// Returns the users that were watched only as members, and have no room left. Their subscriptions have to end.
+    /// Returns the users who were watched only as room members, and have no such room left. The
+    /// caller must end their subscriptions.
     pub fn former_members(&self) -> Vec<StreamKey> {
         let former = |(leased, lease): (&Leased, &Lease)| match leased {
             Leased::Presence(key @ StreamKey::Inbox(_)) if lease.basis == Basis::Membership => {
@@ -402,16 +418,16 @@ impl Subscriptions {
         self.leases.iter().filter_map(former).collect()
     }
 
-    // ---- leases ---------------------------------------------------------------------------------
+    // Leases.
 
-    /// Returns the rooms and presence subscriptions.
+    /// Returns all joined rooms and presence subscriptions.
     pub fn leased(&self) -> Vec<Leased> {
         let watched = self.watched.iter().cloned().map(Leased::Presence);
         let joined = self.rooms.iter().cloned().map(Leased::Room);
         joined.chain(watched).collect()
     }
 
-    /// Returns the leases that are due, and when the first of the others is.
+    /// Returns the leases that are due at `now`, and the time at which the next one becomes due.
     pub fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
         let times = self
             .leases
@@ -422,16 +438,19 @@ impl Subscriptions {
         (due.map(|(leased, _)| leased.clone()).collect(), next)
     }
 
-    /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
-    /// result, or `None` if the session has no such room or subscription. `change` also gets the user's status in the room
-    /// whose lease this is. A refusal does not remove a user who is watched as a member.
+    /// Replaces a lease with the result of `change`, which receives the current lease and the
+    /// user's membership status in the room.
+    ///
+    /// If `change` returns a rejection, the room or presence subscription is removed. The exception
+    /// is a user who is watched as a room member, whose lease falls back to [`Basis::Membership`].
+    /// Returns the final result, or `None` if there is no such room or subscription.
     pub fn update_lease(
         &mut self,
         leased: &Leased,
         change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Rejection>,
     ) -> Option<Result<Lease, Rejection>> {
         let status = match leased {
-            Leased::Room(room) => self.has_room(room).then(|| self.member_status(room)),
+            Leased::Room(room) => self.contains_room(room).then(|| self.member_status(room)),
             Leased::Presence(key) => self.is_watching(key).then_some(MemberStatus::NoMember),
         }?;
         let lease = self.leases.get(leased).copied().unwrap_or_default();
@@ -448,7 +467,7 @@ impl Subscriptions {
         Some(changed)
     }
 
-    /// Replaces a lease, and keeps the count of conversations.
+    /// Replaces a lease and updates the conversation count.
     fn set_lease(&mut self, leased: &Leased, lease: Lease) {
         let before = if lease == Lease::default() {
             self.leases.swap_remove(leased)
@@ -463,7 +482,7 @@ impl Subscriptions {
         }
     }
 
-    /// Removes a room or a presence subscription with its lease. Returns whether it was there.
+    /// Removes a room or presence subscription and its lease. Returns whether it existed.
     fn remove(&mut self, leased: &Leased) -> bool {
         self.set_lease(leased, Lease::default());
         match leased {
@@ -479,43 +498,48 @@ impl Subscriptions {
         }
     }
 
-    // ---- the order in which rooms catch up ------------------------------------------------------
+    // Catch-up order.
 
-    /// Lets a room wait for its next page, behind those that wait already. Returns whether it is the first.
+    /// Queues `room` for its next page, unless it is already queued. Returns whether it is at the
+    /// front of the queue.
     pub fn queue_for_turn(&mut self, room: &RoomName) -> bool {
         let is_listening = self.rooms.contains(room) || self.memberships.contains_key(room);
-        is_listening && {
-            let turns = self.turns.get_or_insert_default();
-            turns.rooms.insert_full(room.clone()).0 == 0
+        if !is_listening {
+            return false;
         }
+        let turns = self.turns.get_or_insert_default();
+        let (index, _) = turns.rooms.insert_full(room.clone());
+        index == 0
     }
 
-    /// Returns the room that has waited longest for a page.
+    /// Returns the room at the front of the catch-up queue.
     pub fn next_turn(&self) -> Option<RoomName> {
         self.turns.as_ref()?.rooms.first().cloned()
     }
 
-    /// Takes a room out of the order.
+    /// Removes `room` from the catch-up queue.
     pub(crate) fn give_up_turn(&mut self, room: &RoomName) {
         if let Some(turns) = &mut self.turns {
             turns.rooms.shift_remove(room);
         }
     }
 
-    /// Returns whether a replay may go on. It waits only for the `debt` that it has found first, so that other sessions of the
-    /// user cannot hold it up for ever.
+    /// Returns whether a replay may proceed.
+    ///
+    /// A replay waits only for the CPU `debt` that it first observed, so the user's other sessions
+    /// cannot starve it by running up more.
     pub(crate) fn may_replay(&mut self, debt: Duration, now: Duration) -> bool {
         let replay_at = &mut self.turns.get_or_insert_default().replay_at;
-        let may = debt.is_zero() || *replay_at.get_or_insert(now + debt) <= now;
-        if may {
+        let is_ready = debt.is_zero() || *replay_at.get_or_insert(now + debt) <= now;
+        if is_ready {
             *replay_at = None;
         }
-        may
+        is_ready
     }
 
-    // ---- messages without an echo ---------------------------------------------------------------
+    // Echo suppression.
 
-    /// Records that the session does not want to receive its own message with this id in this stream.
+    /// Prevents the session's own message `id` in `stream` from being echoed back to it.
     pub fn mute(&mut self, stream: &StreamKey, id: &str) {
         if self.muted.len() >= MUTED_MAX {
             self.muted.pop_front();
@@ -528,12 +552,12 @@ impl Subscriptions {
     }
 }
 
-/// Adds values to a set. Adds none and returns `false` if the set would have more than `max`.
+/// Adds `values` to `set`. If the set would exceed `max`, adds none of them and returns `false`.
 fn extend<T: Hash + Eq + Clone>(set: &mut Set<T>, values: &[T], max: usize) -> bool {
     let new = values.iter().filter(|value| !set.contains(*value));
-    let may = new.count() <= max.saturating_sub(set.len());
-    if may {
+    let fits = new.count() <= max.saturating_sub(set.len());
+    if fits {
         set.extend(values.iter().cloned());
     }
-    may
+    fits
 }

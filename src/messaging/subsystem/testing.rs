@@ -1,4 +1,4 @@
-//! A node and sessions for the tests of subjects, without a router.
+//! A fake node and session for testing subsystems without a router.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -35,7 +35,7 @@ const LIMITS: StreamLimits = StreamLimits {
     when_full: ringpost_chat::WhenFull::Reject,
 };
 
-/// Returns the view that the node `me` has of these members.
+/// Returns node `me`'s view of a cluster with the given members.
 pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
     let members = names.iter().map(|name| Member {
         id: NodeId::new(name).unwrap(),
@@ -59,7 +59,7 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
     Arc::new(view)
 }
 
-/// Returns small limits.
+/// Returns a partition configuration with small limits.
 pub fn partition_config() -> PartitionConfig {
     PartitionConfig {
         feed: ringpost_replication::FeedConfig::default(),
@@ -81,13 +81,13 @@ pub fn partition_config() -> PartitionConfig {
     }
 }
 
-/// The node `n1`. It has no copies, so the ring decides who owns a stream.
+/// A fake node with the ID `n1`. It holds no replicas, so the ring determines stream ownership.
 pub struct TestNode {
     pub now: Duration,
     pub settings: Config,
     pub counters: Counters,
     pub timings: Timings,
-    /// Whether the other nodes can be reached.
+    /// Whether the other nodes are reachable.
     pub is_connected: bool,
     view: Arc<View>,
     standing: Standing,
@@ -110,7 +110,7 @@ impl Links for TestNode {
 }
 
 impl TestNode {
-    /// Creates the node in a cluster with these members.
+    /// Creates the node as part of a cluster with the given members.
     pub fn among(names: &[&str]) -> Self {
         let view = view_of("n1", names);
         let standing = fixture::standing(&Arc::new(fixture::elected(&view)), &view.me);
@@ -157,7 +157,7 @@ impl TestNode {
         }
     }
 
-    /// Returns all partitions, of which none is served.
+    /// Returns a partition set in which no partition is being served.
     pub fn streams(&self) -> PartitionSet<()> {
         let (me, budget) = (
             Process::new(&self.view.me, Generation(1)),
@@ -166,20 +166,20 @@ impl TestNode {
         PartitionSet::new(me, (0, 1), &budget, self.view.partitions)
     }
 
-    /// Returns a user whom this node, or another one, owns.
+    /// Returns a user whose inbox is owned by the node `owner`.
     pub fn user_at(&self, owner: &str) -> UserId {
         let mut users = (0..1000).map(|number| UserId::new(&format!("u{number}")).unwrap());
         let is_owned = |user: &UserId| self.ctx().owner_of(&user.into()).as_str() == owner;
         users.find(is_owned).unwrap()
     }
 
-    /// Like [`Self::user_at`], for a room.
+    /// Like [`Self::user_at`], but for a room.
     pub fn room_at(&self, owner: &str) -> RoomName {
         RoomName::new(self.user_at(owner).as_str()).unwrap()
     }
 }
 
-/// A session whose client reads everything at once, and whose user never has to wait.
+/// A fake session that never applies backpressure and has an unlimited CPU budget.
 #[derive(Debug)]
 pub struct TestSession {
     id: SessionId,
@@ -212,7 +212,8 @@ impl TestSession {
         })
     }
 
-    /// Takes what was queued, in Ringpost's own protocol, and returns one field of each frame.
+    /// Drains the queued output, encodes it in the native protocol, and returns the value of
+    /// `field` in each frame.
     pub fn read(&self, field: &str) -> Vec<Value> {
         let mut values = Vec::new();
         for frames in locked(&self.queued)

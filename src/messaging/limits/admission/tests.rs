@@ -27,7 +27,7 @@ fn number(number: u32) -> IpAddr {
 }
 
 #[test]
-fn a_full_node_answers_only_a_bounded_number_of_further_connections() {
+fn a_full_node_responds_to_a_bounded_number_of_excess_connections() {
     let mut node = node(2, 100);
     let mut open = |n| node.open(number(n), false, SECOND);
     assert_eq!([open(1), open(2)], [AdmissionVerdict::Admitted; 2]);
@@ -54,7 +54,7 @@ fn a_full_node_answers_only_a_bounded_number_of_further_connections() {
 }
 
 #[test]
-fn a_connection_rejected_by_a_full_node_does_not_count_for_its_address() {
+fn rejection_by_a_full_node_does_not_count_against_the_address() {
     let mut node = node(1, 1);
     assert_eq!(
         node.open(number(1), false, SECOND),
@@ -103,7 +103,7 @@ fn limits_apply_to_an_ipv4_address_or_an_ipv6_64_unless_exempt() {
 }
 
 #[test]
-fn each_address_has_a_burst_of_handshakes() {
+fn limits_handshake_bursts_per_address() {
     let mut node = node(100, 100);
     let mut passed = |n, now| (0..50).filter(|_| node.handshake(number(n), now)).count();
     assert_eq!(passed(1, SECOND), 20);
@@ -112,7 +112,7 @@ fn each_address_has_a_burst_of_handshakes() {
 }
 
 #[test]
-fn too_frequent_connections_get_an_answer_only_without_tls() {
+fn rate_limited_connections_get_a_response_only_without_tls() {
     let mut node = node(100, 100);
     node.connects = Rate::new(1, 3);
     for _ in 0..3 {
@@ -131,25 +131,25 @@ fn too_frequent_connections_get_an_answer_only_without_tls() {
 }
 
 #[test]
-fn unused_addresses_are_removed_when_there_are_many() {
+fn sweeps_idle_addresses_when_the_table_grows() {
     let mut node = node(1000, 100);
     assert_eq!(
         node.open(number(0), false, SECOND),
         AdmissionVerdict::Admitted
     );
-    let most = u32::try_from(SWEEP_MIN).unwrap();
-    for n in 1..most {
+    let threshold = u32::try_from(SWEEP_MIN).unwrap();
+    for n in 1..threshold {
         node.handshake(number(n), SECOND);
     }
     assert_eq!(node.addresses.len(), SWEEP_MIN);
-    // Addresses in use may exceed the threshold.
-    node.handshake(number(most), SECOND);
+    // The table may exceed the threshold while its addresses are in use.
+    node.handshake(number(threshold), SECOND);
     assert_eq!(node.addresses.len(), SWEEP_MIN + 1);
-    for n in most..2 * most {
+    for n in threshold..2 * threshold {
         node.handshake(number(n), SECOND * 60);
     }
-    node.handshake(number(2 * most), SECOND * 120);
-    // Only the address with a connection and the new one are left.
+    node.handshake(number(2 * threshold), SECOND * 120);
+    // Only the connected address and the new one remain.
     assert_eq!(node.addresses.len(), 2);
 }
 
@@ -181,9 +181,9 @@ proptest! {
             match step {
                 Operation::Open(n) => {
                     let mine = |(other, verdict): &&(u32, AdmissionVerdict)| *other == n && *verdict == AdmissionVerdict::Admitted;
-                    let of_address = open.iter().filter(mine).count();
+                    let from_address = open.iter().filter(mine).count();
                     let all = open.iter().filter(|(_, verdict)| *verdict == AdmissionVerdict::Admitted).count();
-                    let expected = match (of_address, all) {
+                    let expected = match (from_address, all) {
                         (3, _) => AdmissionVerdict::Over(Limit::Address),
                         (_, 8) => AdmissionVerdict::Over(Limit::Node),
                         _ => AdmissionVerdict::Admitted,

@@ -1,10 +1,15 @@
-//! The parts of texts that have failed, so that no later append of their sender leaves a hole. The *parts* of a text are
-//! the send that opens it, and its appends.
+//! Prevents holes in open messages by tracking their failed parts.
 //!
-//! Only the sender's node sees all failures in the order of sending: also those that never reach the owner. But only the
-//! owner knows whether a part is stored after all: the failed one may have been a repeat, may have been repeated at another
-//! node, or may have arrived without an answer. So this node refuses nothing by itself. It names all failed parts before an
-//! append, and the owner accepts the append only if it has each of them.
+//! The *parts* of an open message are the send that opens it and its appends. A *gap* is the list
+//! of parts that have failed for one message and source. A later append must not be applied until
+//! the gap is filled.
+//!
+//! Neither side can enforce this alone. Only the sender's node sees every failure in send order,
+//! including those that never reach the owner. Only the owner knows whether a failed part was
+//! stored anyway: it may have been a duplicate, been retried through another node, or had its
+//! response lost. The sender's node therefore rejects nothing itself. It attaches the keys of all
+//! earlier failed parts to each append, and the owner accepts the append only if it has all of
+//! them.
 
 use std::time::Duration;
 
@@ -15,63 +20,67 @@ use ringpost_chat::{ChangeKind, Message, MessageKey, MessageState, OpenTimeout};
 
 use super::source::{SenderHandle, Source};
 
-/// Time for which a gap outlasts its last failure. The message has timed out by then, whatever its timeout is.
-const KEPT: Duration = Duration::from_secs(OpenTimeout::SECONDS_MAX as u64 + 120);
-/// Interval between two searches for old gaps, and for those of sessions that have ended.
-const EXPIRE: Duration = Duration::from_secs(5);
-/// Maximum number of parts in one gap. Further ones are [`FORGOTTEN`].
+/// How long a gap is kept after its last failure. This exceeds the longest possible timeout of an
+/// open message.
+const RETENTION: Duration = Duration::from_secs(OpenTimeout::SECONDS_MAX as u64 + 120);
+/// Interval between sweeps for expired gaps and those of closed sessions.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of parts per gap. Additional parts are recorded as [`UNTRACKED`].
 pub(super) const GAP_PARTS_MAX: usize = 1024;
-/// Maximum number of parts in the gaps of backends in one shard. Beyond it all but the first of a gap are [`FORGOTTEN`].
+/// Maximum total number of parts in a shard's backend gaps. Beyond this, only the first part of a
+/// gap is tracked, and the rest are recorded as [`UNTRACKED`].
 const BACKEND_PARTS_MAX: usize = 64 * 1024;
-/// Maximum number of gaps of backends in one shard. Beyond it a backend's failure begins no gap.
+/// Maximum number of backend gaps per shard. Beyond this, a backend's failure does not create a
+/// gap.
 pub(super) const BACKEND_GAPS_MAX: usize = 16 * 1024;
-/// Stands for the failed parts for which a gap has no space. No owner has this key, so the text ends before them.
-const FORGOTTEN: MessageKey = MessageKey([0; 16]);
+/// A placeholder for failed parts that do not fit in their gap. No owner has this key, so the
+/// message can never be continued past them.
+const UNTRACKED: MessageKey = MessageKey([0; 16]);
 
-/// A part that has failed.
+/// A failed part of an open message.
 #[derive(Debug, Clone, Copy)]
-struct Failed {
-    /// Its lowest number in its send queue. So a repeat keeps its place.
+struct FailedPart {
+    /// The lowest sequence number that the part has had, so that a retry keeps its original place.
     number: u64,
     key: MessageKey,
     reason: Outcome,
 }
 
-/// The failed parts that one source has sent for one text.
+/// The failed parts that one source has sent for one open message.
 #[derive(Debug)]
 struct Gap<S> {
-    /// By rising number. There is at least one.
-    failed: Vec<Failed>,
-    until: Duration,
-    /// The session in whose limit the parts count. `None` for backends.
+    /// Sorted by sequence number, and never empty.
+    failed: Vec<FailedPart>,
+    expires_at: Duration,
+    /// The session whose limit these parts count against, or `None` for backends.
     session: Option<S>,
 }
 
 impl<S> Gap<S> {
-    /// Returns how many of the failed parts precede the one with this number and key.
+    /// Returns the number of failed parts that precede the part with the given number and key.
     fn count_before(&self, number: u64, key: MessageKey) -> usize {
-        let precedes = |failed: &&Failed| failed.number < number && failed.key != key;
+        let precedes = |failed: &&FailedPart| failed.number < number && failed.key != key;
         self.failed.iter().take_while(precedes).count()
     }
 }
 
-/// The failed parts that have to precede an append. There is at least one.
+/// The failed parts that must be stored before an append can be accepted. Never empty.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Predecessors<'a>(&'a [Failed]);
+pub(super) struct Predecessors<'a>(&'a [FailedPart]);
 
 impl Predecessors<'_> {
-    /// Returns the keys that the owner must have.
+    /// Returns the message keys that the owner must already have.
     pub fn keys(self) -> Vec<MessageKey> {
         self.0.iter().map(|failed| failed.key).collect()
     }
 
-    /// Returns the outcome of the append if the owner lacks one of them.
+    /// Returns the outcome to report for the append if the owner is missing any of these parts.
     pub fn rejection(self) -> Outcome {
         self.0[0].reason
     }
 }
 
-/// What the gaps of backends take in one shard.
+/// The number of gaps and failed parts that a shard tracks for backends.
 #[derive(Debug, Default)]
 struct BackendUsage {
     gaps: usize,
@@ -79,7 +88,8 @@ struct BackendUsage {
 }
 
 impl BackendUsage {
-    /// Counts that a gap has `after` parts instead of `before`: here, or in its session if it has one.
+    /// Records that a gap's size changed from `before` to `after` parts. The change is charged to
+    /// the gap's session if it has one, and to the backends otherwise.
     fn count(&mut self, session: Option<&impl SenderHandle>, before: usize, after: usize) {
         if let Some(session) = session {
             session.count_failed_parts(before, after);
@@ -90,142 +100,151 @@ impl BackendUsage {
     }
 }
 
-/// The gaps of the send queues of one shard, by their text and their source.
+/// The gaps for one shard's send queues, keyed by open message and source.
 ///
-/// Each session has a limit of its own for all shards, and is closed when it reaches that. So no client takes space from
-/// another one, or from backends.
+/// Each session has its own limit across all shards, and is closed when it reaches that limit. A
+/// client therefore cannot crowd out other clients or backends.
 #[derive(Debug)]
 pub(super) struct Gaps<S> {
-    by_text: Map<(MessageKey, Source), Gap<S>>,
+    by_message: Map<(MessageKey, Source), Gap<S>>,
     backends: BackendUsage,
-    /// Time before which [`Self::expire`] does not look at the gaps again.
-    expires: Duration,
+    /// The earliest time at which [`Self::expire`] sweeps again.
+    next_sweep_at: Duration,
 }
 
 impl<S> Default for Gaps<S> {
     fn default() -> Self {
         Self {
-            by_text: Map::default(),
+            by_message: Map::default(),
             backends: BackendUsage::default(),
-            expires: Duration::ZERO,
+            next_sweep_at: Duration::ZERO,
         }
     }
 }
 
-/// Returns true for a part of a text.
+/// Returns whether `message` opens a message or appends to one.
 pub(super) fn is_part(message: &Message) -> bool {
     message.is_append() || message.state() == Some(MessageState::Open)
 }
 
-fn text_of((stream, source): &(StreamKey, Source), part: &Message) -> (MessageKey, Source) {
+fn gap_key_for((stream, source): &(StreamKey, Source), part: &Message) -> (MessageKey, Source) {
     let id = part.change().map_or(part.id(), |change| change.target);
     (MessageKey::new(stream, part.from(), id), source.clone())
 }
 
 impl<S: SenderHandle> Gaps<S> {
-    /// Returns the predecessors of the message with this number in a send queue, if it is an append behind a gap.
+    /// Returns the failed parts that precede `message`, if it is an append that follows a gap.
+    /// `number` is its sequence number in the send queue.
     pub fn predecessors(
         &self,
         queue: &(StreamKey, Source),
         number: u64,
         message: &Message,
     ) -> Option<Predecessors<'_>> {
-        if self.by_text.is_empty() || !message.is_append() {
+        if self.by_message.is_empty() || !message.is_append() {
             return None;
         }
-        let gap = self.by_text.get(&text_of(queue, message))?;
+        let gap = self.by_message.get(&gap_key_for(queue, message))?;
         let before = &gap.failed[..gap.count_before(number, message.key(&queue.0))];
-        // The rest of the text cannot come, so its author may end it as it is.
-        let ends = before.first()?.reason == Outcome::TooLarge
+        // A part that was too large can never be stored, so let the author finish the message
+        // without it.
+        let is_empty_finish = before.first()?.reason == Outcome::TooLarge
             && message.change()?.kind == ChangeKind::Finish
             && message.body() == r#""""#;
-        (!ends).then_some(Predecessors(before))
+        (!is_empty_finish).then_some(Predecessors(before))
     }
 
-    /// Notes the final outcome of the message with this number in a send queue. `sender` may be `None` for a backend.
+    /// Records the final outcome of `message`, whose sequence number is `number`. `sender` may be
+    /// `None` for a backend.
     pub fn settle(
         &mut self,
         now: Duration,
-        (queue, sender): (&(StreamKey, Source), Option<&S>),
-        (number, message): (u64, &Message),
+        queue: &(StreamKey, Source),
+        sender: Option<&S>,
+        number: u64,
+        message: &Message,
         outcome: Outcome,
     ) {
-        // An append of the wrong form can never be repeated with success, so the later ones do not wait for it.
+        // Retrying an append of the wrong form can never succeed, so it must not block later
+        // appends.
         let is_failure = !matches!(
             outcome,
             Outcome::Done | Outcome::Repeated | Outcome::Closed(_) | Outcome::WrongForm
         );
-        if (!is_failure && self.by_text.is_empty()) || !is_part(message) {
+        if (!is_failure && self.by_message.is_empty()) || !is_part(message) {
             return;
         }
-        let (text, key) = (text_of(queue, message), message.key(&queue.0));
+        let (gap_key, key) = (gap_key_for(queue, message), message.key(&queue.0));
         if !is_failure {
-            return self.close(&text, number, key, outcome);
+            return self.close(&gap_key, number, key, outcome);
         }
         let reason = match outcome {
-            // The appends behind it are certainly not stored.
+            // This part's outcome is unknown, but the appends that it blocks were definitely not
+            // stored.
             Outcome::Unknown => Outcome::Unreachable,
             reason => reason,
         };
-        let failed = Failed {
+        let failed = FailedPart {
             number,
             key,
             reason,
         };
-        self.add(now, text, sender.and_then(S::session), failed);
+        self.add(now, gap_key, sender.and_then(S::session), failed);
     }
 
-    /// Remembers a failed part.
+    /// Adds a failed part to its gap, creating the gap if needed.
     fn add(
         &mut self,
         now: Duration,
-        text: (MessageKey, Source),
+        gap_key: (MessageKey, Source),
         session: Option<S>,
-        mut failed: Failed,
+        mut failed: FailedPart,
     ) {
         let is_backend = session.is_none();
-        if is_backend && self.backends.gaps >= BACKEND_GAPS_MAX && !self.by_text.contains_key(&text)
+        if is_backend && self.backends.gaps >= BACKEND_GAPS_MAX && !self.by_message.contains_key(&gap_key)
         {
             return;
         }
-        let until = now + KEPT;
-        let gap = self.by_text.entry(text).or_insert_with(|| Gap {
+        let expires_at = now + RETENTION;
+        let gap = self.by_message.entry(gap_key).or_insert_with(|| Gap {
             failed: Vec::with_capacity(1),
-            until,
+            expires_at,
             session,
         });
-        gap.until = until;
+        gap.expires_at = expires_at;
         let before = gap.failed.len();
         let is_full =
             before >= GAP_PARTS_MAX || (is_backend && self.backends.parts >= BACKEND_PARTS_MAX);
-        if is_full && before > 0 && gap.failed.iter().all(|known| known.key != failed.key) {
-            failed.key = FORGOTTEN;
+        if is_full && before > 0 && gap.failed.iter().all(|existing| existing.key != failed.key) {
+            failed.key = UNTRACKED;
         }
-        if let Some(known) = gap.failed.iter().position(|other| other.key == failed.key) {
-            failed.number = failed.number.min(gap.failed.remove(known).number);
+        if let Some(existing) = gap.failed.iter().position(|other| other.key == failed.key) {
+            failed.number = failed.number.min(gap.failed.remove(existing).number);
         }
-        let place = gap.count_before(failed.number, failed.key);
-        gap.failed.insert(place, failed);
+        let index = gap.count_before(failed.number, failed.key);
+        gap.failed.insert(index, failed);
         self.backends
             .count(gap.session.as_ref(), before, gap.failed.len());
     }
 
-    /// Forgets the failed parts that no longer hold back others, now that one has this outcome.
+    /// Removes the failed parts that no longer block appends, given that the part `key` ended with
+    /// `outcome`.
     fn close(
         &mut self,
-        text: &(MessageKey, Source),
+        gap_key: &(MessageKey, Source),
         number: u64,
         key: MessageKey,
         outcome: Outcome,
     ) {
-        let Some(gap) = self.by_text.get_mut(text) else {
+        let Some(gap) = self.by_message.get_mut(gap_key) else {
             return;
         };
         let before = gap.failed.len();
         let closed = match outcome {
-            // The owner has the parts before an append. Those before an opening send were not of this text.
+            // For an append, the owner must have all earlier parts. For an opening send, any
+            // earlier parts belonged to a different message.
             Outcome::Done | Outcome::WrongForm => gap.count_before(number, key),
-            // The owner recognises a repeat whatever precedes it.
+            // The owner detects a duplicate without checking its predecessors.
             Outcome::Repeated => 0,
             _ => before,
         };
@@ -235,24 +254,25 @@ impl<S: SenderHandle> Gaps<S> {
         self.backends
             .count(gap.session.as_ref(), before, gap.failed.len());
         if gap.failed.is_empty() {
-            self.by_text.swap_remove(text);
+            self.by_message.swap_remove(gap_key);
         }
     }
 
-    /// Forgets old gaps, and those whose session `is_gone`. Most calls cost nothing.
+    /// Removes expired gaps and those whose session `is_gone`. Does nothing if the last sweep was
+    /// recent.
     pub fn expire(&mut self, now: Duration, is_gone: impl Fn(&S) -> bool) {
-        if now < self.expires {
+        if now < self.next_sweep_at {
             return;
         }
-        self.expires = now + EXPIRE;
-        self.by_text.retain(|_, gap| {
+        self.next_sweep_at = now + SWEEP_INTERVAL;
+        self.by_message.retain(|_, gap| {
             let session = gap.session.as_ref();
-            let stays = now < gap.until && !session.is_some_and(&is_gone);
-            if !stays {
+            let keep = now < gap.expires_at && !session.is_some_and(&is_gone);
+            if !keep {
                 self.backends.count(session, gap.failed.len(), 0);
             }
-            stays
+            keep
         });
-        self.by_text.shrink_to_fit();
+        self.by_message.shrink_to_fit();
     }
 }

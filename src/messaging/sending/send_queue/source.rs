@@ -1,21 +1,21 @@
-//! The senders that have send queues.
+//! Types that identify the sender behind a send queue.
 
 use ringpost_base::id::{SessionId, UserId};
 
-/// A sender whose messages to one recipient keep their order.
+/// The scope of the ordering guarantee: messages from one source to one recipient stay in order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Source {
     Session(SessionId),
-    /// All backends at this node that send in the name of this user.
+    /// All backend requests on this node that send on behalf of this user.
     Backends(UserId),
 }
 
-/// The handle by which a send queue knows the sender of a message.
+/// The send queue's handle to a message's sender.
 pub trait SenderHandle: Sized {
-    /// Returns another handle of the same session, or `None` for a backend.
+    /// Returns a new handle to the same session, or `None` for a backend.
     fn session(&self) -> Option<Self>;
 
-    /// Tells a session that `after` failed parts of one of its texts are remembered, instead of `before`. The session has to
-    /// limit their sum.
+    /// Notifies the session that the number of failed parts tracked for one of its open messages
+    /// changed from `before` to `after`. The session must limit the total.
     fn count_failed_parts(&self, before: usize, after: usize);
 }

@@ -1,4 +1,4 @@
-//! Texts have no holes: send queues with a model of the owner.
+//! Runs send queues against a model of the owner to check that streamed text never has holes.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use ringpost_chat::{ChangeKind, MessageChange, MessageKey, MessageState, Meta};
 use super::super::gaps::{BACKEND_GAPS_MAX, GAP_PARTS_MAX};
 use super::*;
 
-/// A session with its count of failed parts, or a backend.
+/// A session's count of failed parts, or `None` for a backend.
 #[derive(Debug, Clone)]
 struct Handle(Option<Rc<Cell<usize>>>);
 
@@ -26,7 +26,8 @@ impl SenderHandle for Handle {
     }
 }
 
-/// Returns a part of a text. The id of the text opens it, and the id `.` finishes it without more text.
+/// Builds a part of the open message `text`. If `id` equals `text`, the part opens the message. The
+/// ID `.` finishes it without adding content.
 fn part(text: &str, id: &str) -> Message {
     let mut meta = Meta::default();
     let mut body = format!(r#""{id}""#);
@@ -45,7 +46,7 @@ fn key(id: &str) -> MessageKey {
     MessageKey::new(&inbox("b"), "a", id)
 }
 
-/// An owner that checks repeats, targets and the order as the real one does.
+/// A model owner that checks for duplicates, missing targets and ordering like the real one.
 #[derive(Default)]
 struct Owner {
     accepted: Vec<MessageKey>,
@@ -62,8 +63,8 @@ impl Owner {
         self.ids.push(id.to_owned());
     }
 
-    /// Handles an attempt. `refusal` is asked about each message that is next.
-    fn answer(
+    /// Handles an attempt. `rejection` can reject any message that would otherwise be accepted.
+    fn respond(
         &mut self,
         append: &Append,
         mut rejection: impl FnMut(&str) -> Option<Outcome>,
@@ -96,8 +97,9 @@ impl Owner {
     }
 }
 
-/// A sender that writes the text `m`, with its node and the owner. Each character of `ids` is the id of a part.
-struct Writing {
+/// A sender streaming the message `m`, together with its node and the owner. In the methods that
+/// take `ids`, each character is the ID of one part.
+struct Harness {
     send_queues: SendQueues<Handle>,
     queue: (StreamKey, Source),
     sender: Handle,
@@ -105,7 +107,7 @@ struct Writing {
     now: Duration,
 }
 
-impl Writing {
+impl Harness {
     fn new() -> Self {
         Self {
             send_queues: SendQueues::default(),
@@ -117,9 +119,9 @@ impl Writing {
     }
 
     fn opened() -> Self {
-        let mut writing = Self::new();
-        assert_eq!(writing.send("m"), [Done]);
-        writing
+        let mut harness = Self::new();
+        assert_eq!(harness.send("m"), [Done]);
+        harness
     }
 
     fn push_part(&mut self, part: Message) {
@@ -131,7 +133,7 @@ impl Writing {
 
     fn reject_part(&mut self, part: &Message) {
         self.send_queues
-            .rejected(self.now, &self.queue, Some(&self.sender), part, RateLimited);
+            .record_rejection(self.now, &self.queue, Some(&self.sender), part, RateLimited);
     }
 
     fn push(&mut self, ids: &str) {
@@ -144,21 +146,22 @@ impl Writing {
             .for_each(|id| self.reject_part(&part("m", &id.to_string())));
     }
 
-    /// Sends parts without waiting for outcomes, and returns these. The owner refuses an id in capitals as too large.
+    /// Pipelines the given parts and returns their outcomes. The owner rejects uppercase IDs as too
+    /// large.
     fn send(&mut self, ids: &str) -> Vec<Outcome> {
         self.push(ids);
         let mut all = Vec::new();
-        while let Some((append, ticket)) = self.send_queues.next_attempt() {
+        while let Some((append, attempt_id)) = self.send_queues.next_attempt() {
             let rejection = |id: &str| id.starts_with(char::is_uppercase).then_some(TooLarge);
-            let answer = self.owner.answer(&append, rejection);
+            let answer = self.owner.respond(&append, rejection);
             let settle = |_, outcome| all.push(outcome);
             self.send_queues
-                .outcome(self.now, &ticket, (Done, &answer), settle);
+                .handle_response(self.now, &attempt_id, Done, &answer, settle);
         }
         all
     }
 
-    /// Lets time pass, and returns the number of messages that have expired.
+    /// Advances the clock and returns the number of messages that expired.
     fn wait(&mut self, ms: u64) -> usize {
         self.now += at(ms);
         self.send_queues.tick(self.now, false, |_| false).len()
@@ -175,198 +178,199 @@ impl Writing {
 
 #[test]
 fn traced_appends_do_not_wait_for_each_other() {
-    let mut writing = Writing::opened();
+    let mut harness = Harness::opened();
     for id in ["a", "b", "c"] {
         let trace = TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
         let (queue, parts) = (
-            writing.queue.clone(),
-            [(writing.sender.clone(), part("m", id))],
+            harness.queue.clone(),
+            [(harness.sender.clone(), part("m", id))],
         );
         let trace = Some(Box::new(trace.unwrap()));
-        writing
+        harness
             .send_queues
             .push(queue, parts, SendCondition::Always, trace, at(1000));
     }
-    let (append, _) = writing.send_queues.next_attempt().unwrap();
+    let (append, _) = harness.send_queues.next_attempt().unwrap();
     assert_eq!(append.messages.len(), 3);
 }
 
 #[test]
-fn after_an_append_that_is_too_large_its_sender_can_only_finish_the_message() {
-    let mut writing = Writing::opened();
-    assert_eq!(writing.send("aBc"), [Done, TooLarge, TooLarge]);
-    assert_eq!(writing.send("ad."), [Repeated, TooLarge, Done]);
-    assert_eq!(writing.text(), "ma.");
+fn only_finishing_is_allowed_after_an_oversized_append() {
+    let mut harness = Harness::opened();
+    assert_eq!(harness.send("aBc"), [Done, TooLarge, TooLarge]);
+    assert_eq!(harness.send("ad."), [Repeated, TooLarge, Done]);
+    assert_eq!(harness.text(), "ma.");
 }
 
 #[test]
-fn appends_behind_one_over_the_rate_fail_until_they_are_repeated_in_their_order() {
-    let mut writing = Writing::opened();
-    writing.push("a");
-    writing.reject("b");
-    assert_eq!(writing.send("c."), [Done, RateLimited, RateLimited]);
-    assert_eq!(writing.send("cb"), [RateLimited, Done]);
-    assert_eq!(writing.send("c."), [Done, Done]);
-    assert_eq!(writing.text(), "mabc.");
+fn appends_fail_until_rate_limited_parts_are_retried_in_order() {
+    let mut harness = Harness::opened();
+    harness.push("a");
+    harness.reject("b");
+    assert_eq!(harness.send("c."), [Done, RateLimited, RateLimited]);
+    assert_eq!(harness.send("cb"), [RateLimited, Done]);
+    assert_eq!(harness.send("c."), [Done, Done]);
+    assert_eq!(harness.text(), "mabc.");
 }
 
 #[test]
-fn an_append_follows_those_that_have_expired_only_if_the_owner_has_them() {
-    let mut writing = Writing::opened();
-    writing.push("ab");
-    assert!(writing.send_queues.next_attempt().is_some());
-    assert_eq!(writing.wait(1000), 2);
-    assert_eq!(writing.send("c"), [Outcome::Unreachable]);
-    // The sender has repeated them at another node.
+fn expired_appends_block_later_ones_until_the_owner_has_them() {
+    let mut harness = Harness::opened();
+    harness.push("ab");
+    assert!(harness.send_queues.next_attempt().is_some());
+    assert_eq!(harness.wait(1000), 2);
+    assert_eq!(harness.send("c"), [Outcome::Unreachable]);
+    // The sender retried these parts through another node.
     for id in ["a", "b", "c"] {
-        writing.owner.accept(id);
+        harness.owner.accept(id);
     }
-    assert_eq!(writing.send("de"), [Done; 2]);
+    assert_eq!(harness.send("de"), [Done; 2]);
 }
 
 #[test]
-fn a_failed_append_is_forgotten_when_its_message_must_be_closed() {
-    let mut writing = Writing::opened();
-    writing.send("A");
-    writing.wait(3_600_000);
-    assert_eq!(writing.failed_parts(), 1);
-    writing.wait(125_000);
-    assert_eq!(writing.failed_parts(), 0);
-    assert_eq!(writing.send("b"), [Done]);
+fn a_gap_expires_after_the_longest_open_timeout() {
+    let mut harness = Harness::opened();
+    harness.send("A");
+    harness.wait(3_600_000);
+    assert_eq!(harness.failed_parts(), 1);
+    harness.wait(125_000);
+    assert_eq!(harness.failed_parts(), 0);
+    assert_eq!(harness.send("b"), [Done]);
 }
 
 #[test]
-fn a_rejected_repeat_of_a_stored_append_hides_no_failed_one() {
-    let mut writing = Writing::opened();
-    assert_eq!(writing.send("a"), [Done]);
-    writing.reject("bab");
-    assert_eq!(writing.send("c"), [RateLimited]);
-    assert_eq!(writing.send("bc"), [Done; 2]);
+fn a_rejected_duplicate_does_not_hide_a_failed_append() {
+    let mut harness = Harness::opened();
+    assert_eq!(harness.send("a"), [Done]);
+    harness.reject("bab");
+    assert_eq!(harness.send("c"), [RateLimited]);
+    assert_eq!(harness.send("bc"), [Done; 2]);
 }
 
 #[test]
-fn appends_behind_a_failed_opening_send_get_its_error_and_have_to_be_repeated() {
-    let mut writing = Writing::new();
-    writing.reject("m");
-    assert_eq!(writing.send("a"), [RateLimited]);
-    assert_eq!(writing.send("mb"), [Done, RateLimited]);
-    assert_eq!(writing.send("ab"), [Done; 2]);
+fn appends_inherit_the_error_of_a_failed_opening_send() {
+    let mut harness = Harness::new();
+    harness.reject("m");
+    assert_eq!(harness.send("a"), [RateLimited]);
+    assert_eq!(harness.send("mb"), [Done, RateLimited]);
+    assert_eq!(harness.send("ab"), [Done; 2]);
 }
 
 #[test]
-fn an_append_that_finds_no_target_holds_back_others_unless_its_sender_opens_a_new_text() {
-    let mut writing = Writing::new();
-    assert_eq!(writing.send("a"), [NotFound]);
-    // A restore has brought the message.
-    writing.owner.accept("m");
-    assert_eq!(writing.send("b"), [NotFound]);
-    assert_eq!(writing.send("ab"), [Done; 2]);
+fn an_append_without_a_target_blocks_others_until_a_new_message_is_opened() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.send("a"), [NotFound]);
+    // The target message is restored from a backup.
+    harness.owner.accept("m");
+    assert_eq!(harness.send("b"), [NotFound]);
+    assert_eq!(harness.send("ab"), [Done; 2]);
 
-    let mut writing = Writing::new();
-    assert_eq!(writing.send("x"), [NotFound]);
-    assert_eq!(writing.send("ma"), [Done; 2]);
+    let mut harness = Harness::new();
+    assert_eq!(harness.send("x"), [NotFound]);
+    assert_eq!(harness.send("ma"), [Done; 2]);
 }
 
 #[test]
-fn a_text_ends_before_the_failed_appends_for_which_its_gap_has_no_space() {
-    let mut writing = Writing::opened();
+fn a_message_cannot_continue_past_untracked_failures() {
+    let mut harness = Harness::opened();
     let parts = (0..GAP_PARTS_MAX + 9).map(|id| part("m", &id.to_string()));
-    parts.clone().for_each(|part| writing.reject_part(&part));
-    assert_eq!(writing.failed_parts(), GAP_PARTS_MAX + 1);
+    parts.clone().for_each(|part| harness.reject_part(&part));
+    assert_eq!(harness.failed_parts(), GAP_PARTS_MAX + 1);
     parts
         .take(GAP_PARTS_MAX)
-        .for_each(|part| writing.push_part(part));
-    assert_eq!(writing.send(""), [Done; GAP_PARTS_MAX]);
-    assert_eq!(writing.send("z"), [RateLimited]);
+        .for_each(|part| harness.push_part(part));
+    assert_eq!(harness.send(""), [Done; GAP_PARTS_MAX]);
+    assert_eq!(harness.send("z"), [RateLimited]);
 }
 
 #[test]
-fn the_gaps_of_a_session_count_only_in_its_own_limit_and_end_with_it() {
-    let mut writing = Writing::opened();
+fn session_gaps_have_their_own_limit_and_end_with_the_session() {
+    let mut harness = Harness::opened();
     for text in 0..=BACKEND_GAPS_MAX {
-        writing.reject_part(&part(&text.to_string(), "a"));
+        harness.reject_part(&part(&text.to_string(), "a"));
     }
-    assert_eq!(writing.failed_parts(), BACKEND_GAPS_MAX + 1);
-    let first = writing.sender.clone();
+    assert_eq!(harness.failed_parts(), BACKEND_GAPS_MAX + 1);
+    let first = harness.sender.clone();
     for (source, count) in [
         (Source::Session(SessionId(2)), Some(Rc::default())),
         (Source::Backends(user("a")), None),
     ] {
-        (writing.queue.1, writing.sender) = (source, Handle(count));
-        writing.reject("a");
-        assert_eq!(writing.send("b"), [RateLimited]);
+        (harness.queue.1, harness.sender) = (source, Handle(count));
+        harness.reject("a");
+        assert_eq!(harness.send("b"), [RateLimited]);
     }
-    writing.send_queues.tick(at(0), false, |_| true);
+    harness.send_queues.tick(at(0), false, |_| true);
     assert_eq!(first.0.unwrap().get(), 0);
-    assert_eq!(writing.send("c"), [RateLimited]);
+    assert_eq!(harness.send("c"), [RateLimited]);
 }
 
-/// The sender writes two texts and repeats any part at any time, also at another node. Its node and the owner refuse at
-/// random, and attempts and answers are late, out of order or lost.
+/// The sender streams two messages and retries arbitrary parts at arbitrary times, sometimes
+/// through another node. Its node and the owner reject parts at random, and attempts and responses
+/// are delayed, reordered or lost.
 #[test]
-fn no_rejections_repeats_and_losses_leave_a_hole() {
+fn rejections_retries_and_losses_never_leave_a_hole() {
     const TEXTS: [&str; 2] = ["mabcdefghijk", "0123456789"];
     for seed in 0..400 {
-        let (mut random, mut writing) = (StdRng::seed_from_u64(seed), Writing::new());
-        let (mut begun, mut attempts, mut answers) = ([0; 2], Vec::new(), Vec::new());
+        let (mut rng, mut harness) = (StdRng::seed_from_u64(seed), Harness::new());
+        let (mut started, mut attempts, mut responses) = ([0; 2], Vec::new(), Vec::new());
         let stored = |owner: &Owner, text: &str| -> String {
             let ids = owner.ids.iter().map(String::as_str);
             ids.filter(|id| text.contains(id)).collect()
         };
         for _ in 0..200 {
-            let which = random.random_range(0..2);
-            let (text, next) = (TEXTS[which], stored(&writing.owner, TEXTS[which]).len());
-            match random.random_range(0..20) {
+            let which = rng.random_range(0..2);
+            let (text, next) = (TEXTS[which], stored(&harness.owner, TEXTS[which]).len());
+            match rng.random_range(0..20) {
                 step @ 0..8 => {
-                    let place = [begun[which], next, random.random_range(0..=begun[which])];
-                    let place = place[random.random_range(0..3)].min(text.len() - 1);
-                    begun[which] = begun[which].max(place + 1);
+                    let place = [started[which], next, rng.random_range(0..=started[which])];
+                    let place = place[rng.random_range(0..3)].min(text.len() - 1);
+                    started[which] = started[which].max(place + 1);
                     let part = part(&text[..1], &text[place..=place]);
                     if step < 2 {
-                        writing.reject_part(&part);
+                        harness.reject_part(&part);
                     } else {
-                        writing.push_part(part);
+                        harness.push_part(part);
                     }
                 }
                 8..13 if !attempts.is_empty() => {
-                    let (append, ticket) = attempts.remove(random.random_range(0..attempts.len()));
+                    let (append, attempt_id) = attempts.remove(rng.random_range(0..attempts.len()));
                     let rejections = [RateLimited, Outcome::Busy, Outcome::NodeFull];
-                    let rejection = |_: &str| rejections.get(random.random_range(0..10)).copied();
-                    answers.push((ticket, writing.owner.answer(&append, rejection)));
+                    let rejection = |_: &str| rejections.get(rng.random_range(0..10)).copied();
+                    responses.push((attempt_id, harness.owner.respond(&append, rejection)));
                 }
-                13..18 if !answers.is_empty() => {
-                    let (ticket, answer) = answers.remove(random.random_range(0..answers.len()));
-                    let lost = (Outcome::Unknown, &Answer::None);
-                    let answer = if random.random_bool(0.1) {
-                        lost
+                13..18 if !responses.is_empty() => {
+                    let (attempt_id, answer) = responses.remove(rng.random_range(0..responses.len()));
+                    let is_lost = rng.random_bool(0.1);
+                    let (overall, answer) = if is_lost {
+                        (Outcome::Unknown, &Answer::None)
                     } else {
                         (Done, &answer)
                     };
-                    writing
+                    harness
                         .send_queues
-                        .outcome(writing.now, &ticket, answer, |_, _| ());
+                        .handle_response(harness.now, &attempt_id, overall, answer, |_, _| ());
                 }
-                18 if next < begun[which] && random.random_bool(0.2) => {
-                    writing.owner.accept(&text[next..=next]);
+                18 if next < started[which] && rng.random_bool(0.2) => {
+                    harness.owner.accept(&text[next..=next]);
                 }
-                _ => _ = writing.wait(random.random_range(0..200)),
+                _ => _ = harness.wait(rng.random_range(0..200)),
             }
-            if random.random_bool(0.7) {
-                attempts.extend(std::iter::from_fn(|| writing.send_queues.next_attempt()));
+            if rng.random_bool(0.7) {
+                attempts.extend(std::iter::from_fn(|| harness.send_queues.next_attempt()));
             }
             for text in TEXTS {
-                let stored = stored(&writing.owner, text);
+                let stored = stored(&harness.owner, text);
                 assert!(text.starts_with(&stored), "seed {seed}: {stored}");
             }
         }
-        // One repeat of everything in its order completes the texts, and leaves nothing behind.
-        writing.wait(1000);
+        // Retrying every part in order completes both messages and clears all gaps.
+        harness.wait(1000);
         for text in TEXTS {
             (0..text.len())
-                .for_each(|index| writing.push_part(part(&text[..1], &text[index..=index])));
-            writing.send("");
-            assert_eq!(stored(&writing.owner, text), text, "seed {seed}");
+                .for_each(|index| harness.push_part(part(&text[..1], &text[index..=index])));
+            harness.send("");
+            assert_eq!(stored(&harness.owner, text), text, "seed {seed}");
         }
-        assert_eq!(writing.failed_parts(), 0, "seed {seed}");
+        assert_eq!(harness.failed_parts(), 0, "seed {seed}");
     }
 }
