@@ -1,4 +1,4 @@
-//! Who a client is ([`login`]), and what it may do ([`access`]).
+//! Client authentication ([`login`]) and authorization ([`access`]).
 
 pub mod access;
 pub mod login;

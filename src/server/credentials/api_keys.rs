@@ -1,4 +1,4 @@
-//! API keys of backends.
+//! API keys, which authenticate backends and operators on the admin port.
 
 use ring::digest::{self, SHA256};
 
@@ -6,30 +6,31 @@ use super::files::{SecretsError, secrets};
 
 const KEY_CHARS_MIN: usize = 16;
 
-/// What a key allows. Each variant includes the rights of those before it.
+/// What a key may access. Each variant includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyPermissions {
     /// Only `/metrics`.
     Metrics,
-    /// All calls that change nothing.
+    /// All endpoints that do not modify anything.
     ReadOnly,
     All,
 }
 
-/// The SHA-256 hashes of the keys in `--api-keys-file`, with their rights.
+/// The SHA-256 hash and permissions of each key in `--api-keys-file`.
 pub(crate) struct ApiKeys(Vec<(digest::Digest, KeyPermissions)>);
 
 impl ApiKeys {
-    /// Parses a file with a key on each line, which `read-only` or `metrics` may follow. The error quotes nothing of it.
+    /// Parses a file with one key per line, optionally followed by `read-only` or `metrics`. Errors
+    /// never include the file's contents.
     pub fn parse(file: &[u8]) -> Result<Self, SecretsError> {
         let (mut keys, kind, chars_min) = (Vec::new(), "key", KEY_CHARS_MIN);
         for (line, text) in secrets(file, kind, chars_min)? {
-            let (key, mark) = text.split_once([' ', '\t']).unwrap_or((text, ""));
-            let permissions = match mark.trim_start() {
+            let (key, scope) = text.split_once([' ', '\t']).unwrap_or((text, ""));
+            let permissions = match scope.trim_start() {
                 "" => KeyPermissions::All,
                 "read-only" => KeyPermissions::ReadOnly,
                 "metrics" => KeyPermissions::Metrics,
-                _ => return Err(SecretsError::UnknownMark { line }),
+                _ => return Err(SecretsError::UnknownScope { line }),
             };
             if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
                 return Err(SecretsError::NotForHeader { line });
@@ -46,15 +47,17 @@ impl ApiKeys {
         Ok(Self(keys))
     }
 
-    /// Returns the rights of the bearer token in an `Authorization` header, if it is a key.
+    /// Returns the permissions for an `Authorization` header, or `None` unless its bearer token is
+    /// a known key.
     pub fn admit(&self, authorization: &str) -> Option<KeyPermissions> {
         let (scheme, key) = authorization.split_once(' ').unwrap_or_default();
         self.permissions_of(key)
             .filter(|_| scheme.eq_ignore_ascii_case("bearer"))
     }
 
-    /// Returns the rights of a key. If the key is listed twice, the lesser rights count.
-    /// All hashes are compared, so that the time taken reveals nothing about a key.
+    /// Returns a key's permissions. If the key is listed twice, the more restrictive entry applies.
+    ///
+    /// Every stored hash is compared, so timing reveals nothing about the keys.
     pub fn permissions_of(&self, key: &str) -> Option<KeyPermissions> {
         let hash = digest::digest(&SHA256, key.trim().as_bytes());
         let known = self
@@ -99,7 +102,7 @@ mod tests {
         let rejected = |file: &[u8], words: &str| {
             let reason = ApiKeys::parse(file)
                 .err()
-                .expect("the file is refused")
+                .expect("the file should be rejected")
                 .to_string();
             assert!(reason.contains(words), "{reason}");
             assert!(!reason.contains("secret"), "{reason}");

@@ -1,6 +1,7 @@
-//! Finds certificates of this node that can be loaded, but that no client or peer would accept.
+//! Detects node certificates that load successfully, but that no client or peer would accept.
 //!
-//! Such a certificate does not prevent a start, because the node can load a renewed one while it runs.
+//! Such a certificate does not prevent startup, because the node can load a renewed one while it is
+//! running.
 
 use std::path::Path;
 
@@ -9,8 +10,9 @@ use ringpost_base::tls::certificates;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
 
-/// Refuses a certificate outside of its validity period, and a `--peer-cert` that `--peer-ca` does not verify. Ignores
-/// files that cannot be loaded, which [`super::Trust::load`] refuses.
+/// Fails if a certificate is outside its validity period, or if `--peer-cert` does not chain to
+/// `--peer-ca`. Files that cannot be loaded are ignored here, because [`super::Trust::load`]
+/// rejects them.
 pub(crate) fn check_certificates(config: &Config) -> Result<(), ConfigError> {
     for (key, path, ca) in [
         ("tls-cert", &config.tls_cert, None),
@@ -24,12 +26,12 @@ pub(crate) fn check_certificates(config: &Config) -> Result<(), ConfigError> {
         let reason = match verify(&chain, &roots) {
             Err(Error::CertExpired { .. }) => "it has expired; renew it".to_owned(),
             Err(Error::CertNotValidYet { .. }) => {
-                "it is not valid yet; compare the clocks".to_owned()
+                "it is not valid yet; check the system clock".to_owned()
             }
             Err(error) if !roots.is_empty() => {
-                format!("nodes with this --peer-ca would refuse it ({error})")
+                format!("nodes with this --peer-ca would reject it ({error})")
             }
-            // Only clients know which CAs they trust.
+            // Without roots, nothing else can be checked. Only clients know which CAs they trust.
             _ => continue,
         };
         return Err(ConfigError::new(key, path.display(), reason));
@@ -42,18 +44,19 @@ fn read(path: &Path) -> Vec<CertificateDer<'static>> {
     certificates(&pem).unwrap_or_default()
 }
 
-/// Verifies a chain for both ends of a connection. The validity period is checked first, also without roots.
+/// Verifies a chain for both server and client use. The validity period is checked first, even if
+/// `roots` is empty.
 fn verify(chain: &[CertificateDer<'_>], roots: &[TrustAnchor<'_>]) -> Result<(), Error> {
-    let Some((first, rest)) = chain.split_first() else {
+    let Some((leaf, intermediates)) = chain.split_first() else {
         return Ok(());
     };
-    let first = EndEntityCert::try_from(first)?;
+    let leaf = EndEntityCert::try_from(leaf)?;
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
     for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
-        first.verify_for_usage(
+        leaf.verify_for_usage(
             algorithms.all,
             roots,
-            rest,
+            intermediates,
             UnixTime::now(),
             usage,
             None,

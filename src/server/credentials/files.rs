@@ -1,7 +1,8 @@
-//! Values from files that are read again when they change.
+//! Values that are loaded from files, and reloaded when those files change.
 //!
-//! The files are polled and their contents compared. A file system watch would miss
-//! replaced links (Kubernetes secrets) and changes on network file systems.
+//! Changes are detected by polling the files and comparing their contents. A file system watcher
+//! would miss replaced symlinks (as used for Kubernetes secrets) and changes on network file
+//! systems.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,21 +18,23 @@ use tokio::time::MissedTickBehavior;
 
 use crate::runtime::supervisor::propagate_panic;
 
-/// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
+/// The name of the access rules setting. When the rules change, every session's permissions are
+/// reevaluated.
 pub(super) const RULES: &str = "access";
 
-/// A value that is replaced when its files change. Load it anew for each decision, and do not keep it.
+/// A value that is replaced when its files change. Load it for each use instead of holding on to
+/// it.
 pub(crate) type Reloaded<T> = ArcSwap<T>;
 /// The result of [`Files::load`].
 pub(super) type Loaded<T> = Result<Arc<Reloaded<T>>, ConfigError>;
 
-/// A setting's file, as it was read at one moment.
+/// A snapshot of a setting's file.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct LoadedFile {
     /// The name of the setting.
     pub key: &'static str,
     pub path: PathBuf,
-    /// The content, or the reason why the file cannot be read.
+    /// The file's contents, or the error from reading it.
     pub content: Result<Vec<u8>, FileError>,
 }
 
@@ -41,7 +44,7 @@ impl LoadedFile {
         Self { key, path, content }
     }
 
-    /// Parses the content. The error of `parse` must not quote it, because it may be secret.
+    /// Parses the contents. Errors from `parse` must not include them, because they may be secret.
     pub fn parse<'a, T, E: ToString>(
         &'a self,
         parse: impl FnOnce(&'a [u8]) -> Result<T, E>,
@@ -51,29 +54,30 @@ impl LoadedFile {
         parse(content).map_err(|reason| self.reject(reason.to_string()))
     }
 
-    /// Returns an error that names the setting and the path.
+    /// Returns an error that identifies the setting and the path.
     pub fn reject(&self, reason: impl Into<String>) -> ConfigError {
         ConfigError::new(self.key, self.path.display(), reason)
     }
 }
 
-/// The files of all values that [`Files::follow`] keeps up to date.
+/// The registry of files that [`Files::follow`] polls for changes.
 #[derive(Default)]
-pub(crate) struct Files(Vec<Followed>);
+pub(crate) struct Files(Vec<FileGroup>);
 
-type Renew = Box<dyn FnMut(&[LoadedFile]) -> Result<(), ConfigError> + Send>;
+type Reload = Box<dyn FnMut(&[LoadedFile]) -> Result<(), ConfigError> + Send>;
 
-/// The files behind one value.
-struct Followed {
-    /// The files with their last contents, so that an invalid file is reported once.
+/// The files from which one value is built.
+struct FileGroup {
+    /// The most recently read contents, kept so that an invalid file is reported only once.
     seen: Vec<LoadedFile>,
-    renew: Renew,
-    /// The last contents are invalid, and an older value is in use.
+    reload: Reload,
+    /// Whether the latest contents are invalid, so that an older value is still in use.
     is_stale: bool,
 }
 
 impl Files {
-    /// Reads the files of a value, each given with the name of its setting, for the first time.
+    /// Loads a value for the first time, and registers its files for reloading. Each path is paired
+    /// with the name of its setting.
     pub fn load<'a, T: Send + Sync + 'static>(
         &mut self,
         paths: impl IntoIterator<Item = (&'static str, &'a PathBuf)>,
@@ -82,9 +86,9 @@ impl Files {
         let seen: Vec<_> = paths.into_iter().map(LoadedFile::read).collect();
         let value = Arc::new(ArcSwap::from_pointee(parse(&seen)?));
         let current = Arc::clone(&value);
-        self.0.push(Followed {
+        self.0.push(FileGroup {
             seen,
-            renew: Box::new(move |files| {
+            reload: Box::new(move |files| {
                 current.store(Arc::new(parse(files)?));
                 Ok(())
             }),
@@ -93,8 +97,11 @@ impl Files {
         Ok(value)
     }
 
-    /// Reads the files again whenever they change. A read that blocks for long delays no other files. A change
-    /// of `reloads` triggers a check at once. `on_new_rules` runs each time that new access rules are in use.
+    /// Polls the files and reloads the values that change. Each value is polled independently, so a
+    /// blocked read does not delay the others.
+    ///
+    /// A notification on `reloads` triggers an immediate check. `on_new_rules` runs whenever new
+    /// access rules take effect.
     pub async fn follow<F: Future<Output = ()>>(
         self,
         counters: &Arc<Counters>,
@@ -103,12 +110,12 @@ impl Files {
         on_new_rules: impl Fn() -> F,
     ) {
         let follow =
-            |files: Followed| files.follow(counters, gauges, reloads.clone(), &on_new_rules);
+            |files: FileGroup| files.follow(counters, gauges, reloads.clone(), &on_new_rules);
         join_all(self.0.into_iter().map(follow)).await;
     }
 }
 
-impl Followed {
+impl FileGroup {
     async fn follow<F: Future<Output = ()>>(
         mut self,
         counters: &Arc<Counters>,
@@ -116,7 +123,7 @@ impl Followed {
         mut reloads: watch::Receiver<()>,
         on_new_rules: &impl Fn() -> F,
     ) {
-        let are_rules = self.seen.iter().any(|file| file.key == RULES);
+        let has_rules = self.seen.iter().any(|file| file.key == RULES);
         let mut ticks = tokio::time::interval(Duration::from_secs(2));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -126,38 +133,40 @@ impl Followed {
             };
             let (counters, gauges) = (Arc::clone(counters), Arc::clone(gauges));
             let checked = tokio::task::spawn_blocking(move || {
-                let is_renewed = self.check(&counters, &gauges, is_requested);
-                (self, is_renewed)
+                let is_reloaded = self.check(&counters, &gauges, is_requested);
+                (self, is_reloaded)
             });
-            let Ok((files, is_renewed)) = propagate_panic(checked.await) else {
+            let Ok((files, is_reloaded)) = propagate_panic(checked.await) else {
                 return;
             };
             self = files;
-            if is_renewed && are_rules {
+            if is_reloaded && has_rules {
                 on_new_rules().await;
             }
         }
     }
 
-    /// Reloads the value if its files have changed, and returns whether a new value is in use. If a file
-    /// is unreadable or invalid, the error is logged and counted once, and the old value stays in use as
-    /// *stale*. If an operator has asked for the check (`is_requested`), the error is logged again.
+    /// Reloads the value if its files have changed. Returns whether a new value is in use.
+    ///
+    /// If a file is unreadable or invalid, the error is logged and counted once, and the old value
+    /// stays in use as *stale*. The error is logged again if an operator requested the check
+    /// (`is_requested`).
     fn check(&mut self, counters: &Counters, gauges: &Gauges, is_requested: bool) -> bool {
         let read = self
             .seen
             .iter()
-            .map(|file| LoadedFile::read((file.key, &file.path)));
-        let read: Vec<_> = read.collect();
+            .map(|file| LoadedFile::read((file.key, &file.path)))
+            .collect::<Vec<_>>();
         if read == self.seen && !(is_requested && self.is_stale) {
             return false;
         }
         self.seen = read;
-        let renewed = (self.renew)(&self.seen);
-        let was_stale = std::mem::replace(&mut self.is_stale, renewed.is_err());
+        let result = (self.reload)(&self.seen);
+        let was_stale = std::mem::replace(&mut self.is_stale, result.is_err());
         gauges
             .key_files_unusable
             .replace(was_stale.into(), self.is_stale.into());
-        if let Err(error) = &renewed {
+        if let Err(error) = &result {
             counters.key_reload_errors.inc();
             tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
         } else {
@@ -165,19 +174,19 @@ impl Followed {
             let files = self.seen.iter().map(|file| &file.path);
             tracing::info!(files = ?files.collect::<Vec<_>>(), "changed files are in use");
         }
-        renewed.is_ok()
+        result.is_ok()
     }
 }
 
-/// Why a file with a secret on each line is refused. The message quotes nothing of it. Lines count from 1.
+/// An invalid file of secrets. The messages never include its contents. Line numbers start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SecretsError {
     #[error("it is not UTF-8 text")]
     NotText,
-    #[error("there is no {kind} in it; `openssl rand -hex 32` makes a good one")]
+    #[error("it contains no {kind}; generate one with `openssl rand -hex 32`")]
     Empty { kind: &'static str },
     #[error(
-        "line {line} has fewer than {chars_min} characters; `openssl rand -hex 32` makes a good {kind}"
+        "line {line} has fewer than {chars_min} characters; generate a {kind} with `openssl rand -hex 32`"
     )]
     TooShort {
         line: usize,
@@ -189,11 +198,11 @@ pub(crate) enum SecretsError {
     )]
     NotForHeader { line: usize },
     #[error("line {line} has a space; only `read-only` or `metrics` may follow a key")]
-    UnknownMark { line: usize },
+    UnknownScope { line: usize },
 }
 
-/// Returns the secrets in a file with one on each line, with their line numbers. White space around secrets and empty
-/// lines are ignored. `kind` names a secret in errors, which quote nothing of the file.
+/// Parses a file with one secret per line, and returns each secret with its line number. Blank
+/// lines and surrounding whitespace are ignored. `kind` is what to call a secret in error messages.
 pub(super) fn secrets<'a>(
     file: &'a [u8],
     kind: &'static str,
@@ -260,17 +269,17 @@ mod tests {
     fn each_line_is_a_secret_with_a_minimum_length() {
         let two = format!("\n  {SECRET}\r\n\n{SECRET}x\n");
         let longer = format!("{SECRET}x");
-        let of = |file| secrets(file, "secret", 32);
-        let found = of(two.as_bytes()).unwrap();
+        let parse_secrets = |file| secrets(file, "secret", 32);
+        let found = parse_secrets(two.as_bytes()).unwrap();
         assert_eq!(found, [(2, SECRET), (4, longer.as_str())]);
         let short = format!("{SECRET}\n{}", &SECRET[1..]);
-        let rejected = of(short.as_bytes()).unwrap_err().to_string();
+        let rejected = parse_secrets(short.as_bytes()).unwrap_err().to_string();
         assert!(
             rejected.contains("line 2") && rejected.contains("32"),
             "{rejected}"
         );
         assert!(!rejected.contains(&SECRET[1..]), "{rejected}");
-        assert!(of(b"\n \n").unwrap_err().to_string().contains("no secret"));
-        assert!(of(b"\xff").is_err());
+        assert!(parse_secrets(b"\n \n").unwrap_err().to_string().contains("no secret"));
+        assert!(parse_secrets(b"\xff").is_err());
     }
 }

@@ -1,4 +1,7 @@
-//! Keys, secrets, certificates and access rules from files that are read again when they change.
+//! Keys, secrets, certificates and access rules.
+//!
+//! All of these are loaded from files at startup and collected in [`Trust`]. They are reloaded
+//! whenever their files change, so credentials can be rotated without a restart.
 
 mod api_keys;
 mod certificates;
@@ -16,7 +19,7 @@ use std::sync::Arc;
 pub(crate) use self::api_keys::{ApiKeys, KeyPermissions};
 pub(crate) use self::certificates::check_certificates;
 pub(crate) use self::files::{Files, Reloaded};
-pub(crate) use self::peers::{Admitted, PeerTls, reason};
+pub(crate) use self::peers::{Admitted, PeerTls, handshake_failure_reason};
 #[cfg(feature = "postgres")]
 pub(crate) use self::postgres::PostgresLogin;
 pub(crate) use self::tls::{ServerTls, speaks_plain_http};
@@ -28,33 +31,33 @@ use ringpost_messaging::auth::access::{Access, Rules};
 
 use self::files::Loaded;
 
-/// All that a node reads from files to authenticate others and itself.
+/// Everything that a node loads from files to authenticate itself and others.
 pub(crate) struct Trust {
-    /// Verifies users; `None`: clients name their user without proof.
+    /// Verifies user tokens. If `None`, clients can claim any user ID.
     pub tokens: Option<Arc<TokenKeys>>,
-    /// Verifies other nodes; `None`: every connection to the peer address is trusted.
+    /// Authenticates other nodes. If `None`, every connection to the peer port is trusted.
     pub peers: Option<Arc<PeerTls>>,
-    /// Verifies backends; `None`: every request to the admin address is trusted.
+    /// Authenticates backends. If `None`, every request to the admin port is trusted.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
-    /// Decides what clients may do.
+    /// The access policy for clients.
     pub access: Arc<Reloaded<Access>>,
-    /// `None`: clients speak plain HTTP.
+    /// TLS for the client port. If `None`, the port serves plain HTTP.
     pub tls: Option<ServerTls>,
-    /// `None`: operators and backends speak plain HTTP.
+    /// TLS for the admin port. If `None`, the port serves plain HTTP.
     pub admin_tls: Option<ServerTls>,
-    /// Root certificates for the `https://` URLs that the node calls.
+    /// Root certificates for outgoing HTTPS requests.
     pub roots: Arc<Reloaded<RootCertificates>>,
-    /// Signs requests to the backend; empty if the node makes none.
+    /// Signs requests to the backend. Empty if the node sends none.
     pub backend_secret: Arc<Reloaded<Vec<u8>>>,
-    /// `None` without `--postgres-url-file`.
+    /// `None` unless `--postgres-url-file` is set.
     #[cfg(feature = "postgres")]
     pub postgres: Option<Arc<Reloaded<PostgresLogin>>>,
-    /// The files behind these values. The values are reloaded only while [`Files::follow`] runs.
+    /// The underlying files. Values are reloaded only while [`Files::follow`] is running.
     pub files: Files,
 }
 
 impl Trust {
-    /// Reads all configured files. Fails with the first one that is unreadable or invalid.
+    /// Loads all configured files. Fails on the first one that is unreadable or invalid.
     pub fn load(config: &Config) -> Result<Self, ConfigError> {
         let mut files = Files::default();
         let api_keys = config.api_keys.as_ref().map(|path| {
@@ -91,8 +94,8 @@ fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
     let parse = move |file: &[u8]| {
         let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
         let rules = Rules::parse(text).map_err(|error| error.to_string())?;
-        if rules.ask_the_backend() && !has_backend {
-            return Err("a rule says \"backend\": give its URL with --access-url".to_owned());
+        if rules.needs_backend() && !has_backend {
+            return Err("a rule uses \"backend\", which requires --access-url".to_owned());
         }
         for warning in rules.warnings(has_anonymous) {
             tracing::warn!("--access: {warning}");
@@ -121,12 +124,13 @@ fn backend_secret(config: &Config, files: &mut Files) -> Loaded<Vec<u8>> {
     })
 }
 
-/// Reads the root certificates for `https://` URLs, or the system's if they are needed.
+/// Loads the root certificates for HTTPS requests from `--https-ca`, falling back to the system's.
 fn roots(config: &Config, files: &mut Files) -> Loaded<RootCertificates> {
     if config.https_ca.is_none() && config.calls_https() {
-        // Fail at the start. Otherwise every call would fail later, and only the log would tell.
+        // Fail at startup. Otherwise, every request would fail later, and only the log would show
+        // it.
         RootCertificates::system().config().map_err(|error| {
-            let reason = format!("{error}; install them (ca-certificates), or give a file");
+            let reason = format!("{error}; install them (ca-certificates), or specify a file");
             ConfigError::new("https-ca", "", reason)
         })?;
     }

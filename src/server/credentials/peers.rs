@@ -1,11 +1,14 @@
-//! Authentication between nodes: mutual TLS 1.3, with certificates of a CA or derived from the cluster's secret.
+//! Mutual TLS 1.3 between nodes, with certificates that are issued by a CA or derived from the
+//! cluster secret.
 //!
-//! Every node derives the same CA from the secret, and uses it to sign a certificate for itself. So the secret is
-//! never sent, and the TLS handshake is the same as with certificates from files. Because each
-//! node holds the CA key, such a certificate proves membership in the cluster, but not a node ID.
+//! With a secret, every node derives the same CA from it and signs its own certificate. The secret
+//! is never transmitted, and the handshake is the same as with certificates from files. Because
+//! every node holds the CA key, such a certificate proves cluster membership, but not a particular
+//! node ID.
 //!
-//! Certificates name nodes, not addresses, because nodes may change their address. Sessions are never resumed,
-//! because a resumed session skips the certificate check, and its CA may have been removed.
+//! Certificates identify nodes rather than addresses, because a node's address can change. TLS
+//! session resumption is disabled: a resumed session skips certificate verification, and its CA may
+//! have been removed in the meantime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,25 +42,27 @@ use x509_parser::prelude::FromDer as _;
 use super::files::{Files, Loaded, LoadedFile, Reloaded, SecretsError, secrets};
 
 const ALPN: &[u8] = b"h2";
-/// Minimum length of a secret, in characters. Secrets must be random, because anyone who can connect to a peer port
-/// sees a certificate, and can use it to check guesses offline.
+/// Minimum secret length, in characters. Secrets must be random, because anyone who can connect to
+/// a peer port receives a certificate and can use it to test guesses offline.
 const SECRET_CHARS_MIN: usize = 32;
-/// Domain separation of the derived key. A new derivation needs a new label.
+/// Domain separation label for the derived key. Any change to the derivation needs a new label.
 const LABEL: &[u8] = b"ringpost peer ca 1\0";
-/// DER prefix of an Ed25519 private key (RFC 8410), followed by the key's 32 bytes.
+/// The DER prefix that precedes the 32 bytes of an Ed25519 private key (RFC 8410).
 const PKCS8_ED25519: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// The nodes that a certificate is for: its common names, its DNS names, and the first label of each DNS name.
+/// The node IDs that a certificate is valid for: its common names, its DNS names, and the first
+/// label of each DNS name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Names(BTreeSet<NodeId>);
+pub(crate) struct NodeNames(BTreeSet<NodeId>);
 
-impl Names {
-    /// Reads the names in a certificate, without checking its signature. Skips names that are not valid node ids.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, X509Error> {
+impl NodeNames {
+    /// Extracts the names from a certificate without verifying its signature. Skips names that are
+    /// not valid node IDs.
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
-        // RFC 5280, section 4.1.2.4, lets a CA use only these two types.
+        // RFC 5280, section 4.1.2.4, allows a CA to use only these two string types.
         let common_names = certificate.subject().iter_common_name().filter(|name| {
             [Tag::Utf8String, Tag::PrintableString].contains(&name.attr_value().tag())
         });
@@ -78,13 +83,13 @@ impl Names {
         Ok(Self(nodes.collect()))
     }
 
-    /// Returns whether the certificate is for `node`.
-    pub fn has(&self, node: &str) -> bool {
+    /// Returns whether the certificate is valid for `node`.
+    pub fn contains(&self, node: &str) -> bool {
         self.0.contains(node)
     }
 }
 
-impl fmt::Display for Names {
+impl fmt::Display for NodeNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.0.iter().map(NodeId::as_str).collect();
         let names = names.join(", ");
@@ -94,7 +99,8 @@ impl fmt::Display for Names {
 
 type Certified<K> = Result<(CertificateDer<'static>, K), rcgen::Error>;
 
-/// Derives a CA from a secret and the cluster's name. Its certificate is the same on every node.
+/// Derives a CA from a secret and the cluster name. The resulting certificate is identical on every
+/// node.
 fn derive_ca(secret: &str, cluster: &str) -> Certified<Issuer<'static, KeyPair>> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     let seed = hmac::sign(&key, &[LABEL, cluster.as_bytes()].concat());
@@ -111,7 +117,8 @@ fn derive_ca(secret: &str, cluster: &str) -> Certified<Issuer<'static, KeyPair>>
     Ok((certificate, Issuer::new(params, key)))
 }
 
-/// Issues a certificate for a node, with a new key. It does not expire; removing the secret from the file revokes it.
+/// Issues a node certificate with a fresh key. The certificate does not expire, and is revoked by
+/// removing the secret from the file.
 fn issue(ca: &Issuer<'_, KeyPair>, node: &NodeId) -> Certified<PrivateKeyDer<'static>> {
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let mut params = CertificateParams::default();
@@ -126,30 +133,30 @@ fn issue(ca: &Issuer<'_, KeyPair>, node: &NodeId) -> Certified<PrivateKeyDer<'st
 
 /// This node's certificate and key, and the CAs that it accepts.
 pub(crate) struct Credentials {
-    /// For accepted connections.
+    /// The configuration for inbound connections.
     pub server: Arc<ServerConfig>,
-    /// For connections that this node opens.
+    /// The configuration for outbound connections.
     pub client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
-    /// Cancelled when a CA is no longer accepted.
+    /// Canceled when a CA is removed.
     withdrawn: CancellationToken,
 }
 
-/// Why no credentials can be made from the cluster's secrets.
+/// An error deriving credentials from the cluster secrets.
 #[derive(Debug, thiserror::Error)]
 enum DeriveError {
     #[error(transparent)]
     Secrets(#[from] SecretsError),
-    #[error("no certificate can be made ({0})")]
+    #[error("cannot generate a certificate ({0})")]
     Certificate(#[from] rcgen::Error),
     #[error(transparent)]
     Tls(#[from] rustls::Error),
 }
 
-/// Why another node is refused although its handshake has succeeded.
+/// Why a peer was rejected after a successful handshake.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdmitError {
-    #[error("it has shown no certificate")]
+    #[error("it did not present a certificate")]
     NoCertificate,
     #[error(transparent)]
     Unreadable(#[from] X509Error),
@@ -194,22 +201,22 @@ impl Credentials {
         })
     }
 
-    fn of_files(
+    fn from_files(
         [ca, certificate, key]: &[LoadedFile; 3],
         node: &NodeId,
     ) -> Result<Self, ConfigError> {
         let mut roots = RootCertStore::empty();
         for root in ca.parse(certificates)? {
-            let rejected = |error| ca.reject(format!("a certificate in it is no CA's ({error})"));
+            let rejected = |error| ca.reject(format!("it contains an invalid CA certificate ({error})"));
             roots.add(root).map_err(rejected)?;
         }
         let chain = certificate.parse(certificates)?;
-        let names = Names::of(&chain[0]).map_err(|error| {
+        let names = NodeNames::from_certificate(&chain[0]).map_err(|error| {
             certificate.reject(format!("its first certificate is invalid ({error})"))
         })?;
-        if !names.has(node.as_str()) {
+        if !names.contains(node.as_str()) {
             return Err(certificate.reject(format!(
-                "it is for {names}; it must be for this node, {node}: as common name, DNS name, or first label of one"
+                "it is for {names}, but must name this node, {node}, in its common name, a DNS name, or the first label of a DNS name"
             )));
         }
         let private = key.parse(private_key)?;
@@ -219,8 +226,9 @@ impl Credentials {
         })
     }
 
-    /// Makes the credentials from a file of secrets. The first one signs this node's certificate; all are accepted.
-    fn of_secret(file: &[u8], cluster: &str, node: &NodeId) -> Result<Self, DeriveError> {
+    /// Derives credentials from a file of secrets. The first secret signs this node's certificate,
+    /// and all of them are accepted from peers.
+    fn from_secret(file: &[u8], cluster: &str, node: &NodeId) -> Result<Self, DeriveError> {
         let mut roots = RootCertStore::empty();
         let mut own = None;
         for (_, secret) in secrets(file, "secret", SECRET_CHARS_MIN)? {
@@ -233,18 +241,20 @@ impl Credentials {
         Ok(Self::new(roots, vec![certificate], key)?)
     }
 
-    /// Returns the other node after a handshake with these credentials, if it has shown a valid certificate.
+    /// Identifies the peer from the certificate chain that it presented in a handshake with these
+    /// credentials.
     pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<Admitted>, AdmitError> {
         let first = chain.and_then(|chain| chain.first());
         let first = first.ok_or(AdmitError::NoCertificate)?;
         Ok(Arc::new(Admitted {
-            names: Names::of(first)?,
+            names: NodeNames::from_certificate(first)?,
             withdrawn: self.withdrawn.clone(),
         }))
     }
 }
 
-/// Verifies the certificate of a node that was called: its signature and validity period, but not the address.
+/// Verifies a peer's certificate on an outbound connection. Checks the signature and validity
+/// period, but not the address.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,
@@ -291,17 +301,19 @@ impl ServerCertVerifier for NodeVerifier {
 
 /// The authenticated node at the other end of a connection.
 pub(crate) struct Admitted {
-    /// The node ids that its certificate allows it to use.
-    pub names: Names,
-    /// Cancelled when the connection must end.
+    /// The node IDs that the peer's certificate allows it to use.
+    pub names: NodeNames,
+    /// Canceled when the connection must be closed.
     pub withdrawn: CancellationToken,
 }
 
-/// The credentials for connections between nodes. Each handshake uses the newest.
+/// The credentials for peer connections. Each handshake uses the latest version.
 pub(crate) type PeerTls = Reloaded<Credentials>;
 
-/// Loads the credentials from the configured files. When a CA or secret is later removed, all connections
-/// to peers end, because any of them may have been verified by it. The nodes connect again at once.
+/// Loads the peer credentials from the configured files.
+///
+/// If a CA or secret is later removed, all peer connections are closed, because any of them may
+/// have been verified with it. The nodes reconnect immediately.
 pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let PeerTrust { ca, cert, key, .. } = &config.peers;
     let paths = [("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)].into_iter();
@@ -313,11 +325,11 @@ pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let mut withdrawn = CancellationToken::new();
     files.load(paths, move |files| {
         let mut new = match <&[LoadedFile; 3]>::try_from(files) {
-            Ok(files) => Credentials::of_files(files, &node)?,
-            Err(_) => files[0].parse(|file| Credentials::of_secret(file, &cluster, &node))?,
+            Ok(files) => Credentials::from_files(files, &node)?,
+            Err(_) => files[0].parse(|file| Credentials::from_secret(file, &cluster, &node))?,
         };
         if accepted.iter().any(|ca| !new.roots.roots.contains(ca)) {
-            tracing::info!(%node, "a CA or secret of peers is no longer accepted: their connections end");
+            tracing::info!(%node, "a peer CA or secret was removed; closing all peer connections");
             std::mem::take(&mut withdrawn).cancel();
         }
         accepted.clone_from(&new.roots.roots);
@@ -326,26 +338,26 @@ pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     })
 }
 
-/// Returns the reason for a failed handshake, with the settings that may cause it.
-pub(crate) fn reason(error: &io::Error) -> String {
+/// Explains a failed handshake, and points to the settings that may have caused it.
+pub(crate) fn handshake_failure_reason(error: &io::Error) -> String {
     use rustls::{AlertDescription as Alert, CertificateError as Bad, Error};
     let cause = error.get_ref();
     let reason = match cause.and_then(|cause| cause.downcast_ref::<Error>()) {
-        // The node that refuses sees an invalid certificate, the refused one an alert.
+        // The rejecting node sees an invalid certificate, and the rejected node sees an alert.
         Some(
             Error::InvalidCertificate(Bad::BadSignature | Bad::UnknownIssuer)
             | Error::AlertReceived(Alert::BadCertificate | Alert::DecryptError | Alert::UnknownCA),
         ) => {
-            "the cluster secrets of the two nodes differ (--cluster-secret-file), or the CA of one has not signed the \
-             certificate of the other (--peer-ca)"
+            "the cluster secrets of the two nodes differ (--cluster-secret-file), or one node's \
+             certificate is not signed by the other's CA (--peer-ca)"
         }
         Some(Error::InvalidMessage(_)) => {
-            "it does not speak TLS: it has no cluster secret (--cluster-secret-file) or certificate (--peer-cert), or \
-             is no node at all"
+            "it does not speak TLS: it has no cluster secret (--cluster-secret-file) or \
+             certificate (--peer-cert), or is not a Ringpost node"
         }
         _ => match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                "it has ended the handshake; perhaps it has no cluster secret or certificate"
+                "it aborted the handshake; it may have no cluster secret or certificate"
             }
             _ => return error.to_string(),
         },

@@ -1,7 +1,9 @@
-//! Verifies a database server: it must present either exactly one of the given certificates, or a chain that leads to one.
+//! Certificate verification for the database server, which must present either one of the pinned
+//! certificates or a chain that leads to one.
 //!
-//! The first case exists for the self-signed certificate from PostgreSQL's manual. Its `openssl req -x509` marks the
-//! certificate as a CA, and names the host only in the subject. libpq accepts such a server certificate, but webpki refuses it.
+//! Pinning supports the self-signed certificate from the PostgreSQL manual. The manual's
+//! `openssl req -x509` command marks the certificate as a CA, and puts the host name only in the
+//! subject. libpq accepts such a server certificate, but webpki rejects it.
 
 use std::sync::Arc;
 
@@ -15,26 +17,27 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use x509_parser::certificate::X509Certificate;
 use x509_parser::time::ASN1Time;
 
-/// Verifies servers against the certificates of one file.
+/// Verifies servers against the certificates in one file.
 #[derive(Debug)]
 pub(super) struct PinningVerifier {
     pinned: Vec<CertificateDer<'static>>,
-    /// Whether a pinned certificate has to name the host. A certificate that is verified by its chain always has to.
+    /// Whether a pinned certificate must match the host name. A certificate that is verified by its
+    /// chain always must.
     checks_name: bool,
-    by_chain: Arc<WebPkiServerVerifier>,
+    chain_verifier: Arc<WebPkiServerVerifier>,
 }
 
 impl PinningVerifier {
-    /// Takes certificates in PEM. The error quotes nothing of them.
+    /// Creates a verifier from PEM certificates. Errors never include their contents.
     pub fn new(pem: &[u8], checks_name: bool) -> Result<Self, &'static str> {
         let (pinned, mut roots) = (certificates(pem)?, RootCertStore::empty());
         roots.add_parsable_certificates(pinned.iter().cloned());
         let provider = ring::default_provider().into();
-        let by_chain = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
+        let chain_verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build();
         Ok(Self {
             pinned,
             checks_name,
-            by_chain: by_chain.map_err(|_| "it has no valid certificate")?,
+            chain_verifier: chain_verifier.map_err(|_| "it has no valid certificate")?,
         })
     }
 }
@@ -55,7 +58,8 @@ fn check_time(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(), C
     }
 }
 
-/// Checks the name of a certificate without alternative names, as libpq does: a `*` stands for the first label.
+/// Checks the host name of a certificate that has no subject alternative names. As in libpq, `*`
+/// matches the first label.
 fn check_subject(
     certificate: &X509Certificate<'_>,
     host: &ServerName<'_>,
@@ -77,52 +81,52 @@ fn check_subject(
 impl ServerCertVerifier for PinningVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.pinned.iter().any(|pinned| pinned == shown) {
+        if !self.pinned.iter().any(|pinned| pinned == presented) {
             return self
-                .by_chain
-                .verify_server_cert(shown, intermediates, host, ocsp, now);
+                .chain_verifier
+                .verify_server_cert(presented, intermediates, host, ocsp, now);
         }
-        let (_, certificate) = x509_parser::parse_x509_certificate(shown)
+        let (_, certificate) = x509_parser::parse_x509_certificate(presented)
             .map_err(|_| CertificateError::BadEncoding)?;
         check_time(&certificate, now)?;
         if self.checks_name {
             match certificate.subject_alternative_name() {
                 Ok(None) => check_subject(&certificate, host)?,
-                _ => verify_server_name(&ParsedCertificate::try_from(shown)?, host)?,
+                _ => verify_server_name(&ParsedCertificate::try_from(presented)?, host)?,
             }
         }
         Ok(ServerCertVerified::assertion())
     }
 
-    // The server still has to prove that it has the key of its certificate.
+    // The server must still prove that it holds the certificate's private key.
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_chain
-            .verify_tls12_signature(message, shown, signature)
+        self.chain_verifier
+            .verify_tls12_signature(message, presented, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_chain
-            .verify_tls13_signature(message, shown, signature)
+        self.chain_verifier
+            .verify_tls13_signature(message, presented, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.by_chain.supported_verify_schemes()
+        self.chain_verifier.supported_verify_schemes()
     }
 }
 
@@ -146,16 +150,16 @@ mod tests {
             .unwrap()
     }
 
-    fn trusts(pinned: &Certificate, shown: &Certificate, checks_name: bool) -> bool {
+    fn trusts(pinned: &Certificate, presented: &Certificate, checks_name: bool) -> bool {
         let verifier = PinningVerifier::new(pinned.pem().as_bytes(), checks_name).unwrap();
         let host = ServerName::try_from("db.example").unwrap();
         verifier
-            .verify_server_cert(shown.der(), &[], &host, &[], UnixTime::now())
+            .verify_server_cert(presented.der(), &[], &host, &[], UnixTime::now())
             .is_ok()
     }
 
     #[test]
-    fn a_given_certificate_needs_the_name_of_the_host_only_with_verify_full() {
+    fn a_pinned_certificate_must_match_the_host_only_with_verify_full() {
         for (subject, alternative, is_named) in [
             ("other", ["db.example"].as_slice(), true),
             ("DB.example", &[], true),
@@ -170,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_certificate_and_another_one_with_the_same_names_are_rejected() {
+    fn rejects_expired_and_unpinned_certificates() {
         let [own, other, expired] =
             [2999, 2999, 2001].map(|year| self_signed("db.example", &["db.example"], year));
         assert!(!trusts(&own, &other, false));

@@ -1,4 +1,4 @@
-//! The URL of the operator's database, and the certificates that verify its server.
+//! The PostgreSQL connection URL, and the certificates used to verify the server.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -11,37 +11,38 @@ use tokio_postgres::config::SslMode;
 use super::files::{Files, Reloaded};
 use super::pinning::PinningVerifier;
 
-/// All that a connection to the database needs.
+/// Everything needed to connect to the database.
 pub(crate) struct PostgresLogin {
     pub config: tokio_postgres::Config,
-    /// Verifies the certificate and the name of the server. `None` with `sslmode=disable`.
+    /// Verifies the server's certificate and name. `None` if `sslmode=disable`.
     pub tls: Option<ClientConfig>,
 }
 
-/// The content of `--postgres-url-file`.
+/// The parsed contents of `--postgres-url-file`.
 struct Url {
     config: tokio_postgres::Config,
-    /// The URL says `verify-full`, so even a certificate that is itself in `--postgres-ca` has to name the host.
+    /// Whether the URL specifies `verify-full`, in which case even a certificate pinned in
+    /// `--postgres-ca` must match the host name.
     checks_name: bool,
 }
 
-/// Why a file has no usable URL. The message quotes nothing of it, because it has a password.
+/// An invalid database URL. The messages never include the URL, because it contains a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum UrlError {
     #[error(
-        "it must have one URL, such as postgres://user:password@host:5432/name?sslmode=require"
+        "it must contain one URL, such as postgres://user:password@host:5432/name?sslmode=require"
     )]
     Malformed,
     #[error("its sslmode must be disable, prefer, require, verify-ca or verify-full")]
     SslMode,
     #[error(
-        "it has an unknown parameter, such as sslrootcert (give --postgres-ca) or schema (set the search_path of the user)"
+        "it has an unknown parameter, such as sslrootcert (use --postgres-ca) or schema (set the user's search_path)"
     )]
     UnknownParameter,
 }
 
 impl PostgresLogin {
-    /// Reads the files of the settings, or returns `None` without `--postgres-url-file`.
+    /// Loads the URL and CA files. Returns `None` if `--postgres-url-file` is not set.
     pub(super) fn load(
         settings: &PostgresConfig,
         files: &mut Files,
@@ -74,11 +75,11 @@ impl PostgresLogin {
 
 fn tls(roots: &RootCertificates) -> Result<ClientConfig, ConfigError> {
     let config = roots.config().map_err(|error| {
-        let reason = format!("{error}; give a file, or say sslmode=disable in the URL");
+        let reason = format!("{error}; specify a file, or set sslmode=disable in the URL");
         ConfigError::new("postgres-ca", "", reason)
     })?;
     let mut config = Arc::unwrap_or_clone(config);
-    // PostgreSQL 17 and later refuse any other protocol.
+    // PostgreSQL 17 and later reject any other ALPN protocol.
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(config)
 }
@@ -86,11 +87,13 @@ fn tls(roots: &RootCertificates) -> Result<ClientConfig, ConfigError> {
 fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
     let url = std::str::from_utf8(file).map_err(|_| UrlError::Malformed)?;
     let checks_name = url.contains("sslmode=verify-full");
-    // The driver does not know these two modes. It gets `require`, and our TLS configuration does the verification.
+    // The driver does not support these two modes, so pass it `require` and let our TLS
+    // configuration do the verification.
     let url = url.trim().replace("sslmode=verify-full", "sslmode=require");
     let url = url.replace("sslmode=verify-ca", "sslmode=require");
     let config = url.parse::<tokio_postgres::Config>().map_err(|error| {
-        // The driver tells its reasons apart only by their text, which may quote a part of the password.
+        // The driver's errors can be distinguished only by their text, which may include part of
+        // the password.
         match error.source().map(ToString::to_string) {
             Some(reason) if reason.contains("`sslmode`") => UrlError::SslMode,
             Some(reason) if reason.starts_with("unknown option") => UrlError::UnknownParameter,
@@ -111,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_gives_its_mode_of_tls_or_a_reason() {
+    fn parses_the_tls_mode_or_reports_an_error() {
         for (url, expected) in [
             ("postgres://u:p@h/d\n", Ok(SslMode::Prefer)),
             (

@@ -1,6 +1,7 @@
-//! The keys that verify users' tokens: those in files, and those that identity providers publish at URLs.
+//! The keys that verify user tokens, loaded from files or fetched from identity providers.
 //!
-//! `backend/keys.rs` fetches the published keys. This module lets a token with an unknown key wait for such a fetch.
+//! The fetching itself is in `backend/keys.rs`. This module lets a token with an unknown key
+//! trigger a fetch and wait for it.
 
 use std::sync::{Arc, Mutex};
 
@@ -17,48 +18,50 @@ use tokio::time::{Duration, Instant, timeout, timeout_at};
 use super::files::{Files, Reloaded};
 use crate::session::KeySource;
 
-/// Maximum number of tokens that wait for keys, each of at most 16 KiB. Further ones get a temporary refusal at once.
+/// Maximum number of tokens waiting for a key fetch, at up to 16 KiB each. Additional tokens are
+/// rejected immediately with a retryable error.
 const WAITING_MAX: usize = 1024;
 
-/// All keys of a node.
+/// All of a node's token verification keys.
 pub(crate) struct TokenKeys {
     files: Arc<Reloaded<Keyring>>,
-    /// One for each URL in `--jwt-keys`.
+    /// One provider for each URL in `--jwt-keys`.
     pub providers: Vec<Arc<Provider>>,
     waiting: Semaphore,
 }
 
-/// The keys from one URL, and the state that the task which fetches them shares with the tokens that wait.
+/// The keys from one URL, and the state shared between the fetch task and waiting tokens.
 pub(crate) struct Provider {
-    /// The URL of the keys. Its query may contain a secret, so it must not be logged whole.
+    /// The URL to fetch. Its query string may contain a secret, so it must never be logged in full.
     pub url: String,
-    /// Empty until the first keys are loaded, and never empty afterwards.
+    /// Empty until the first successful load, and never empty afterward.
     keys: ArcSwap<KeySet>,
     schedule: Mutex<Schedule>,
-    /// The start of the schedule's clock.
+    /// The origin of the schedule's clock.
     started: Instant,
     requested: Notify,
     last: watch::Sender<Fetched>,
 }
 
-/// How the last fetch has ended.
+/// The result of the most recent fetch.
 #[derive(Debug, Clone, Copy, Default)]
 struct Fetched {
     number: u64,
     has_succeeded: bool,
 }
 
-/// Saves the last keys of each URL across a restart. Its functions block, and log their own errors.
+/// Persists each URL's most recent keys across restarts. The methods block, and log their own
+/// errors.
 pub(crate) trait KeyStore: Send + Sync {
-    /// Returns what was last saved for this URL.
+    /// Returns the content that was last saved for `url`.
     fn load(&self, url: &str) -> Option<Vec<u8>>;
 
-    /// Replaces what is saved for this URL. Returns whether that has worked.
+    /// Replaces the saved content for `url`. Returns whether it succeeded.
     fn save(&self, url: &str, content: &[u8]) -> bool;
 }
 
 impl TokenKeys {
-    /// Reads the files. The providers have no keys yet.
+    /// Loads the key files. The providers start out with no keys.
     pub(super) fn load(users: &UserTrust, files: &mut Files) -> Result<Self, ConfigError> {
         const KEYS: &str = "jwt-keys";
         let keys = users.key_files().map(|path| (KEYS, path));
@@ -83,7 +86,7 @@ impl TokenKeys {
         })
     }
 
-    /// Returns the present keys.
+    /// Returns a snapshot of the current keys.
     fn keys(&self) -> Keyring {
         let mut keyring = Keyring::clone(&self.files.load());
         for provider in &self.providers {
@@ -92,13 +95,15 @@ impl TokenKeys {
         keyring
     }
 
-    /// Asks the providers to fetch their keys, until the token's signature is valid or it is certain
-    /// that no provider has its key. `attempt` then has the result. Returns at once if no provider might
-    /// have the key. Fails if that cannot be decided now, or if no key could make the token valid.
+    /// Fetches keys from the providers until the token's signature verifies, or it is certain that
+    /// no provider has its key. The result is left in `attempt`.
+    ///
+    /// Returns immediately if no provider could have the key. Fails if the question cannot be
+    /// settled right now, or if no key could make the token valid.
     async fn fetch_key(
         &self,
         attempt: &mut Attempt<'_>,
-        wanted: &UserTrust,
+        config: &UserTrust,
         now: u64,
     ) -> Result<(), TokenError> {
         let (token, error) = (attempt.token, attempt.claims.as_ref().err());
@@ -106,39 +111,43 @@ impl TokenKeys {
         let Some(key) = error.and_then(|error| Keyring::missing_key(token, error)) else {
             return Ok(());
         };
-        // The keys may have changed since the attempt.
+        // The keys may have changed since the first attempt.
         let candidates: Vec<_> = self
             .providers
             .iter()
-            .filter(|provider| provider.may_gain(&key))
+            .filter(|provider| provider.may_provide(&key))
             .collect();
-        if attempt.repeat_with(self.keys()) || candidates.is_empty() {
+        if attempt.retry_with(self.keys()) || candidates.is_empty() {
             return Ok(());
         }
-        Keyring::check_unverified(token, wanted, now)?;
+        Keyring::check_unverified(token, config, now)?;
         let _permit = self
             .waiting
             .try_acquire()
             .map_err(|_| TokenError::KeysUnavailable)?;
-        let mut asked: FuturesUnordered<_> = candidates
+        let mut fetches: FuturesUnordered<_> = candidates
             .into_iter()
-            .map(|provider| ask(provider))
+            .map(|provider| fetch_from(provider))
             .collect();
-        let (deadline, mut have_all_answered) = (Instant::now() + WAIT_MAX, true);
-        while let Ok(Some((provider, is_conclusive))) = timeout_at(deadline, asked.next()).await {
-            if attempt.repeat_with(self.keys()) {
+        let (deadline, mut all_succeeded) = (Instant::now() + WAIT_MAX, true);
+        while let Ok(Some((provider, is_conclusive))) = timeout_at(deadline, fetches.next()).await {
+            if attempt.retry_with(self.keys()) {
                 return Ok(());
             }
             match is_conclusive {
-                _ if !provider.may_gain(&key) => {}
+                _ if !provider.may_provide(&key) => {}
                 Some(true) => {}
-                // That fetch began before the token arrived, so it may have missed a new key. Ask again.
-                Some(false) => asked.push(ask(provider)),
-                None => have_all_answered = false,
+                // That fetch started before the token arrived and may have missed a new key, so
+                // fetch again.
+                Some(false) => fetches.push(fetch_from(provider)),
+                None => all_succeeded = false,
             }
         }
-        let is_settled = have_all_answered && asked.is_empty();
-        is_settled.then_some(()).ok_or(TokenError::KeysUnavailable)
+        if all_succeeded && fetches.is_empty() {
+            Ok(())
+        } else {
+            Err(TokenError::KeysUnavailable)
+        }
     }
 }
 
@@ -147,16 +156,16 @@ impl KeySource for TokenKeys {
     async fn check_signature(
         &self,
         token: &str,
-        wanted: &UserTrust,
+        config: &UserTrust,
         now: u64,
     ) -> Result<SignedClaims, TokenError> {
         let mut attempt = Attempt::new(token, self.keys());
-        self.fetch_key(&mut attempt, wanted, now).await?;
+        self.fetch_key(&mut attempt, config, now).await?;
         attempt.claims
     }
 }
 
-/// The last check of a token's signature, with the keys that it has used.
+/// The most recent attempt to verify a token's signature, and the keys that it used.
 struct Attempt<'a> {
     token: &'a str,
     keys: Keyring,
@@ -173,8 +182,9 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Checks the signature again if `keys` differ from those of the last check. Returns whether it is valid.
-    fn repeat_with(&mut self, keys: Keyring) -> bool {
+    /// Verifies the signature again if `keys` has changed since the last attempt. Returns whether
+    /// it is valid.
+    fn retry_with(&mut self, keys: Keyring) -> bool {
         if !keys.is_same_as(&self.keys) {
             *self = Self::new(self.token, keys);
         }
@@ -182,8 +192,8 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Returns a provider with the result of [`Provider::fetch`].
-async fn ask(provider: &Provider) -> (&Provider, Option<bool>) {
+/// Calls [`Provider::fetch`], and returns the result together with the provider.
+async fn fetch_from(provider: &Provider) -> (&Provider, Option<bool>) {
     (provider, provider.fetch().await)
 }
 
@@ -199,11 +209,12 @@ impl Provider {
         }
     }
 
-    fn may_gain(&self, key: &MissingKey) -> bool {
-        self.keys.load().may_gain(key)
+    fn may_provide(&self, key: &MissingKey) -> bool {
+        self.keys.load().may_provide(key)
     }
 
-    /// Asks for a fetch and waits for it. Returns whether that fetch began after this call, or `None` if none succeeds in time.
+    /// Requests a fetch and waits for it. Returns whether the fetch started after this call, or
+    /// `None` if no fetch succeeds in time.
     async fn fetch(&self) -> Option<bool> {
         let wait = locked(&self.schedule).request(self.started.elapsed())?;
         self.requested.notify_one();
@@ -216,7 +227,7 @@ impl Provider {
         fetched.has_succeeded.then_some(wait.is_conclusive)
     }
 
-    /// Waits until the next fetch should begin. Cancelling this loses nothing.
+    /// Waits until the next fetch should start. This method is cancel safe.
     pub async fn due(&self) {
         loop {
             let pause = locked(&self.schedule).pause(self.started.elapsed());
@@ -226,7 +237,7 @@ impl Provider {
         }
     }
 
-    /// Records that a fetch begins. Returns whether it is only for a token.
+    /// Records the start of a fetch. Returns whether it is an on-demand fetch for a token.
     pub fn begin_fetch(&self) -> bool {
         locked(&self.schedule).begin(self.started.elapsed())
     }
@@ -236,7 +247,8 @@ impl Provider {
         self.keys.store(Arc::new(keys));
     }
 
-    /// Records the end of a fetch, with the lifetime of its keys unless it has failed, and wakes the tokens that wait.
+    /// Records the end of a fetch and wakes the waiting tokens. `lifetime` is the lifetime of the
+    /// fetched keys, or `None` if the fetch failed.
     pub fn end_fetch(&self, lifetime: Option<Duration>) {
         let number = locked(&self.schedule).end(self.started.elapsed(), lifetime);
         self.last.send_replace(Fetched {
@@ -259,23 +271,23 @@ mod tests {
 
     const LIFETIME: Option<Duration> = Some(Duration::from_secs(60));
 
-    fn set_of(secret: u8) -> KeySet {
+    fn key_set_with(secret: u8) -> KeySet {
         let set = json!({"keys": [{"kty": "oct", "k": URL_SAFE_NO_PAD.encode([secret; 32])}]});
         key_set(set.to_string().as_bytes(), None, true).unwrap()
     }
 
     /// Returns a token without a `kid`.
-    fn token_of(secret: u8) -> String {
+    fn token_signed_with(secret: u8) -> String {
         let signed = format!("{}.e30", URL_SAFE_NO_PAD.encode(r#"{"alg":"HS256"}"#));
         let key = hmac::Key::new(hmac::HMAC_SHA256, &[secret; 32]);
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&key, signed.as_bytes()));
         format!("{signed}.{signature}")
     }
 
-    /// Returns the keys of a node whose only provider has the secret 1.
+    /// Returns a node's keys, with a single provider that holds secret 1.
     fn token_keys() -> TokenKeys {
         let provider = Provider::new("http://localhost");
-        provider.set_keys(set_of(1));
+        provider.set_keys(key_set_with(1));
         TokenKeys {
             files: Arc::default(),
             providers: vec![Arc::new(provider)],
@@ -284,38 +296,38 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_checked_again_only_with_other_keys() {
-        let (keys, token) = (token_keys(), token_of(2));
+    fn reverifies_only_when_the_keys_change() {
+        let (keys, token) = (token_keys(), token_signed_with(2));
         let mut attempt = Attempt::new(&token, keys.keys());
-        // A check would replace this error.
+        // Verifying again would overwrite this error.
         attempt.claims = Err(TokenError::Expired);
-        assert!(!attempt.repeat_with(keys.keys()));
+        assert!(!attempt.retry_with(keys.keys()));
         assert_eq!(attempt.claims.as_ref().err(), Some(&TokenError::Expired));
-        keys.providers[0].set_keys(set_of(2));
-        assert!(attempt.repeat_with(keys.keys()));
+        keys.providers[0].set_keys(key_set_with(2));
+        assert!(attempt.retry_with(keys.keys()));
     }
 
     #[tokio::test]
     async fn a_check_waits_for_a_key_that_is_being_fetched() {
         const FETCH_TIME: Duration = Duration::from_millis(200);
-        let (keys, token, wanted) = (token_keys(), token_of(2), UserTrust::default());
+        let (keys, token, config) = (token_keys(), token_signed_with(2), UserTrust::default());
         let fetch = async {
             let provider = &keys.providers[0];
             provider.begin_fetch();
             tokio::time::sleep(FETCH_TIME).await;
-            provider.set_keys(set_of(2));
+            provider.set_keys(key_set_with(2));
             provider.end_fetch(LIFETIME);
         };
-        let (check, ()) = tokio::join!(keys.check_signature(&token, &wanted, 0), fetch);
+        let (check, ()) = tokio::join!(keys.check_signature(&token, &config, 0), fetch);
         assert_eq!(check.err(), None);
     }
 
     #[tokio::test]
-    async fn a_token_beyond_the_bound_of_waiting_ones_is_rejected_for_now() {
-        let (keys, wanted) = (token_keys(), UserTrust::default());
-        let (known, unknown) = (token_of(1), token_of(2));
-        let check = |token| keys.check_signature(token, &wanted, 0);
-        let error_at_once = |token| check(token).now_or_never().map(Result::err);
+    async fn rejects_tokens_when_too_many_are_waiting() {
+        let (keys, config) = (token_keys(), UserTrust::default());
+        let (known, unknown) = (token_signed_with(1), token_signed_with(2));
+        let check = |token| keys.check_signature(token, &config, 0);
+        let immediate_error = |token| check(token).now_or_never().map(Result::err);
         let mut waiting: Vec<_> = (0..WAITING_MAX).map(|_| check(&unknown)).collect();
         assert!(
             waiting
@@ -323,11 +335,11 @@ mod tests {
                 .all(|future| future.now_or_never().is_none())
         );
         assert_eq!(
-            error_at_once(&unknown),
+            immediate_error(&unknown),
             Some(Some(TokenError::KeysUnavailable))
         );
-        assert_eq!(error_at_once(&known), Some(None));
+        assert_eq!(immediate_error(&known), Some(None));
         waiting.pop();
-        assert_eq!(error_at_once(&unknown), None, "it waits");
+        assert_eq!(immediate_error(&unknown), None, "it waits");
     }
 }

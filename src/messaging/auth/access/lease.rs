@@ -1,7 +1,9 @@
-//! Leases: why a session may stay in a room or keep a presence subscription, and until when.
+//! Leases on rooms and presence subscriptions.
 //!
-//! A request is checked once, but a subscription lasts. So each subscription has a lease, which ends it when the right
-//! behind it ends. The backend's leases are renewed shortly before their end, and end if the backend does not answer.
+//! A request is authorized once, but a subscription is long-lived. Each subscription therefore
+//! holds a *lease*, which records why it is allowed and ends it when that permission expires.
+//! Leases granted by the backend are renewed by a callback shortly before they expire, and lapse if
+//! the backend does not respond.
 
 use std::time::{Duration, Instant};
 
@@ -9,72 +11,81 @@ use ringpost_base::id::{RoomName, StreamKey};
 
 use super::Action;
 
-/// Minimum time from an answer to the next question, and from a failed question to its repeat.
-const ASK_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// The backend is asked again a quarter of `for_ms` before the end, but at most this long before.
+/// Minimum time between a response and the next renewal, and between a failed callback and its
+/// retry.
+const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// A renewal is sent when a quarter of `for_ms` remains, but no earlier than this before expiry.
 const LEAD_MAX: Duration = Duration::from_secs(10);
-/// Minimum time that the backend gets to answer a renewal. A lease of less than 8 s is extended to leave this much.
-const ANSWER_TIME_MIN: Duration = Duration::from_secs(2);
-/// Time in which the backend has to confirm a right after a change of the token or the rules.
+/// Minimum time that the backend has to respond to a renewal. Leases shorter than 8 s are extended
+/// to allow for it.
+const RESPONSE_TIME_MIN: Duration = Duration::from_secs(2);
+/// How long the backend has to confirm a permission after the token or the rules change.
 const CONFIRM_TIME: Duration = Duration::from_secs(5);
 
-/// A subscription that lasts only as long as the session has the right to it.
+/// A subscription that lasts only as long as the session is authorized for it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Leased {
-    /// The session is in this room.
+    /// A joined room.
     Room(RoomName),
-    /// The session hears of changes to the presence of this user or room.
+    /// A subscription to the presence of a user or room.
     Presence(StreamKey),
 }
 
-/// How a session got into a room. It selects the rules that apply; see [`super::Access::decide_on`].
+/// How a session came to hold a subscription, which determines the rules that apply to it. See
+/// [`super::Access::decide_on`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Basis {
-    /// The client has asked.
+    /// The client requested it.
     #[default]
     Request,
-    /// The client has asked, and may only because its user is a member. The subscription ends with the membership.
-    /// For the presence of a user: the client has asked only for the members of rooms that it shares with this user.
+    /// The client requested it, and is allowed only because its user is a member. The subscription
+    /// ends with the membership.
+    ///
+    /// For user presence, this means that the client only asked to watch the members of rooms that
+    /// it shares with that user.
     Membership,
-    /// The node has subscribed the session because its user is a member, and the client's protocol has no notion
-    /// of membership. The subscription ends with the membership, and does not count towards any limit of rooms.
+    /// The node subscribed the session automatically, because its user is a member and its protocol
+    /// has no concept of membership. The subscription ends with the membership, and does not count
+    /// toward any room limit.
     Conversation,
-    /// The claim `channels` or `subs` of the connection's token names the room.
+    /// The room is listed in the connection token's `channels` or `subs` claim.
     ChannelClaim,
-    /// The client has shown a subscription token for the room.
+    /// The client presented a subscription token for the room.
     SubscriptionToken,
-    /// The program's handler has added the session.
-    Program,
-    /// A backend has added the session, by a call of the API.
+    /// The embedding application's handler added the session.
+    Handler,
+    /// A backend added the session through the API.
     Backend,
 }
 
-/// A change that makes the node check a session's leases again.
+/// An event that causes a session's leases to be reevaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// The session has a token with other claims, so earlier answers of the backend do not count.
+    /// The session's token has different claims, which invalidates the backend's earlier decisions.
     Token,
-    /// The node has other access rules.
+    /// The node's access rules were reloaded.
     Rules,
 }
 
-/// The terms of one [`Leased`] thing. The default is a request that the rules or the token allow, without an end.
+/// The terms under which a [`Leased`] subscription is held. The default lease never expires, and
+/// represents a request allowed by the rules or the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Lease {
     pub basis: Basis,
-    /// When the right ends unless it is renewed.
+    /// When the permission expires unless it is renewed.
     pub ends_at: Option<Instant>,
-    /// When the backend is to be asked again.
+    /// When to send the next renewal callback.
     pub ask_at: Option<Instant>,
-    /// The backend has allowed the subscription, and the session's claims have not changed since the question.
+    /// The backend allowed the subscription, and the session's claims have not changed since that
+    /// callback.
     pub is_confirmed: bool,
-    /// A question to the backend waits for its turn or its answer. No second one is started meanwhile.
+    /// A renewal callback is queued or in flight, so another must not be started.
     pub is_asking: bool,
 }
 
 impl Leased {
-    /// Returns the action for which the session needs the right. `is_subscriber`
-    /// matters for a room's presence: it is true if the session has joined that room.
+    /// Returns the action that the session must be authorized for. `is_subscriber` applies only to
+    /// room presence, and indicates whether the session has joined that room.
     pub fn action(&self, is_subscriber: bool) -> Action<'_> {
         match self {
             Self::Room(room) => Action::Join(room),
@@ -97,9 +108,9 @@ impl Lease {
         }
     }
 
-    /// Returns the lease for a "yes" that the backend gave at `answered_at` for the time `term`, its `for_ms`. An answer
-    /// without a term gives a lease without an end.
-    pub fn of_answer(answered_at: Instant, term: Duration, now: Instant) -> Self {
+    /// Creates the lease for an approval received from the backend at `received_at`. `term` is the
+    /// response's `for_ms`. If it is zero, the lease never expires.
+    pub fn from_approval(answered_at: Instant, term: Duration, now: Instant) -> Self {
         let until = answered_at.checked_add(term).filter(|_| !term.is_zero());
         let lease = Self {
             ends_at: until,
@@ -107,42 +118,47 @@ impl Lease {
             is_confirmed: true,
             ..Self::default()
         };
-        lease.starting(now)
+        lease.with_renewal_window(now)
     }
 
-    /// Returns the lease that holds when this one replaces `old` at `now`. A lease from the program is
-    /// never replaced. A backend's lease without an end is replaced only by another one from a backend.
+    /// Returns the effective lease when this one replaces `old` at `now`.
+    ///
+    /// A lease from the application's handler is never replaced. A non-expiring [`Basis::Backend`]
+    /// lease is replaced only by another lease with that basis.
     #[must_use]
     pub fn replacing(self, old: Self, now: Instant) -> Self {
         let is_endless = old.basis == Basis::Backend && old.ends_at.is_none();
-        if old.basis == Basis::Program || is_endless && self.basis != Basis::Backend {
+        if old.basis == Basis::Handler || is_endless && self.basis != Basis::Backend {
             return old;
         }
         Self {
             is_asking: old.is_asking,
-            ..self.starting(now)
+            ..self.with_renewal_window(now)
         }
     }
 
-    /// Extends the lease so that the backend has at least [`ANSWER_TIME_MIN`] for a renewal. That is needed if the answer
-    /// is already old when the lease starts: it may come from the cache, or have waited for the other rooms of a request.
-    fn starting(self, now: Instant) -> Self {
+    /// Extends the lease so that the backend has at least [`RESPONSE_TIME_MIN`] to renew it.
+    ///
+    /// The approval may already be old when the lease starts, because it came from the cache or had
+    /// to wait for other rooms in the same request.
+    fn with_renewal_window(self, now: Instant) -> Self {
         let earliest_end = self
             .ask_at
-            .and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
+            .and_then(|at| at.max(now).checked_add(RESPONSE_TIME_MIN));
         Self {
             ends_at: self.ends_at.max(earliest_end),
             ..self
         }
     }
 
-    /// Returns this lease on another basis.
+    /// Returns this lease with a different basis.
     #[must_use]
     pub fn on(self, basis: Basis) -> Self {
         Self { basis, ..self }
     }
 
-    /// Returns the lease after a change, if the rules allow it without the backend.
+    /// Returns the lease after a [`Change`], when the rules allow the subscription without a
+    /// callback.
     #[must_use]
     pub fn allowed(self) -> Self {
         let has_own_end = matches!(self.basis, Basis::SubscriptionToken | Basis::Backend);
@@ -152,8 +168,8 @@ impl Lease {
         }
     }
 
-    /// Returns the lease after a change, if only a membership allows it. New rules do not affect an answer that the
-    /// backend has given.
+    /// Returns the lease after a [`Change`], when only membership allows the subscription. New
+    /// rules do not affect a lease that the backend has confirmed.
     #[must_use]
     pub fn of_member(self, change: Change) -> Self {
         if self.is_confirmed && change == Change::Rules {
@@ -162,8 +178,8 @@ impl Lease {
         self.on(Basis::Membership).allowed()
     }
 
-    /// Returns the lease to start a new check with. A lease that rests on a membership
-    /// becomes an ordinary request, because by now something else may give the right.
+    /// Prepares the lease for reevaluation. A membership-based lease becomes an ordinary request,
+    /// because something else may now grant the permission.
     #[must_use]
     pub fn without_membership(self) -> Self {
         match self.basis {
@@ -172,10 +188,13 @@ impl Lease {
         }
     }
 
-    /// Returns the lease after a change, if the backend decides. New rules do not affect an answer that it has given.
-    /// Otherwise it is asked at once, and the lease ends within [`CONFIRM_TIME`]. Further changes never extend that time.
+    /// Returns the lease after a [`Change`], when the backend must decide.
+    ///
+    /// New rules do not affect a lease that the backend has confirmed. In all other cases, a
+    /// renewal is due immediately and the lease expires within [`CONFIRM_TIME`]. Further changes
+    /// never extend that deadline.
     #[must_use]
-    pub fn in_doubt(self, change: Change, now: Instant) -> Self {
+    pub fn pending_confirmation(self, change: Change, now: Instant) -> Self {
         if self.is_confirmed && change == Change::Rules {
             return self;
         }
@@ -187,27 +206,28 @@ impl Lease {
         }
     }
 
-    /// Returns the lease after the backend has failed to answer. The question is repeated soon, and the end does not move.
+    /// Returns the lease after a failed renewal. The callback is retried shortly, and the expiry is
+    /// unchanged.
     #[must_use]
     pub fn unanswered(self, now: Instant) -> Self {
         Self {
-            ask_at: Some(now + ASK_INTERVAL_MIN),
+            ask_at: Some(now + RENEWAL_INTERVAL_MIN),
             is_asking: false,
             ..self
         }
     }
 
-    /// Returns when the lease ends or the backend is to be asked, whichever is first.
+    /// Returns the time of the lease's expiry or next renewal, whichever is earlier.
     pub fn due_at(&self) -> Option<Instant> {
         let ask_at = self.ask_at.filter(|_| !self.is_asking);
         self.ends_at.into_iter().chain(ask_at).min()
     }
 }
 
-/// Returns the time from an answer with this term to the next question.
+/// Returns the time from an approval that is valid for `term` until its renewal.
 pub(super) fn renewal_delay(term: Duration) -> Duration {
     let lead = (term / 4).min(LEAD_MAX);
-    term.saturating_sub(lead).max(ASK_INTERVAL_MIN)
+    term.saturating_sub(lead).max(RENEWAL_INTERVAL_MIN)
 }
 
 #[cfg(test)]
@@ -219,27 +239,27 @@ mod tests {
     }
 
     #[test]
-    fn the_backend_is_asked_before_the_end_and_has_two_seconds_at_least() {
+    fn renews_at_least_two_seconds_before_expiry() {
         let now = Instant::now();
-        for (term, asks, ends) in [
+        for (term, renews, ends) in [
             (60_000, 50_000, 60_000),
             (8_000, 6_000, 8_000),
             (4_000, 3_000, 5_000),
             (1, 1_000, 3_000),
         ] {
-            let lease = Lease::of_answer(now, ms(term), now);
-            assert_eq!(lease.ask_at, Some(now + ms(asks)), "{term}");
+            let lease = Lease::from_approval(now, ms(term), now);
+            assert_eq!(lease.ask_at, Some(now + ms(renews)), "{term}");
             assert_eq!(lease.ends_at, Some(now + ms(ends)), "{term}");
         }
-        assert_eq!(Lease::of_answer(now, ms(0), now).due_at(), None);
-        // The greatest `for_ms` does not overflow.
-        Lease::of_answer(now, ms(u64::MAX), now);
+        assert_eq!(Lease::from_approval(now, ms(0), now).due_at(), None);
+        // The largest possible `for_ms` must not overflow.
+        Lease::from_approval(now, ms(u64::MAX), now);
     }
 
     #[test]
-    fn a_cached_answer_gives_only_the_rest_of_its_time() {
+    fn a_cached_approval_grants_only_its_remaining_term() {
         let start = Instant::now();
-        let ends = |later| Lease::of_answer(start, ms(60_000), start + ms(later)).ends_at;
+        let ends = |later| Lease::from_approval(start, ms(60_000), start + ms(later)).ends_at;
         assert_eq!(ends(30_000), Some(start + ms(60_000)));
         assert_eq!(ends(59_000), Some(start + ms(61_000)));
     }
@@ -249,18 +269,18 @@ mod tests {
         let start = Instant::now();
         let (old, late) = (Lease::default(), start + ms(9000));
         let ends = |lease: Lease| lease.replacing(old, late).ends_at;
-        let of_term = |term| Lease::of_answer(start, ms(term), start);
-        assert_eq!(ends(of_term(1000)), Some(late + ANSWER_TIME_MIN));
-        assert_eq!(ends(of_term(60_000)), Some(start + ms(60_000)));
-        assert_eq!(ends(of_term(0)), None);
-        let of_token = Lease::new(Basis::SubscriptionToken, Some(start));
-        assert_eq!(ends(of_token), Some(start));
+        let with_term = |term| Lease::from_approval(start, ms(term), start);
+        assert_eq!(ends(with_term(1000)), Some(late + RESPONSE_TIME_MIN));
+        assert_eq!(ends(with_term(60_000)), Some(start + ms(60_000)));
+        assert_eq!(ends(with_term(0)), None);
+        let token_lease = Lease::new(Basis::SubscriptionToken, Some(start));
+        assert_eq!(ends(token_lease), Some(start));
     }
 
     #[test]
-    fn a_lease_that_is_replaced_during_a_question_starts_no_second_one() {
+    fn replacing_a_lease_does_not_start_a_second_renewal() {
         let now = Instant::now();
-        let new = Lease::of_answer(now, ms(1000), now);
+        let new = Lease::from_approval(now, ms(1000), now);
         let old = Lease {
             is_asking: true,
             ..new
@@ -269,31 +289,31 @@ mod tests {
     }
 
     #[test]
-    fn new_rules_cause_no_question_about_what_the_backend_has_allowed() {
+    fn new_rules_do_not_recheck_confirmed_leases() {
         let now = Instant::now();
         for term in [0, 60_000] {
-            let lease = Lease::of_answer(now, ms(term), now);
-            assert_eq!(lease.in_doubt(Change::Rules, now), lease);
+            let lease = Lease::from_approval(now, ms(term), now);
+            assert_eq!(lease.pending_confirmation(Change::Rules, now), lease);
         }
     }
 
     #[test]
-    fn neither_new_tokens_nor_missing_answers_extend_a_lease() {
+    fn new_tokens_and_failed_renewals_do_not_extend_a_lease() {
         let start = Instant::now();
-        let endless = Lease::of_answer(start, ms(0), start);
-        let mut lease = endless.in_doubt(Change::Token, start);
+        let endless = Lease::from_approval(start, ms(0), start);
+        let mut lease = endless.pending_confirmation(Change::Token, start);
         for later in (1..4).map(|seconds| start + ms(1000 * seconds)) {
-            lease = lease.unanswered(later).in_doubt(Change::Token, later);
-            lease = lease.in_doubt(Change::Rules, later);
+            lease = lease.unanswered(later).pending_confirmation(Change::Token, later);
+            lease = lease.pending_confirmation(Change::Rules, later);
             assert_eq!(lease.ends_at, Some(start + CONFIRM_TIME));
         }
-        let by_rules = Lease::default().in_doubt(Change::Rules, start);
+        let by_rules = Lease::default().pending_confirmation(Change::Rules, start);
         assert_eq!(by_rules.ends_at, Some(start + CONFIRM_TIME));
         assert_eq!(by_rules.allowed(), Lease::default());
     }
 
     #[test]
-    fn the_end_of_a_subscription_token_survives_a_change() {
+    fn a_subscription_tokens_expiry_survives_a_change() {
         let lease = Lease::new(Basis::SubscriptionToken, Some(Instant::now()));
         assert_eq!(lease.allowed(), lease);
     }

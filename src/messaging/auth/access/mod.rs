@@ -1,11 +1,16 @@
-//! Access control for clients: which rooms and users they may join, send to and look up.
+//! Client authorization: which rooms and users a client may join, send to and look up.
 //!
-//! The first rule that matches the room or user names the [`Source`] that decides. Without a matching rule the token
-//! decides, so a user without rights in the token can do nothing. Backends and handlers of programs may do everything.
+//! The first rule that matches the room or user selects the [`Source`] of the decision. If no rule
+//! matches, the token decides, so a user whose token grants no permissions can do nothing. Backends
+//! and application handlers are not restricted.
 //!
-//! Membership in a room adds to these rights. Only a rule with `nobody` overrules a membership.
+//! Room membership grants additional permissions, which only a `nobody` rule can override.
 //!
-//! An anonymous client may do only what a rule gives to `public`, and join a room for which it has a subscription token.
+//! An anonymous client may only do what a rule allows for `public`, or join a room for which it has
+//! a subscription token.
+//!
+//! A rule can also delegate the decision to the backend. This module builds those callbacks and
+//! caches their responses, while the server sends them.
 
 mod lease;
 mod moderation;
@@ -37,29 +42,31 @@ use ringpost_protocol::client::{Qos, Recipient, SendKind, SendRequest};
 use self::name::Restriction;
 use super::login::{Claims, Permissions, SessionClaims};
 
-/// Everything that decides what clients may do: the rules, and the settings that take precedence over them.
+/// The access policy for clients: the rules, plus the settings that take precedence over them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
-    /// The rules of `--access`; none without that file.
+    /// The rules from the `--access` file, or empty if there is none.
     pub rules: Rules,
-    /// Users need no token (`--insecure-users`). Then users may do everything except send to everyone.
+    /// Whether `--insecure-users` is set. Users then need no token, and may do anything except
+    /// broadcast.
     pub is_open: bool,
-    /// Clients may send to everyone (`--clients-may-broadcast`). No rule or claim can allow that.
+    /// Whether `--clients-may-broadcast` is set. No rule or claim can allow sending to everyone.
     pub clients_may_broadcast: bool,
 }
 
-/// The client whose action is checked.
+/// The client whose action is being authorized.
 #[derive(Debug)]
 pub struct Subject<'a> {
     user: &'a UserId,
     claims: Option<&'a SessionClaims>,
-    /// All claims, parsed when a pattern uses one.
+    /// The full claims, parsed lazily when a pattern refers to one.
     parsed: OnceCell<Claims>,
-    /// The rights of the user as a member of the action's room.
+    /// The user's permissions as a member of the action's room.
     membership: Option<ringpost_chat::Permissions>,
 }
 
-/// Something that a client needs a right for. `is_subscriber` is true if the client's session has joined the room.
+/// An operation that requires permission. `is_subscriber` indicates whether the client's session
+/// has joined the room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
     Join(&'a RoomName),
@@ -85,50 +92,53 @@ pub enum Action<'a> {
 pub enum AccessVerdict {
     Allowed,
     Rejected,
-    /// The rules leave the decision to the backend. The caller has to send it a [`Question`].
+    /// The rules delegate the decision to the backend. The caller must send it a [`Question`].
     AskBackend,
 }
 
-/// A verdict with its reason. The text of a refusal names the rule or the claim that would allow the action.
+/// A verdict and the reason for it. For a rejection, the `Display` output identifies the rule or
+/// claim that would allow the action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision<'a> {
     pub verdict: AccessVerdict,
-    /// The action as the backend is asked about it. Reading a history counts as joining, unless the rule has `history`.
+    /// The action to use in a callback. Reading history counts as joining, unless the rule has a
+    /// `history` key.
     pub action: Action<'a>,
     source: Source,
     /// The first matching rule.
     rule: Option<MatchedRule<'a>>,
-    /// Set if the room's name (`$name` or `name#users`) has overruled a rule that would admit everybody.
+    /// Set if the room's name (`$name` or `name#users`) overrode a rule that could admit anyone.
     restriction: Option<Restriction>,
     is_anonymous: bool,
     /// The claim that could allow the action has malformed entries.
     is_claim_malformed: bool,
-    /// The session is in the room because of the claim `channels` or `subs`, and the current token no longer names the room.
+    /// The session joined through the `channels` or `subs` claim, and the current token no longer
+    /// lists the room.
     is_no_longer_claimed: bool,
     membership_effect: MembershipEffect,
 }
 
-/// How the user's membership has changed a verdict.
+/// How the user's membership affected a verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MembershipEffect {
     Nothing,
-    /// Without the membership the action would be refused, or the backend would be asked.
+    /// Without the membership, the action would have been rejected or delegated to the backend.
     Allowed,
-    /// The member may only read.
+    /// The member has read-only access.
     Rejected,
 }
 
-/// What a rule says about an action.
+/// The part of a rule that applies to an action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct MatchedRule<'a> {
-    /// The rule's `name`, a pattern.
+    /// The rule's `name` pattern.
     name: &'a str,
-    /// The key of the rule that applies, such as `join` or `send`.
+    /// The applicable key, such as `join` or `send`.
     key: &'static str,
     source: Source,
 }
 
-/// The right that an action needs in the token, such as `"rooms":{"ticket:42":"r"}`.
+/// The token permission that an action requires, such as `"rooms":{"ticket:42":"r"}`.
 struct Grant<'a> {
     is_room: bool,
     name: &'a str,
@@ -136,18 +146,18 @@ struct Grant<'a> {
 }
 
 impl Access {
-    /// Decides about a request by the first rule that matches the room or user, or else
-    /// by the token. The user's membership can change the verdict.
+    /// Authorizes a client request, using the first rule that matches the room or user, or the
+    /// token if none does. The user's membership can change the verdict.
     pub fn decide<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         self.decide_on(Basis::Request, subject, action)
     }
 
-    /// Returns whether a rule lets nobody into a room, not even its members.
+    /// Returns whether a rule bars everyone from joining `room`, including its members.
     pub fn is_closed(&self, subject: &Subject<'_>, room: &RoomName) -> bool {
         self.decide_by_rules(subject, Action::Join(room)).source == Source::Nobody
     }
 
-    /// Returns whether a rule lets nobody see who is in a room, not even its members.
+    /// Returns whether a rule hides the room's presence from everyone, including its members.
     pub fn hides_users(&self, subject: &Subject<'_>, room: &RoomName) -> bool {
         let may_hide = |rule: &RoomRule| rule.presence.unwrap_or(rule.join) == Source::Nobody;
         let is_subscriber = true;
@@ -155,61 +165,70 @@ impl Access {
             room,
             is_subscriber,
         };
-        // This runs for each recipient of a presence event. So match the patterns only if some rule could hide users.
+        // This runs for every recipient of a presence event, so skip pattern matching unless some
+        // rule could hide users.
         self.rules.room.iter().any(may_hide)
             && self.decide_by_rules(subject, presence).is_for_nobody()
     }
 
-    /// Returns whether a rule lets nobody see if this user is online, not even the members of the user's rooms.
+    /// Returns whether a rule hides the user's online status from everyone, including members of
+    /// the user's rooms.
     pub fn hides_user(&self, subject: &Subject<'_>, user: &UserId) -> bool {
         self.decide_by_rules(subject, Action::UserPresence(user))
             .is_for_nobody()
     }
 
-    /// Decides by the settings, the rules and the token, without regard to a membership.
+    /// Evaluates the settings, rules and token, ignoring membership.
     fn decide_by_rules<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         let (grant, is_anonymous) = (action.grant(), subject.user.is_anonymous());
         let is_open = self.is_open && !is_anonymous;
-        let ruled = grant.as_ref().filter(|_| !is_open);
-        let rule = ruled.and_then(|grant| self.rules.matched(subject, &action, grant));
+        // Rules do not apply to broadcasts, or to users under `--insecure-users`.
+        let ruled_grant = grant.as_ref().filter(|_| !is_open);
+        let rule = ruled_grant.and_then(|grant| self.rules.matched(subject, &action, grant));
         let source = match &grant {
             None if self.clients_may_broadcast => Source::Anyone,
             None => Source::Nobody,
             Some(_) if is_open => Source::Anyone,
             Some(_) => rule.map_or(Source::Token, |rule| rule.source),
         };
-        // A private or user-limited name overrules a rule that could admit everybody. That includes `backend`:
-        // Centrifugo never asks its backend about such names, so a backend written for it may well allow them.
+        // A private or user-limited room name overrides any rule that could admit everyone. That
+        // includes `backend`: Centrifugo never sends callbacks for such names, so a backend written
+        // for it might allow them.
         let may_admit_all = match source {
             Source::Public => true,
             Source::Anyone | Source::Backend => !is_anonymous,
             Source::Members | Source::Token | Source::Nobody => false,
         };
-        let room = ruled.filter(|grant| grant.is_room && may_admit_all);
+        let room = ruled_grant.filter(|grant| grant.is_room && may_admit_all);
         let restriction = room.and_then(|room| name::restriction(room.name, subject.user));
-        // The restriction guards only the entry. A session that has joined the room is treated as in any other room.
+        // The restriction only guards entry. Once a session has joined, the room behaves like any
+        // other.
         let restriction = restriction.filter(|_| !action.is_by_subscriber());
-        let source = restriction.map_or(source, |_| Source::Token);
+        let source = if restriction.is_some() {
+            Source::Token
+        } else {
+            source
+        };
         let permissions = grant
             .as_ref()
             .and_then(|grant| subject.permissions(grant.is_room));
-        let is_given = |(permissions, Grant { name, is_write, .. }): (&Permissions, Grant<'_>)| {
-            permissions.valid.iter().any(|right| {
-                let is_enough = if is_write { right.write } else { right.read };
-                is_enough && pattern::matches(&right.pattern, name, Some(subject))
+        let is_granted = |(permissions, Grant { name, is_write, .. }): (&Permissions, Grant<'_>)| {
+            permissions.valid.iter().any(|permission| {
+                let is_sufficient = if is_write { permission.write } else { permission.read };
+                is_sufficient && pattern::matches(&permission.pattern, name, Some(subject))
             })
         };
-        let has_right = source == Source::Token && permissions.zip(grant).is_some_and(is_given);
+        let has_permission = source == Source::Token && permissions.zip(grant).is_some_and(is_granted);
         let verdict = match source {
             Source::Public => AccessVerdict::Allowed,
             _ if is_anonymous => AccessVerdict::Rejected,
             Source::Backend => AccessVerdict::AskBackend,
             Source::Anyone => AccessVerdict::Allowed,
             Source::Members if action.is_by_subscriber() => AccessVerdict::Allowed,
-            Source::Token if has_right => AccessVerdict::Allowed,
+            Source::Token if has_permission => AccessVerdict::Allowed,
             Source::Members | Source::Token | Source::Nobody => AccessVerdict::Rejected,
         };
-        // Unless the rule has a key `history`, the backend is asked about a join.
+        // Unless the rule has a `history` key, reading history is authorized as a join.
         let action = match action {
             Action::History { room, .. } if rule.is_none_or(|rule| rule.key == "join") => {
                 Action::Join(room)
@@ -229,10 +248,11 @@ impl Access {
         }
     }
 
-    /// Decides like [`Self::decide`], for a subscription that may have another origin than the client's request.
+    /// Like [`Self::decide`], but for a subscription that may not originate from a client request.
     ///
-    /// The claims `channels` and `subs` are a right in the token, so they count where the token decides. A subscription
-    /// token is the backend's decision about one room, so only a rule with `nobody` overrules it.
+    /// The `channels` and `subs` claims are token permissions, so they apply wherever the token
+    /// decides. A subscription token represents the backend's decision for one room, so only a
+    /// `nobody` rule overrides it.
     pub fn decide_on<'a>(
         &'a self,
         basis: Basis,
@@ -246,18 +266,18 @@ impl Access {
                 let room = action.grant().map_or("", |grant| grant.name);
                 decision.is_no_longer_claimed = !subject
                     .claims
-                    .is_some_and(|claims| claims.names_channel(room));
+                    .is_some_and(|claims| claims.lists_channel(room));
                 decision.source == Source::Token && !decision.is_anonymous
             }
             Basis::SubscriptionToken | Basis::Conversation => decision.source != Source::Nobody,
-            Basis::Program | Basis::Backend => true,
+            Basis::Handler | Basis::Backend => true,
         };
         if decision.is_no_longer_claimed {
             decision.verdict = AccessVerdict::Rejected;
         } else if is_allowed {
             decision.verdict = AccessVerdict::Allowed;
         }
-        // A membership allows reading, and also sending if its rights say so.
+        // Membership allows reading, and also sending if the member has write permission.
         if let Some(permissions) = subject.membership
             && let Some(grant) = action.grant().filter(|grant| grant.is_room)
             && decision.source != Source::Nobody
@@ -277,8 +297,8 @@ impl Access {
         decision
     }
 
-    /// Returns the condition that the room's owner has to check for a send that
-    /// `decision` has allowed. `is_member` is true if the decision knew of a membership.
+    /// Returns the condition that the room's owner must verify for a send that `decision` allowed.
+    /// `is_member` indicates whether the decision took a membership into account.
     pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
         if decision.rests_on_membership() {
             SendCondition::Writer
@@ -289,13 +309,14 @@ impl Access {
         }
     }
 
-    /// Returns whether a read-only member must be refused a send, although a user who is no member might be allowed it.
+    /// Returns whether a read-only member must be barred from sending, even though a non-member
+    /// might be allowed to.
     fn rejects_readers(&self, decision: &Decision<'_>) -> bool {
         self.is_open || decision.source == Source::Members
     }
 
-    /// Returns false for a channel `NAMESPACE:…` whose namespace the rules do not list, if they have such a list. Only
-    /// Centrifugo's protocols have namespaces.
+    /// Returns `false` if the rules list their namespaces and `channel` has the form `NAMESPACE:…`
+    /// with an unlisted one. Namespaces apply only to the Centrifugo protocols.
     pub fn knows_channel(&self, channel: &str) -> bool {
         let (Some(known), Some(namespace)) = (&self.rules.namespaces, name::namespace(channel))
         else {
@@ -311,17 +332,19 @@ impl Decision<'_> {
         self.membership_effect == MembershipEffect::Allowed
     }
 
-    /// Returns whether a rule has a key for just this action, so that the right to join the room does not imply it.
+    /// Returns whether the rule has a key specifically for this action, so that permission to join
+    /// does not imply it.
     pub fn has_own_rule(&self) -> bool {
         self.rule.is_some_and(|rule| rule.key != "join")
     }
 
-    /// Returns whether the rule says `nobody`, which also holds against a membership.
+    /// Returns whether the rule is `nobody`, which overrides membership.
     pub fn is_for_nobody(&self) -> bool {
         self.source == Source::Nobody
     }
 
-    /// Returns whether a rule has turned off what the action asks for, with `history` or `presence` = `"nobody"`.
+    /// Returns whether the rule disables the feature with `history = "nobody"` or
+    /// `presence = "nobody"`.
     pub fn is_turned_off(&self) -> bool {
         self.rule.is_some_and(|rule| {
             rule.source == Source::Nobody && matches!(rule.key, "history" | "presence")
@@ -330,7 +353,7 @@ impl Decision<'_> {
 }
 
 impl<'a> Subject<'a> {
-    /// `claims` is `None` for a user without a token.
+    /// Creates a subject. `claims` is `None` for a user without a token.
     pub const fn new(user: &'a UserId, claims: Option<&'a SessionClaims>) -> Self {
         Self {
             user,
@@ -340,13 +363,14 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Returns the subject with its rights as a member of the room that the action is about.
+    /// Sets the subject's permissions as a member of the action's room.
     #[must_use]
     pub fn with_membership(self, membership: Option<ringpost_chat::Permissions>) -> Self {
         Self { membership, ..self }
     }
 
-    /// Returns the value of `{claim:NAME}`. `None` if the claim is missing or unusable; the pattern then matches nothing.
+    /// Returns the value for the `{claim:NAME}` placeholder. Returns `None` if the claim is missing
+    /// or unusable, in which case the pattern matches nothing.
     fn claim(&self, name: &str) -> Option<String> {
         let claims = self.claims?;
         match self.parsed.get_or_init(|| claims.to_map()).get(name)? {
@@ -364,7 +388,7 @@ impl<'a> Subject<'a> {
 }
 
 impl<'a> Action<'a> {
-    /// Returns the room that the action is about, if any.
+    /// Returns the room that the action targets, if any.
     pub const fn room(&self) -> Option<&'a RoomName> {
         match *self {
             Self::Join(room)
@@ -375,7 +399,7 @@ impl<'a> Action<'a> {
         }
     }
 
-    /// The right that allows the action; `None` if no token can allow it.
+    /// Returns the token permission that allows the action, or `None` if no token can allow it.
     fn grant(&self) -> Option<Grant<'a>> {
         let (is_room, name) = match *self {
             Self::Join(room)
@@ -392,8 +416,8 @@ impl<'a> Action<'a> {
         })
     }
 
-    /// Returns whether the session has joined the room that the action is about. Always false
-    /// for a join: being in a room must not be the reason why a session may stay in it.
+    /// Returns whether the session has joined the target room. Always `false` for a join, because
+    /// being in a room must not be what authorizes a session to stay there.
     const fn is_by_subscriber(&self) -> bool {
         match *self {
             Self::History { is_subscriber, .. }
@@ -405,12 +429,12 @@ impl<'a> Action<'a> {
         }
     }
 
-    /// Returns the refusal for the case that the backend has to decide, and does not answer.
+    /// Returns the rejection to use when the backend must decide but does not respond.
     pub fn unanswered(&self) -> Rejection {
         unanswered(self)
     }
 
-    /// The kind of the action in questions to the backend.
+    /// Returns the value of the `action` field in a callback.
     const fn kind(&self) -> &'static str {
         match self {
             Self::Join(_) => "join",
@@ -429,12 +453,13 @@ impl Grant<'_> {
 
 impl fmt::Display for Grant<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Users choose room names. If a refusal advised to put the name `*` into the token, that would grant all rooms.
+        // Users choose room names. If a rejection suggested adding the name `*` to the token,
+        // following that advice would grant access to every room.
         let is_pattern = self.name.contains(['*', '{']);
         let name = (!is_pattern).then(|| Value::from(self.name).to_string());
         let name = name.as_deref().unwrap_or("…");
-        let right = if self.is_write { "w" } else { "r" };
-        write!(f, "{:?}:{{{name}:{right:?}}}", self.claim())
+        let permission = if self.is_write { "w" } else { "r" };
+        write!(f, "{:?}:{{{name}:{permission:?}}}", self.claim())
     }
 }
 
@@ -465,11 +490,11 @@ impl fmt::Display for Decision<'_> {
             MembershipEffect::Nothing => {}
             MembershipEffect::Allowed => return f.write_str("the user is a member"),
             MembershipEffect::Rejected => {
-                return f.write_str("the user is a member who may only read");
+                return f.write_str("the user is a read-only member");
             }
         }
         if self.is_no_longer_claimed {
-            return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
+            return f.write_str("the token no longer lists it in \"channels\" or \"subs\"");
         }
         if let (Some(restriction), AccessVerdict::Rejected) = (self.restriction, self.verdict) {
             write!(f, "{restriction}, so ")?;
@@ -481,11 +506,11 @@ impl fmt::Display for Decision<'_> {
             return f.write_str(match (self.restriction, action) {
                 (Some(_), _) => "an anonymous client needs a subscription token",
                 (None, Action::SendToEveryone) => "the client is anonymous",
-                (None, _) => "an anonymous client may do only what a rule gives to \"public\"",
+                (None, _) => "an anonymous client may only do what a rule allows for \"public\"",
             });
         }
         let Some(grant) = action.grant() else {
-            return f.write_str("nodes allow it with --clients-may-broadcast");
+            return f.write_str("this is controlled by --clients-may-broadcast");
         };
         match (self.source, self.verdict, self.rule) {
             (Source::Token, AccessVerdict::Allowed, _) => {
@@ -510,22 +535,22 @@ impl fmt::Display for Decision<'_> {
     }
 }
 
-// ---- rules --------------------------------------------------------------------------------------
+// Rules.
 
-/// Maximum of [`RoomRule::age`].
+/// Upper bound for [`RoomRule::age`].
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Who decides about an action, as a rule names it.
+/// A rule's value for an action: who is allowed, or who makes the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
-    /// All clients, also anonymous ones.
+    /// All clients, including anonymous ones.
     Public,
-    /// All users.
+    /// All users, but not anonymous clients.
     Anyone,
-    /// Members of the room, and users whose session has joined it. Not for joining it.
+    /// Room members, and sessions that have joined the room. Not valid for `join`.
     Members,
-    /// The claims `rooms` and `users` of the token decide.
+    /// The token's `rooms` and `users` claims decide.
     #[default]
     Token,
     /// The backend at `--access-url` decides.
@@ -533,17 +558,18 @@ pub enum Source {
     Nobody,
 }
 
-/// All rules, in the order of the file. The first matching rule counts.
+/// The parsed rules file. Rules are kept in file order, and the first match wins.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
-    /// The namespaces that channels may have; `None`: any.
+    /// The allowed channel namespaces. `None` allows any.
     namespaces: Option<Vec<String>>,
     room: Vec<RoomRule>,
     user: Vec<UserRule>,
 }
 
-/// `[[room]]`: access to rooms, and their options. For a missing option, the node's setting applies.
+/// A `[[room]]` rule, which sets permissions and options for matching rooms. Unset options fall
+/// back to the node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RoomRule {
@@ -553,19 +579,19 @@ pub struct RoomRule {
     join: Source,
     #[serde(default)]
     send: Source,
-    /// Decides about reading the history; `None`: as `join`.
+    /// Who may read the history. Defaults to `join`.
     history: Option<Source>,
-    /// Decides about listing the members; `None`: as `join`.
+    /// Who may see the room's presence. Defaults to `join`.
     presence: Option<Source>,
-    /// Maximum number of read messages that the room stores.
+    /// Maximum number of messages that the room retains as history.
     pub messages: Option<usize>,
-    /// Maximum size of all unread messages, in bytes.
+    /// Maximum total size of the room's history, in bytes.
     pub bytes: Option<usize>,
     #[serde(default, deserialize_with = "duration")]
     pub age: Option<Duration>,
-    /// True if members are told who joins and leaves.
+    /// Whether members are notified of joins and leaves.
     pub announce: Option<bool>,
-    /// Clients of Centrifugo's protocol are told who joins and leaves, even if they have not asked.
+    /// Whether Centrifugo clients receive join and leave events without requesting them.
     #[serde(default)]
     pub push_join_leave: bool,
     check: Option<Check>,
@@ -573,7 +599,7 @@ pub struct RoomRule {
     check_transient: Option<bool>,
 }
 
-/// `[[user]]`: access to users, and the options of their inboxes.
+/// A `[[user]]` rule, which sets permissions for matching users and options for their inboxes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct UserRule {
@@ -587,29 +613,29 @@ struct UserRule {
     check: Option<Check>,
     /// `Some(false)` exempts transient messages from `check`.
     check_transient: Option<bool>,
-    /// Clients of Centrifugo's protocol are told when sessions of their user begin and end.
+    /// Whether Centrifugo clients are notified when their user's sessions start and end.
     #[serde(default)]
     push_join_leave: bool,
 }
 
-/// Why a file of rules is refused.
+/// An error in a rules file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RulesError {
-    /// The file is not TOML, or has an unknown key or a wrong value. Lines count from 1.
+    /// The file is not valid TOML, or has an unknown key or invalid value. Line numbers start at 1.
     #[error("line {line}: {message}")]
     Syntax { line: usize, message: String },
-    /// The rule with this name cannot work.
+    /// The named rule is invalid.
     #[error("the rule {name:?}: {reason}")]
     Rule { name: String, reason: String },
-    /// No channel can have this entry of `namespaces`.
+    /// An entry in `namespaces` is not a valid namespace.
     #[error(
-        "namespaces: {0:?} is no namespace: give the part of a channel before the colon, without a $"
+        "namespaces: {0:?} is not a namespace: use the part of a channel name before the colon, without a $"
     )]
     Namespace(String),
 }
 
 impl Rules {
-    /// Parses the file.
+    /// Parses and validates a rules file.
     pub fn parse(text: &str) -> Result<Self, RulesError> {
         let rules: Self = toml::from_str(text).map_err(|error| {
             let at = error.span().map_or(0, |span| span.start);
@@ -621,13 +647,13 @@ impl Rules {
             let (name, reason) = (name.to_owned(), reason.to_owned());
             Err(RulesError::Rule { name, reason })
         };
-        if let Some(wrong) = rules
+        if let Some(invalid) = rules
             .namespaces
             .iter()
             .flatten()
             .find(|namespace| !name::is_namespace(namespace))
         {
-            return Err(RulesError::Namespace(wrong.clone()));
+            return Err(RulesError::Namespace(invalid.clone()));
         }
         for rule in &rules.room {
             let reject = |reason: &str| reject(&rule.name, reason);
@@ -636,9 +662,9 @@ impl Rules {
                     "join cannot be \"members\", which is for send, history and presence",
                 );
             }
-            let most = InboxConfig::BYTES_MAX;
-            if rule.bytes.is_some_and(|bytes| bytes > most) {
-                return reject(&format!("bytes must be at most {most}"));
+            let bytes_max = InboxConfig::BYTES_MAX;
+            if rule.bytes.is_some_and(|bytes| bytes > bytes_max) {
+                return reject(&format!("bytes must be at most {bytes_max}"));
             }
             if rule.age.is_some_and(|age| age.is_zero() || age > AGE_MAX) {
                 return reject("age must be 1ms to 30d");
@@ -665,8 +691,8 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Returns a warning for each rule whose options have no effect, because an earlier rule matches all its rooms or
-    /// users. If the node accepts anonymous clients (`has_anonymous`), also warns if no rule allows them anything.
+    /// Returns a warning for each rule whose options are shadowed by an earlier rule. If the node
+    /// accepts anonymous clients (`has_anonymous`), also warns when no rule allows them anything.
     pub fn warnings(&self, has_anonymous: bool) -> Vec<String> {
         let rooms = self.room.iter().map(|rule| {
             let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
@@ -678,15 +704,14 @@ impl Rules {
                     || rule.check.is_some(),
             )
         });
-        let users = self.user.iter();
-        let users = users.map(|rule| {
+        let users = self.user.iter().map(|rule| {
             (
                 &*rule.name,
                 rule.when_full.is_some() || rule.push_join_leave || rule.check.is_some(),
             )
         });
-        let mut warnings = hidden_options("rooms", &rooms.collect::<Vec<_>>(), covers_room);
-        warnings.extend(hidden_options(
+        let mut warnings = shadowed_options("rooms", &rooms.collect::<Vec<_>>(), covers_room);
+        warnings.extend(shadowed_options(
             "users",
             &users.collect::<Vec<_>>(),
             pattern::matches,
@@ -697,63 +722,69 @@ impl Rules {
         warnings
     }
 
-    /// The options of a room. They are the same for all sessions, so placeholders match any text.
+    /// Returns the rule that sets a room's options. Options are the same for all sessions, so
+    /// placeholders act as wildcards.
     pub fn options_of(&self, room: &str) -> Option<&RoomRule> {
-        let mut rules = self.room.iter();
-        rules.find(|rule| covers_room(&rule.name, room, None))
+        self.room
+            .iter()
+            .find(|rule| covers_room(&rule.name, room, None))
     }
 
-    /// The options of a user. They are the same for all senders, so placeholders match any text.
-    fn options_of_user(&self, user: &str) -> Option<&UserRule> {
-        let mut rules = self.user.iter();
-        rules.find(|rule| pattern::matches(&rule.name, user, None))
+    /// Returns the rule that sets a user's options. Options are the same for all senders, so
+    /// placeholders act as wildcards.
+    fn user_options(&self, user: &str) -> Option<&UserRule> {
+        self.user
+            .iter()
+            .find(|rule| pattern::matches(&rule.name, user, None))
     }
 
-    /// The option `when_full` of a user's inbox.
+    /// Returns the `when_full` option for a user's inbox.
     pub fn when_full(&self, user: &str) -> WhenFull {
-        let rule = self.options_of_user(user);
+        let rule = self.user_options(user);
         rule.and_then(|rule| rule.when_full).unwrap_or_default()
     }
 
-    /// The option `push_join_leave` of a user.
+    /// Returns the `push_join_leave` option for a user.
     pub fn pushes_join_leave(&self, user: &str) -> bool {
-        self.options_of_user(user)
+        self.user_options(user)
             .is_some_and(|rule| rule.push_join_leave)
     }
 
-    /// Returns whether the backend checks the messages that a client sends with this `qos`.
+    /// Returns whether a client's messages to `to` with the given `qos` require a moderation
+    /// callback.
     ///
-    /// Two rules can ask for that: the first match with placeholders as wildcards, and the first match
-    /// for this client. Both count, so that a placeholder in an earlier rule cannot turn a check off.
-    /// A message to everyone reaches each user, so it is checked if any rule for users asks for that.
+    /// Two rules can require one: the first match with placeholders treated as wildcards, and the
+    /// first match for this client. Both apply, so that a placeholder in an earlier rule cannot
+    /// disable moderation. A broadcast reaches every user, so it is moderated if any user rule
+    /// requires it.
     pub fn is_moderated(&self, subject: &Subject<'_>, to: &Recipient, qos: Qos) -> bool {
         let applies = |check: Option<Check>, check_transient: Option<bool>| {
             check.is_some() && (qos == Qos::AtLeastOnce || check_transient != Some(false))
         };
-        let of_user = |rule: &UserRule| applies(rule.check, rule.check_transient);
+        let applies_to_user = |rule: &UserRule| applies(rule.check, rule.check_transient);
         let is_checked = |subject| match to {
             Recipient::Stream(StreamKey::Inbox(user)) => self
                 .user
                 .iter()
                 .find(|rule| pattern::matches(&rule.name, user.as_str(), subject))
-                .is_some_and(of_user),
+                .is_some_and(applies_to_user),
             Recipient::Stream(StreamKey::Room(room)) => self
                 .room
                 .iter()
                 .find(|rule| covers_room(&rule.name, room.as_str(), subject))
                 .is_some_and(|rule| applies(rule.check, rule.check_transient)),
-            Recipient::Everyone => self.user.iter().any(of_user),
+            Recipient::Everyone => self.user.iter().any(applies_to_user),
         };
         is_checked(None) || is_checked(Some(subject))
     }
 
-    /// Returns whether any rule has `check`.
+    /// Returns whether any rule enables moderation with `check`.
     pub fn has_checks(&self) -> bool {
         self.room.iter().any(|rule| rule.check.is_some())
             || self.user.iter().any(|rule| rule.check.is_some())
     }
 
-    /// Returns what the first matching rule says about an action.
+    /// Finds the first matching rule, and returns the part that applies to `action`.
     fn matched(
         &self,
         subject: &Subject<'_>,
@@ -772,8 +803,7 @@ impl Rules {
             let name = &rule.name;
             return Some(MatchedRule { name, key, source });
         }
-        let mut rules = self.room.iter();
-        let rule = rules.find(|rule| covers_room(&rule.name, grant.name, Some(subject)))?;
+        let rule = self.room.iter().find(|rule| covers_room(&rule.name, grant.name, Some(subject)))?;
         let own = match action {
             Action::History { .. } => rule.history,
             Action::RoomPresence { .. } => rule.presence,
@@ -784,15 +814,14 @@ impl Rules {
         Some(MatchedRule { name, key, source })
     }
 
-    /// Returns whether the backend decides about some action or message.
-    pub fn ask_the_backend(&self) -> bool {
+    /// Returns whether any rule requires an authorization or moderation callback.
+    pub fn needs_backend(&self) -> bool {
         self.has_checks() || self.sources().any(|source| source == Source::Backend)
     }
 
-    /// Returns every source that any rule names.
+    /// Returns every source that appears in a rule.
     fn sources(&self) -> impl Iterator<Item = Source> {
-        let rooms = self.room.iter();
-        let rooms = rooms.flat_map(|rule| {
+        let rooms = self.room.iter().flat_map(|rule| {
             [rule.join, rule.send]
                 .into_iter()
                 .chain(rule.history)
@@ -824,28 +853,30 @@ impl LimitRules for Rules {
     }
 }
 
-/// Returns whether a rule's pattern matches a room: its whole name, or a private room's name without the
-/// `$`. The patterns of a token must match the whole name, because they grant access to a private room.
+/// Returns whether a rule's pattern matches a room, either by its full name or, for a private room,
+/// by its name without the `$`. Token patterns, in contrast, must match the full name, because they
+/// grant access to private rooms.
 fn covers_room(rule: &str, room: &str, subject: Option<&Subject<'_>>) -> bool {
     let matches = |name| pattern::matches(rule, name, subject);
-    matches(room) || name::of_private(room).is_some_and(matches)
+    matches(room) || name::strip_private_prefix(room).is_some_and(matches)
 }
 
-/// Returns a warning for each rule whose options an earlier rule hides. `rules` has the name of each rule, and whether the
-/// rule has options.
-fn hidden_options(
-    subjects: &str,
+/// Returns a warning for each rule whose options are shadowed by an earlier rule. Each entry in
+/// `rules` is a rule's name and whether the rule has options.
+fn shadowed_options(
+    kind: &str,
     rules: &[(&str, bool)],
     covers: fn(&str, &str, Option<&Subject<'_>>) -> bool,
 ) -> Vec<String> {
     let hidden = |(at, &(name, has_options)): (usize, &(&str, bool))| {
-        // A `*` in this name is a plain character, which only a `*` or placeholder of the earlier rule matches.
+        // Any `*` in this name is treated literally, so only a `*` or placeholder in the earlier
+        // rule can match it.
         let mut earlier = rules[..at].iter().map(|(name, _)| name);
         let first = earlier.find(|first| covers(first, name, None))?;
         has_options.then(|| {
             format!(
                 "the options of the rule {name:?} have no effect: the rule {first:?} comes first and matches \
-                 the same {subjects} (for options, placeholders match any text)"
+                 the same {kind} (for options, placeholders match any text)"
             )
         })
     };
@@ -863,44 +894,46 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
     parse_duration(&text).map(Some).map_err(de::Error::custom)
 }
 
-// ---- questions to the backend -------------------------------------------------------------------
+// Callbacks.
 
-/// Maximum number of cached answers and of users whose answers were dropped, about 100 bytes each. A full cache is emptied.
-const ANSWERS_MAX: usize = 100_000;
+/// Maximum number of cached responses, and of invalidated users. Each takes about 100 bytes. The
+/// cache is cleared when it fills up.
+const CACHE_ENTRIES_MAX: usize = 100_000;
 
-/// A request to the backend at `--access-url`. Equal questions share an answer while it is cached.
+/// A request to the backend at `--access-url`. Identical authorization callbacks share a cached
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
     pub user: UserId,
-    /// The body of the request, in JSON.
+    /// The JSON request body.
     pub body: Bytes,
-    /// The action in words, for the refusal.
+    /// A description of the action, for use in error messages.
     action: String,
 }
 
-/// The backend's answer to a [`Question`].
+/// The backend's response to an authorization callback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Answer {
     pub allow: bool,
-    /// Time for which the answer may be cached, in milliseconds.
+    /// How long the decision is valid and may be cached, in milliseconds.
     #[serde(default)]
     for_ms: u64,
 }
 
-/// A question as the backend gets it.
+/// The JSON body of a callback.
 #[derive(Serialize)]
-struct QuestionJson<'a> {
+struct CallbackJson<'a> {
     action: &'a str,
     user: &'a str,
     #[serde(flatten)]
-    object: Option<ObjectJson<'a>>,
+    object: Option<TargetJson<'a>>,
     claims: CheckedJson<'a>,
 }
 
-/// What an action is about.
+/// The fields that describe a callback's target.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum ObjectJson<'a> {
+enum TargetJson<'a> {
     Room {
         room: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -918,10 +951,11 @@ enum ObjectJson<'a> {
         id: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         target: Option<&'a str>,
-        /// For a reaction: the sender of its target.
+        /// For a reaction, the author of the target message.
         #[serde(skip_serializing_if = "Option::is_none")]
         author: Option<&'a str>,
-        /// The name of a reaction. It is the body, too, so that a filter of words need not know reactions.
+        /// The reaction's name. It is repeated in `body`, so that a word filter works without
+        /// special handling for reactions.
         #[serde(skip_serializing_if = "Option::is_none")]
         reaction: Option<Verbatim<'a>>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -935,7 +969,7 @@ enum ObjectJson<'a> {
     },
 }
 
-/// The recipient of a message, as in a `send`.
+/// A message's recipient, in the same format as in a `send` request.
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
 enum RecipientJson<'a> {
@@ -945,34 +979,35 @@ enum RecipientJson<'a> {
 }
 
 impl Question {
-    /// Asks whether `subject` may do `action`.
+    /// Creates an authorization callback for `subject` and `action`.
     pub fn new(subject: &Subject<'_>, action: &Action<'_>) -> Self {
         Self::with_data(subject, action, None)
     }
 
-    /// Like [`Self::new`], with a JSON value that the client has sent along for a room.
+    /// Like [`Self::new`], but includes the JSON `data` that the client supplied for the room.
     pub fn with_data(subject: &Subject<'_>, action: &Action<'_>, data: Option<&str>) -> Self {
         let object = action.grant().map(|grant| {
             if grant.is_room {
-                ObjectJson::Room {
+                TargetJson::Room {
                     room: grant.name,
                     data: data.map(Verbatim),
                 }
             } else {
-                ObjectJson::User { to: grant.name }
+                TargetJson::User { to: grant.name }
             }
         });
-        Self::about(subject, action.kind(), object, action.to_string())
+        Self::build(subject, action.kind(), object, action.to_string())
     }
 
-    /// Asks the backend to carry out a call. `argument` is JSON.
+    /// Creates a callback that invokes a method on the backend. `argument` must be JSON.
     pub fn call(subject: &Subject<'_>, method: &str, argument: &str) -> Self {
         let body = Verbatim(argument);
-        let object = Some(ObjectJson::Call { method, body });
-        Self::about(subject, "call", object, "call a method".to_owned())
+        let object = Some(TargetJson::Call { method, body });
+        Self::build(subject, "call", object, "call a method".to_owned())
     }
 
-    /// Asks the backend to check a message, an edit or a reaction. It answers with a [`CheckAnswer`].
+    /// Creates a moderation callback for a message, edit or reaction. The backend returns a
+    /// [`CheckAnswer`].
     pub fn check(subject: &Subject<'_>, send: &SendRequest<'_>) -> Self {
         let author = match &send.meta.kind {
             SendKind::React { author, .. } => {
@@ -980,7 +1015,7 @@ impl Question {
             }
             _ => None,
         };
-        let message = ObjectJson::Message {
+        let message = TargetJson::Message {
             author,
             reaction: author.map(|_| Verbatim(&send.body)),
             mentions: send.meta.view().mentions,
@@ -998,7 +1033,7 @@ impl Question {
             qos: (send.qos == Qos::AtMostOnce).then_some(0),
             body: Verbatim(&send.body),
         };
-        Self::about(
+        Self::build(
             subject,
             "check",
             Some(message),
@@ -1006,13 +1041,13 @@ impl Question {
         )
     }
 
-    fn about(
+    fn build(
         subject: &Subject<'_>,
         kind: &str,
-        object: Option<ObjectJson<'_>>,
+        object: Option<TargetJson<'_>>,
         action: String,
     ) -> Self {
-        let body = QuestionJson {
+        let body = CallbackJson {
             action: kind,
             user: subject.user.as_str(),
             object,
@@ -1027,13 +1062,13 @@ impl Question {
         }
     }
 
-    /// Returns the error for the client if the backend refuses the action.
+    /// Returns the client's error for when the backend denies the action.
     pub fn rejected(&self) -> Rejection {
-        let message = format!("not allowed to {}: the backend refuses it", self.action);
+        let message = format!("not allowed to {}: the backend denied it", self.action);
         Rejection::new(ErrorCode::NotAllowed, message)
     }
 
-    /// Returns the error for the client if the backend gives no valid answer in time.
+    /// Returns the client's error for when the backend does not send a valid response in time.
     pub fn unanswered(&self) -> Rejection {
         unanswered(&self.action)
     }
@@ -1045,80 +1080,81 @@ impl Question {
 }
 
 fn unanswered(action: &dyn fmt::Display) -> Rejection {
-    let message = format!("cannot check whether you may {action}: the backend does not answer");
+    let message = format!("cannot check whether you may {action}: the backend did not respond");
     Rejection::new(ErrorCode::Unreachable, message)
 }
 
-/// An answer of the backend, with the times at which it was asked for and at which it arrived.
+/// An authorization response, with the times at which it was requested and received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answered {
-    pub answer: Answer,
+    pub response: Answer,
     pub asked_at: Instant,
     pub answered_at: Instant,
 }
 
 impl Answered {
     fn term(&self) -> Duration {
-        Duration::from_millis(self.answer.for_ms)
+        Duration::from_millis(self.response.for_ms)
     }
 
-    /// Returns the lease for what the answer allows, or `None` if it refuses.
+    /// Returns the lease that the response grants, or `None` if it is a denial.
     pub fn lease(&self, now: Instant) -> Option<Lease> {
-        self.answer
+        self.response
             .allow
-            .then(|| Lease::of_answer(self.answered_at, self.term(), now))
+            .then(|| Lease::from_approval(self.answered_at, self.term(), now))
     }
 
-    /// Returns whether the answer is recent enough to renew a lease.
+    /// Returns whether the response is recent enough to renew a lease.
     pub fn is_fresh(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.answered_at) < lease::renewal_delay(self.term())
     }
 }
 
-/// The cache of the backend's answers.
+/// A cache of authorization responses, keyed by the SHA-256 digest of the callback body.
 #[derive(Debug, Default)]
 pub struct Answers {
     by_digest: Map<[u8; 32], Answered>,
-    /// For each of these users, answers to questions that were asked up to this time are invalid.
-    /// Comparing the time of the question also invalidates answers that are still on their way.
-    forgotten: Map<UserId, Instant>,
-    /// The same for all users. It is set when `forgotten` is full and gets cleared.
-    all_forgotten: Option<Instant>,
+    /// For each user, responses to callbacks sent at or before this time are invalid. Using the
+    /// request time also invalidates responses that are still in flight.
+    invalidated_at: Map<UserId, Instant>,
+    /// The same cutoff for all users. Set when `invalidated_at` fills up and is cleared.
+    all_invalidated_at: Option<Instant>,
 }
 
 impl Answers {
-    /// The cached answer to a question, if it has not expired.
-    pub fn get(&self, now: Instant, question: &Question) -> Option<Answered> {
-        let cached = self.by_digest.get(&question.digest())?;
-        let forgotten = self.forgotten.get(&question.user).copied();
-        let is_valid = Some(cached.asked_at) > forgotten.max(self.all_forgotten)
+    /// Returns the cached response to a callback, unless it has expired or been invalidated.
+    pub fn get(&self, now: Instant, callback: &Question) -> Option<Answered> {
+        let cached = self.by_digest.get(&callback.digest())?;
+        let invalidated_at = self.invalidated_at.get(&callback.user).copied();
+        let is_valid = Some(cached.asked_at) > invalidated_at.max(self.all_invalidated_at)
             && now.saturating_duration_since(cached.answered_at) < cached.term();
         is_valid.then_some(*cached)
     }
 
-    /// Caches an answer for its `for_ms`. It replaces an earlier answer even if it has no `for_ms`.
-    pub fn keep(&mut self, question: &Question, answered: Answered) {
-        let digest = question.digest();
+    /// Caches a response for its `for_ms`. It replaces an earlier response even if it has no
+    /// `for_ms` itself.
+    pub fn insert(&mut self, callback: &Question, timed: Answered) {
+        let digest = callback.digest();
         match self.by_digest.get_mut(&digest) {
-            // Answers can arrive out of order. The one to the later question wins.
-            Some(cached) if cached.asked_at <= answered.asked_at => *cached = answered,
-            None if !answered.term().is_zero() => {
-                if self.by_digest.len() >= ANSWERS_MAX {
+            // Responses can arrive out of order. The response to the later request wins.
+            Some(cached) if cached.asked_at <= timed.asked_at => *cached = timed,
+            None if !timed.term().is_zero() => {
+                if self.by_digest.len() >= CACHE_ENTRIES_MAX {
                     self.by_digest.clear();
                 }
-                self.by_digest.insert(digest, answered);
+                self.by_digest.insert(digest, timed);
             }
             Some(_) | None => {}
         }
     }
 
-    /// Invalidates the answers to all questions about a user that were asked up to now.
-    pub fn forget(&mut self, now: Instant, user: &UserId) {
-        if self.forgotten.len() >= ANSWERS_MAX {
+    /// Invalidates the responses to all callbacks sent so far for `user`.
+    pub fn invalidate(&mut self, now: Instant, user: &UserId) {
+        if self.invalidated_at.len() >= CACHE_ENTRIES_MAX {
             *self = Self::default();
-            self.all_forgotten = Some(now);
+            self.all_invalidated_at = Some(now);
         }
-        self.forgotten.insert(user.clone(), now);
+        self.invalidated_at.insert(user.clone(), now);
     }
 }
 

@@ -1,13 +1,15 @@
-//! Moderation: the option `check` of a rule, and the backend's answer about a message.
+//! Moderation: the `check` rule option, and the backend's response to a moderation callback.
 
 use ringpost_protocol::client::{BodyError, check_body};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-/// Maximum length of the reason that a sender is told, in characters. The rest is cut off.
+/// Maximum length of the rejection reason passed to the sender, in characters. Longer reasons are
+/// truncated.
 const REASON_CHARS_MAX: usize = 500;
 
-/// Who sees the messages of clients before they are accepted, as a rule names it.
+/// The value of a rule's `check` option, which selects who reviews client messages before they are
+/// accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Check {
@@ -15,26 +17,27 @@ pub enum Check {
     Backend,
 }
 
-/// What the backend wants done with a message or an edit.
+/// The backend's decision about a message or edit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckAnswer {
     /// Send it unchanged.
     Allow,
-    /// Send it with this body, a checked JSON value.
+    /// Send it with this body instead. The body has been validated as JSON.
     Replace(String),
-    /// Refuse it.
+    /// Reject it.
     Reject {
-        /// The text for the sender, if the backend gives one.
+        /// An optional explanation for the sender.
         reason: Option<String>,
     },
 }
 
-/// Why the backend's response is not a [`CheckAnswer`]. The message is not sent.
-/// The error is logged, so it quotes nothing of the response.
+/// An invalid response to a moderation callback. The message is not sent.
+///
+/// This error is logged, so it never includes any part of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
-    /// The text is not JSON, or a field is missing or has a wrong type.
-    #[error("it needs \"allow\" as true or false")]
+    /// The response is not JSON, or a field is missing or has the wrong type.
+    #[error("\"allow\" must be true or false")]
     Malformed,
     /// The replacement is not a valid message body.
     #[error(transparent)]
@@ -42,7 +45,7 @@ pub enum AnswerError {
 }
 
 #[derive(Deserialize)]
-struct AnswerJson<'a> {
+struct ResponseJson<'a> {
     allow: bool,
     #[serde(borrow, default, deserialize_with = "present")]
     body: Option<&'a RawValue>,
@@ -50,7 +53,8 @@ struct AnswerJson<'a> {
     reason: Option<&'a RawValue>,
 }
 
-/// Reads `null` as `Some`. If `"body":null` counted as absent, a backend that blanks a message would let the original through.
+/// Deserializes `null` as `Some`. If `"body":null` were treated as absent, a backend that tried to
+/// blank a message would let the original through.
 fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<&'de RawValue>, D::Error> {
     Deserialize::deserialize(field).map(Some)
 }
@@ -58,14 +62,14 @@ fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<&'de RawValue>,
 impl CheckAnswer {
     /// Parses the body of the backend's response. Unknown fields are ignored.
     pub fn parse(json: &[u8]) -> Result<Self, AnswerError> {
-        let answer: AnswerJson<'_> =
+        let response: ResponseJson<'_> =
             serde_json::from_slice(json).map_err(|_| AnswerError::Malformed)?;
-        Ok(match (answer.allow, answer.body) {
+        Ok(match (response.allow, response.body) {
             (true, None) => Self::Allow,
             (true, Some(body)) => Self::Replace(check_body(body.get())?.to_owned()),
             (false, _) => Self::Reject {
-                // A refusal holds even if its reason is no valid string.
-                reason: answer
+                // The rejection stands even if its reason is not a valid string.
+                reason: response
                     .reason
                     .and_then(|reason| serde_json::from_str::<String>(reason.get()).ok())
                     .map(|reason| reason.chars().take(REASON_CHARS_MAX).collect()),
@@ -79,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_clear_yes_without_a_body_lets_the_text_through() {
+    fn only_an_approval_without_a_body_keeps_the_original() {
         let replace = |body: &str| Ok(CheckAnswer::Replace(body.to_owned()));
         let reject = |reason| Ok(CheckAnswer::Reject { reason });
         let long_reason = format!(r#"{{"allow":false,"reason":"{}"}}"#, "é".repeat(501));

@@ -1,28 +1,32 @@
-//! The meaning that a room's name has by the conventions of Centrifugo's channels: private rooms, rooms for listed users,
-//! and namespaces. The restrictions hold for all protocols, so that a client cannot evade them by choosing another protocol.
+//! Room naming conventions inherited from Centrifugo channels: private rooms, user-limited rooms
+//! and namespaces.
+//!
+//! The restrictions apply to every protocol, so a client cannot bypass them by switching protocols.
 
 use ringpost_base::id::UserId;
 
-/// Begins the name of a private room.
+/// Prefix of a private room's name.
 const PRIVATE: char = '$';
-/// Ends the namespace.
+/// Separates the namespace from the rest of the name.
 const NAMESPACE_END: char = ':';
-/// Begins the list of users. At the start of a channel it names an inbox instead.
+/// Introduces the list of allowed users. At the start of a channel name, it denotes an inbox
+/// instead.
 const USERS: char = '#';
 
-/// Why the values `anyone`, `public` and `backend` of a rule do not open a room.
+/// Why a room's name overrides an `anyone`, `public` or `backend` rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Restriction {
     #[error("a room whose name begins with $ is private")]
     Private,
-    #[error("the room is for the users behind the # in its name")]
+    #[error("the room is limited to the users listed after the # in its name")]
     OtherUsers,
 }
 
-/// Returns what keeps a user out of a room: `$name` is private, and `name#alice,bob` is for the users behind the last `#`.
+/// Returns the restriction that keeps `user` out of `room`, if any. `$name` is private, and
+/// `name#alice,bob` is limited to the users listed after the last `#`.
 ///
-/// A name that begins with `#`, such as `#general`, is not restricted. In
-/// Centrifugo's protocol such a channel is an inbox, so its conventions do not apply.
+/// A name that starts with `#`, such as `#general`, is unrestricted. In the Centrifugo protocol
+/// such a channel is an inbox, so these conventions do not apply to it.
 pub fn restriction(room: &str, user: &UserId) -> Option<Restriction> {
     if room.starts_with(PRIVATE) {
         return Some(Restriction::Private);
@@ -30,24 +34,24 @@ pub fn restriction(room: &str, user: &UserId) -> Option<Restriction> {
     let (_, users) = room
         .rsplit_once(USERS)
         .filter(|_| !room.starts_with(USERS))?;
-    let is_named = users.split(',').any(|listed| listed == user.as_str());
-    (!is_named).then_some(Restriction::OtherUsers)
+    let is_listed = users.split(',').any(|listed| listed == user.as_str());
+    (!is_listed).then_some(Restriction::OtherUsers)
 }
 
-/// Returns the name of a private room without its `$`, or `None` for another room.
-pub fn of_private(room: &str) -> Option<&str> {
+/// Returns a private room's name without the leading `$`, or `None` if the room is not private.
+pub fn strip_private_prefix(room: &str) -> Option<&str> {
     room.strip_prefix(PRIVATE)
 }
 
-/// Returns the namespace of a channel, such as `chat` of `chat:1` and of `$chat:1`. The inbox `#USER` has none, whatever
-/// the user's id is.
+/// Returns a channel's namespace, such as `chat` for both `chat:1` and `$chat:1`. An inbox channel
+/// (`#USER`) never has one, even if the user ID contains a colon.
 pub fn namespace(channel: &str) -> Option<&str> {
-    let name = of_private(channel).unwrap_or(channel);
+    let name = strip_private_prefix(channel).unwrap_or(channel);
     let (namespace, _) = name.split_once(NAMESPACE_END)?;
     (!namespace.is_empty() && !channel.starts_with(USERS)).then_some(namespace)
 }
 
-/// Returns whether a channel can have this namespace.
+/// Returns whether `name` is a valid namespace.
 pub fn is_namespace(name: &str) -> bool {
     namespace(&format!("{name}{NAMESPACE_END}")) == Some(name)
 }

@@ -1,18 +1,20 @@
-//! Patterns of names in rules and in the claims of tokens.
+//! Name patterns, as used in access rules and token claims.
 //!
-//! `*` matches any text, `{user}` the session's user, and `{claim:NAME}` a claim of its token, a string or a whole
-//! number. Other characters match themselves.
+//! `*` matches any text, `{user}` matches the session's user ID, and `{claim:NAME}` matches the
+//! value of a string or integer claim in the session's token. All other characters match
+//! themselves.
 
 use std::borrow::Cow;
 
 use super::Subject;
 
-/// A pattern has braces that contain no known placeholder. The text is the pattern from the opening brace on.
+/// A pattern contains an unknown placeholder. Holds the rest of the pattern, starting at the
+/// opening brace.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no placeholder: only {{user}} and {{claim:NAME}} may stand in braces")]
+#[error("{0:?} is not a placeholder: only {{user}} and {{claim:NAME}} are supported")]
 pub struct UnknownPlaceholder(String);
 
-/// Checks that braces have a known placeholder.
+/// Checks that every opening brace starts a known placeholder.
 pub fn check(pattern: &str) -> Result<(), UnknownPlaceholder> {
     let mut rest = pattern;
     while let Some(at) = rest.find('{') {
@@ -24,21 +26,22 @@ pub fn check(pattern: &str) -> Result<(), UnknownPlaceholder> {
     Ok(())
 }
 
-/// Returns whether a pattern matches a name. Placeholders have the values of `subject`; without it they match any text.
+/// Returns whether `pattern` matches `name`. Placeholders take their values from `subject`, or act
+/// as wildcards if it is `None`.
 pub fn matches(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> bool {
-    // Most patterns fail here, before a claim is looked up.
+    // Most patterns fail on their literal prefix, before any claim is looked up.
     let start = pattern.split(['*', '{']).next().unwrap_or_default();
     name.starts_with(start)
         && match subject {
-            Some(_) => fits(pattern, name, subject),
-            None => substitute(pattern, None).and_then(|pattern| fits(&pattern, name, None)),
+            Some(_) => match_glob(pattern, name, subject),
+            None => substitute(pattern, None).and_then(|pattern| match_glob(&pattern, name, None)),
         }
         .is_some()
 }
 
-/// Returns `None` if a pattern does not match a name. Each `*` matches as little as possible without backtracking, so the
-/// time grows with the sum of both lengths and not with their product.
-fn fits(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> Option<()> {
+/// Returns `Some` if `pattern` matches `name`. Each `*` matches as little as possible and never
+/// backtracks, so the running time is linear in the combined length of the inputs.
+fn match_glob(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> Option<()> {
     let Some((start, rest)) = pattern.split_once('*') else {
         return (substitute(pattern, subject)? == name).then_some(());
     };
@@ -51,7 +54,8 @@ fn fits(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> Option<()> 
     Some(())
 }
 
-/// Replaces placeholders by the values of `subject`, or by `*` without it. Returns `None` if the token lacks a claim.
+/// Replaces placeholders with values from `subject`, or with `*` if it is `None`. Returns `None` if
+/// the token lacks a required claim.
 fn substitute<'p>(mut rest: &'p str, subject: Option<&Subject<'p>>) -> Option<Cow<'p, str>> {
     let mut text = Cow::Borrowed("");
     while let Some((before, after)) = rest.split_once('{') {
@@ -72,7 +76,8 @@ fn substitute<'p>(mut rest: &'p str, subject: Option<&Subject<'p>>) -> Option<Co
     Some(text)
 }
 
-/// Splits the text behind a brace into a placeholder, `user` or `claim:NAME`, and the rest.
+/// Splits the text after an opening brace into a placeholder (`user` or `claim:NAME`) and the
+/// remainder.
 fn placeholder(text: &str) -> Option<(&str, &str)> {
     let (name, rest) = text.split_once('}')?;
     let claim = name.strip_prefix("claim:").unwrap_or_default();

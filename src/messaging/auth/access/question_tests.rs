@@ -4,7 +4,7 @@ use serde_json::json;
 use super::*;
 use crate::auth::login::SessionClaims;
 
-fn question(action: &Action<'_>) -> Question {
+fn callback(action: &Action<'_>) -> Question {
     let claims = json!({"sub": "alice", "team": "red"});
     let claims = SessionClaims::new(claims.as_object().unwrap());
     let user = UserId::new("alice").unwrap();
@@ -12,25 +12,25 @@ fn question(action: &Action<'_>) -> Question {
     Question::new(&subject, action)
 }
 
-fn answer(text: &str) -> Answer {
+fn parse_response(text: &str) -> Answer {
     serde_json::from_str(text).unwrap()
 }
 
-/// Returns an answer that has arrived at once.
-fn answered(at: Instant, text: &str) -> Answered {
+/// Returns a response that was requested and received at the same instant.
+fn timed(at: Instant, text: &str) -> Answered {
     Answered {
-        answer: answer(text),
+        response: parse_response(text),
         asked_at: at,
         answered_at: at,
     }
 }
 
-fn allows(answers: &Answers, now: Instant, question: &Question) -> Option<bool> {
-    answers.get(now, question).map(|cached| cached.answer.allow)
+fn allows(cache: &Answers, now: Instant, callback: &Question) -> Option<bool> {
+    cache.get(now, callback).map(|cached| cached.response.allow)
 }
 
 #[test]
-fn a_question_has_the_action_the_user_the_target_and_the_claims() {
+fn a_callback_contains_the_action_user_target_and_claims() {
     let (room, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
     let to_room = Action::SendToRoom {
         room: &room,
@@ -58,7 +58,7 @@ fn a_question_has_the_action_the_user_the_target_and_the_claims() {
             r#"{"action":"presence","user":"alice","to":"bob","#,
         ),
     ] {
-        let body = question(&action).body;
+        let body = callback(&action).body;
         assert_eq!(
             body,
             format!(r#"{start}"claims":{{"sub":"alice","team":"red"}}}}"#)
@@ -67,66 +67,66 @@ fn a_question_has_the_action_the_user_the_target_and_the_claims() {
 }
 
 #[test]
-fn an_answer_is_cached_for_its_time_and_its_question() {
+fn caches_responses_per_callback_until_they_expire() {
     let (room, other) = (RoomName::new("a").unwrap(), RoomName::new("b").unwrap());
-    let (asked, not_asked) = (
-        question(&Action::Join(&room)),
-        question(&Action::Join(&other)),
+    let (request, other_request) = (
+        callback(&Action::Join(&room)),
+        callback(&Action::Join(&other)),
     );
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let mut answers = Answers::default();
-    answers.keep(&asked, answered(at(5), r#"{"allow":true}"#));
-    assert_eq!(allows(&answers, at(5), &asked), None);
+    let mut cache = Answers::default();
+    cache.insert(&request, timed(at(5), r#"{"allow":true}"#));
+    assert_eq!(allows(&cache, at(5), &request), None);
     let no = r#"{"allow":false,"for_ms":10,"more":1}"#;
-    answers.keep(&asked, answered(at(5), no));
-    assert_eq!(allows(&answers, at(14), &asked), Some(false));
-    assert_eq!(allows(&answers, at(15), &asked), None);
-    assert_eq!(allows(&answers, at(5), &not_asked), None);
+    cache.insert(&request, timed(at(5), no));
+    assert_eq!(allows(&cache, at(14), &request), Some(false));
+    assert_eq!(allows(&cache, at(15), &request), None);
+    assert_eq!(allows(&cache, at(5), &other_request), None);
     for bad in ["", "{}", r#"{"allow":1}"#, r#"{"allow":true,"for_ms":-1}"#] {
         assert!(serde_json::from_str::<Answer>(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
-fn the_number_of_cached_answers_is_bounded() {
-    let (mut answers, now) = (Answers::default(), Instant::now());
-    let good = answered(now, r#"{"allow":true,"for_ms":1000}"#);
-    for number in 0..ANSWERS_MAX + 10 {
-        let question = Question {
+fn the_cache_is_bounded() {
+    let (mut cache, now) = (Answers::default(), Instant::now());
+    let good = timed(now, r#"{"allow":true,"for_ms":1000}"#);
+    for number in 0..CACHE_ENTRIES_MAX + 10 {
+        let callback = Question {
             user: UserId::new("alice").unwrap(),
             body: number.to_string().into(),
             action: String::new(),
         };
-        answers.keep(&question, good);
-        assert_eq!(allows(&answers, now, &question), Some(true));
+        cache.insert(&callback, good);
+        assert_eq!(allows(&cache, now, &callback), Some(true));
     }
-    assert_eq!(answers.by_digest.len(), 10);
+    assert_eq!(cache.by_digest.len(), 10);
 }
 
 #[test]
-fn a_rejection_or_a_disconnect_ends_a_cached_answer() {
-    let asked = question(&Action::Join(&RoomName::new("a").unwrap()));
+fn a_denial_or_disconnect_invalidates_the_cached_response() {
+    let request = callback(&Action::Join(&RoomName::new("a").unwrap()));
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let (mut answers, yes) = (Answers::default(), r#"{"allow":true,"for_ms":1000}"#);
-    answers.keep(&asked, answered(at(0), yes));
-    answers.keep(&asked, answered(at(1), r#"{"allow":false}"#));
-    assert_eq!(allows(&answers, at(2), &asked), None);
-    // This answer is on its way while the user's sessions are closed.
+    let (mut cache, yes) = (Answers::default(), r#"{"allow":true,"for_ms":1000}"#);
+    cache.insert(&request, timed(at(0), yes));
+    cache.insert(&request, timed(at(1), r#"{"allow":false}"#));
+    assert_eq!(allows(&cache, at(2), &request), None);
+    // This response is still in flight when the user's sessions are closed.
     let late = Answered {
         answered_at: at(5),
-        ..answered(at(3), yes)
+        ..timed(at(3), yes)
     };
-    answers.forget(at(4), &asked.user);
-    answers.keep(&asked, late);
-    assert_eq!(allows(&answers, at(6), &asked), None);
-    for number in 0..ANSWERS_MAX {
-        answers.forget(at(4), &UserId::new(&number.to_string()).unwrap());
+    cache.invalidate(at(4), &request.user);
+    cache.insert(&request, late);
+    assert_eq!(allows(&cache, at(6), &request), None);
+    for number in 0..CACHE_ENTRIES_MAX {
+        cache.invalidate(at(4), &UserId::new(&number.to_string()).unwrap());
     }
-    assert_eq!(answers.forgotten.len(), 1);
-    answers.keep(&asked, late);
-    assert_eq!(allows(&answers, at(6), &asked), None);
-    answers.keep(&asked, answered(at(7), yes));
-    assert_eq!(allows(&answers, at(8), &asked), Some(true));
+    assert_eq!(cache.invalidated_at.len(), 1);
+    cache.insert(&request, late);
+    assert_eq!(allows(&cache, at(6), &request), None);
+    cache.insert(&request, timed(at(7), yes));
+    assert_eq!(allows(&cache, at(8), &request), Some(true));
 }

@@ -44,7 +44,7 @@ fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
-/// Returns the verdict and the reason for alice with these claims.
+/// Returns the verdict and reason for `alice` with the given claims.
 fn decide(access: &Access, claims: &Value, action: Action<'_>) -> (AccessVerdict, String) {
     let claims = claims.as_object().map(SessionClaims::new);
     let user = user("alice");
@@ -67,10 +67,10 @@ fn check(
 }
 
 #[test]
-fn a_member_who_may_only_read_is_told_so_unless_its_token_lets_it_send() {
+fn a_read_only_member_can_send_only_with_a_token_permission() {
     let (access, alice, room) = (Access::default(), user("alice"), room("news"));
     for (claims, reason) in [
-        (json!({}), "the user is a member who may only read"),
+        (json!({}), "the user is a read-only member"),
         (json!({"rooms": {"news": "w"}}), "the token has a match"),
     ] {
         let claims = claims.as_object().map(SessionClaims::new);
@@ -86,7 +86,7 @@ fn a_member_who_may_only_read_is_told_so_unless_its_token_lets_it_send() {
 }
 
 #[test]
-fn without_rules_the_claims_of_the_token_decide() {
+fn the_token_decides_when_there_are_no_rules() {
     let access = Access::default();
     let claims = json!({
         "rooms": {"ticket:42": "rw", "news:*": "r", "drop": "w", "odd": "read", "older": ["r"]},
@@ -296,8 +296,8 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
 }
 
 #[test]
-fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
-    // A search takes milliseconds here.
+fn parses_the_claims_lazily_and_at_most_once() {
+    // Parsing claims this large takes milliseconds.
     let claims = json!({"more": vec![0; 1_000_000], "team": "red"});
     let rules = |start: &str, count: u32| -> String {
         let rule = |at| format!("[[room]]\nname = \"{start}{{claim:team}}-{at}\"\n");
@@ -316,15 +316,15 @@ fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
         );
         started.elapsed()
     };
-    let one_search = time_with(rules("", 1));
+    let one_parse = time_with(rules("", 1));
     for start in ["", "another "] {
         let time = time_with(rules(start, 10_000));
-        assert!(time < 1000 * one_search, "{start:?}: {time:?}");
+        assert!(time < 1000 * one_parse, "{start:?}: {time:?}");
     }
 }
 
 #[test]
-fn options_that_an_earlier_rule_hides_are_reported() {
+fn warns_about_shadowed_options() {
     let rules = |first: &str, second: &str| {
         let text = format!("[[room]]\nname = {first:?}\n[[room]]\nname = {second:?}\nmessages = 5");
         access(&text).rules.warnings(false)
@@ -346,7 +346,7 @@ fn options_that_an_earlier_rule_hides_are_reported() {
 }
 
 #[test]
-fn rules_that_give_anonymous_clients_nothing_are_reported() {
+fn warns_if_anonymous_clients_can_do_nothing() {
     let warnings = |source: &str| {
         let text = format!("[[room]]\nname = '*'\nhistory = {source:?}");
         access(&text).rules.warnings(true)
@@ -356,7 +356,7 @@ fn rules_that_give_anonymous_clients_nothing_are_reported() {
 }
 
 #[test]
-fn a_room_has_the_options_of_its_first_matching_rule() {
+fn room_options_come_from_the_first_matching_rule() {
     let rules = access(RULES).rules;
     let lobby = rules.options_of("lobby").unwrap();
     assert_eq!((lobby.messages, lobby.bytes), (Some(500), None));
@@ -367,7 +367,7 @@ fn a_room_has_the_options_of_its_first_matching_rule() {
 }
 
 #[test]
-fn errors_in_a_file_name_the_line_or_the_rule() {
+fn parse_errors_identify_the_line_or_rule() {
     assert_eq!(Rules::parse(""), Ok(Rules::default()));
     for (text, words) in [
         (
@@ -382,7 +382,7 @@ fn errors_in_a_file_name_the_line_or_the_rule() {
         ("[[room]]\njoin = \"token\"", "missing field `name`"),
         (
             "\n[[room]]\nname = \"{usr}\"",
-            "line 3: \"{usr}\" is no placeholder",
+            "line 3: \"{usr}\" is not a placeholder",
         ),
         (
             "[[room]]\nname = \"a\"\njoin = \"members\"",
@@ -416,12 +416,12 @@ fn errors_in_a_file_name_the_line_or_the_rule() {
     }
 }
 
-/// Patterns with few different characters, so that many match.
+/// Generates patterns from a small alphabet, so that matches are common.
 fn names() -> impl Strategy<Value = String> {
     "[ab*]{1,3}"
 }
 
-fn rooms_of(entries: &[(String, String)]) -> Value {
+fn rooms_claim(entries: &[(String, String)]) -> Value {
     let entries = entries
         .iter()
         .cloned()
@@ -447,8 +447,8 @@ proptest! {
         let mut by_name = entries;
         by_name.sort();
         by_name.dedup_by(|a, b| a.0 == b.0);
-        let by_one = by_name.iter().any(|entry| is_allowed(&rooms_of(std::slice::from_ref(entry))));
-        prop_assert_eq!(is_allowed(&rooms_of(&by_name)), by_one);
+        let by_one = by_name.iter().any(|entry| is_allowed(&rooms_claim(std::slice::from_ref(entry))));
+        prop_assert_eq!(is_allowed(&rooms_claim(&by_name)), by_one);
     }
 
     #[test]
@@ -506,7 +506,8 @@ join = "public"
 send = "public"
 "#;
 
-/// Returns the verdicts about joining, history, presence and sending, by their first letters: `y`es, `n`o and `b`ackend.
+/// Returns the verdicts for join, history, presence and send, as one letter each: `y` (allowed),
+/// `n` (rejected) or `b` (ask the backend).
 fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_subscriber: bool) -> String {
     let room = &room(name);
     let actions = [
@@ -533,7 +534,7 @@ fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_subscriber: b
 }
 
 #[test]
-fn a_rule_for_all_opens_no_private_room_and_a_limited_one_only_to_its_users() {
+fn open_rules_do_not_override_private_or_user_limited_names() {
     let (access, alice) = (access(OPEN_RULES), user("alice"));
     let claims = SessionClaims::new(
         json!({"rooms": {"$mine": "r", "$asked:mine": "r", "x#eve": "w"}})
@@ -573,7 +574,7 @@ fn a_rule_for_all_opens_no_private_room_and_a_limited_one_only_to_its_users() {
 }
 
 #[test]
-fn history_and_presence_follow_join_unless_the_rule_names_them() {
+fn history_and_presence_default_to_join() {
     let (access, alice) = (access(OPEN_RULES), user("alice"));
     let subject = Subject::new(&alice, None);
     assert_eq!(verdicts(&access, &subject, "users", false), "ynnn");
@@ -596,13 +597,13 @@ fn history_and_presence_follow_join_unless_the_rule_names_them() {
 
 #[test]
 fn an_anonymous_client_may_do_only_what_is_public() {
-    let stranger = UserId::anonymous(1, 2);
+    let anonymous = UserId::anonymous(1, 2);
     let claims = SessionClaims::new(
         json!({"rooms": {"*": "rw"}, "channels": ["$x"]})
             .as_object()
             .unwrap(),
     );
-    let (subject, private) = (Subject::new(&stranger, Some(&claims)), room("$x"));
+    let (subject, private) = (Subject::new(&anonymous, Some(&claims)), room("$x"));
     for is_open in [false, true] {
         let access = Access {
             is_open,
@@ -639,7 +640,7 @@ fn an_anonymous_client_may_do_only_what_is_public() {
 }
 
 #[test]
-fn a_list_of_namespaces_makes_the_channels_of_all_others_unknown() {
+fn channels_in_unlisted_namespaces_are_unknown() {
     let access = access(OPEN_RULES);
     for known in [
         "chat:1",
@@ -657,7 +658,7 @@ fn a_list_of_namespaces_makes_the_channels_of_all_others_unknown() {
 }
 
 #[test]
-fn a_rule_covers_the_private_rooms_of_its_names_and_a_right_in_a_token_does_not() {
+fn rule_patterns_match_private_rooms_but_token_patterns_do_not() {
     let access = access(
         "[[room]]\nname = 'chat:*'\njoin = 'anyone'\nsend = 'members'\nmessages = 7\n\
          [[user]]\nname = 'bob'\nsend = 'anyone'",
@@ -677,7 +678,7 @@ fn a_rule_covers_the_private_rooms_of_its_names_and_a_right_in_a_token_does_not(
 }
 
 #[test]
-fn only_its_own_key_turns_history_or_presence_off() {
+fn only_an_explicit_key_disables_history_or_presence() {
     let access = access(
         "[[room]]\nname = 'closed'\njoin = 'nobody'\nsend = 'nobody'\n\
          [[room]]\nname = 'off'\nhistory = 'nobody'\npresence = 'nobody'\n\

@@ -1,6 +1,7 @@
-//! The login of a client without a token by the operator's backend (`--login-headers`): the question and its answer.
+//! Login callbacks (`--login-headers`), which let the backend identify a client that has no token.
 //!
-//! The headers are credentials. So no type here implements [`std::fmt::Debug`], and answers are never cached.
+//! The forwarded headers are credentials, so no type here implements [`std::fmt::Debug`] and
+//! responses are never cached.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,15 +15,17 @@ use serde_json::value::RawValue;
 
 use super::Claims;
 
-/// Those headers of a client that `--login-headers` and `--login-client-headers` name, by their names in lower case.
+/// The client headers selected by `--login-headers` and `--login-client-headers`, keyed by
+/// lowercase name.
 ///
-/// The values are copies, because a slice would keep the buffer of the whole request.
+/// The values are copied, because a slice would keep the entire request buffer alive.
 #[derive(Default, Clone, Serialize)]
 pub struct LoginHeaders(BTreeMap<String, String>);
 
 impl LoginHeaders {
-    /// Takes the headers with these names from a request. Several lines of one name are joined, and empty ones left out.
-    pub fn of<'a>(names: impl Iterator<Item = &'a str>, request: &HeaderMap) -> Self {
+    /// Extracts the named headers from a request. Repeated headers are joined, and empty values are
+    /// skipped.
+    pub fn from_request<'a>(names: impl Iterator<Item = &'a str>, request: &HeaderMap) -> Self {
         let found = names.filter_map(|name| {
             let name = name.to_ascii_lowercase();
             let lines = request
@@ -32,15 +35,17 @@ impl LoginHeaders {
             let lines: Vec<_> = lines
                 .map(|line| String::from_utf8_lossy(line.as_bytes()))
                 .collect();
-            // RFC 9110, 5.3; and RFC 9113, 8.2.3, for a proxy that has split the cookies.
+            // See RFC 9110, section 5.3. A proxy may also have split the cookie header (RFC 9113,
+            // section 8.2.3).
             let value = lines.join(if name == "cookie" { "; " } else { ", " });
             (!value.is_empty()).then_some((name, value))
         });
         Self(found.collect())
     }
 
-    /// Adds the headers with these names that a client has sent inside a message. Browsers need that, because a
-    /// page cannot set the headers of a WebSocket handshake. A real header of the same name takes precedence.
+    /// Adds the allowed headers that a client sent inside a protocol message. Browsers need this
+    /// because they cannot set headers on a WebSocket handshake. A real header with the same name
+    /// takes precedence.
     pub fn emulate(&mut self, names: &[String], sent: &HashMap<String, String>) {
         for (name, value) in sent {
             if !value.is_empty()
@@ -55,24 +60,25 @@ impl LoginHeaders {
         }
     }
 
-    /// Returns whether the client has none of the headers.
+    /// Returns `true` if the client sent none of the selected headers.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// What a client says about itself when it connects, if its protocol has a place for that. Empty fields are absent.
+/// Details that a client supplies when it connects, if its protocol supports them. Empty fields are
+/// omitted from the callback.
 #[derive(Clone, Copy, Default)]
 pub struct LoginDetails<'a> {
-    /// Any JSON value, not checked yet.
+    /// Arbitrary JSON, not yet validated.
     pub data: &'a [u8],
-    /// The name of the client's library or application.
+    /// The name of the client library or application.
     pub name: &'a str,
     pub version: &'a str,
 }
 
 #[derive(Serialize)]
-struct QuestionJson<'a> {
+struct CallbackJson<'a> {
     action: &'a str,
     headers: &'a LoginHeaders,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,11 +90,11 @@ struct QuestionJson<'a> {
 }
 
 impl LoginDetails<'_> {
-    /// Returns the body of the request that asks the backend who the client is. Fails if `data` is not one JSON value.
-    pub fn question(&self, headers: &LoginHeaders) -> Result<Bytes, BodyError> {
+    /// Builds the body of the login callback. Fails if `data` is not a single JSON value.
+    pub fn callback_body(&self, headers: &LoginHeaders) -> Result<Bytes, BodyError> {
         let data = std::str::from_utf8(self.data).map_err(|_| BodyError::NotJson)?;
         let data = (!data.is_empty()).then(|| check_body(data)).transpose()?;
-        let question = QuestionJson {
+        let callback = CallbackJson {
             action: "connect",
             headers,
             data: data.map(Verbatim),
@@ -96,17 +102,18 @@ impl LoginDetails<'_> {
             version: self.version,
         };
         let mut json = Vec::new();
-        objects::write(&mut json, &question);
+        objects::write(&mut json, &callback);
         Ok(json.into())
     }
 }
 
-/// The backend's answer about a client that connects.
+/// The backend's response to a login callback.
 pub struct LoginAnswer {
     pub allow: bool,
-    /// Claims like those of a token. Without `sub` the client is anonymous.
+    /// The client's claims, in the same format as in a token. Without `sub`, the client is
+    /// anonymous.
     pub claims: Claims,
-    /// A JSON value for the client.
+    /// A JSON value to pass to the client.
     pub data: Option<Box<str>>,
 }
 
@@ -114,12 +121,12 @@ impl LoginAnswer {
     /// Parses the body of the backend's response.
     pub fn parse(body: &[u8]) -> Result<Self, serde_json::Error> {
         #[derive(Deserialize)]
-        struct AnswerJson {
+        struct ResponseJson {
             allow: bool,
             claims: Option<Box<RawValue>>,
             data: Option<Box<RawValue>>,
         }
-        let AnswerJson {
+        let ResponseJson {
             allow,
             claims,
             data,
@@ -139,12 +146,12 @@ mod tests {
 
     use super::*;
 
-    fn asked(introduction: LoginDetails<'_>, headers: &LoginHeaders) -> Value {
-        serde_json::from_slice(&introduction.question(headers).unwrap()).unwrap()
+    fn callback_json(details: LoginDetails<'_>, headers: &LoginHeaders) -> Value {
+        serde_json::from_slice(&details.callback_body(headers).unwrap()).unwrap()
     }
 
     #[test]
-    fn only_named_headers_are_passed_on_and_a_real_one_wins() {
+    fn forwards_only_listed_headers_and_prefers_real_ones() {
         let names = ["Cookie", "x-session", "x-empty"].map(String::from);
         let mut request = HeaderMap::new();
         for (name, value) in [
@@ -155,20 +162,20 @@ mod tests {
         ] {
             request.append(name, value.parse().unwrap());
         }
-        let mut headers = LoginHeaders::of(names.iter().map(String::as_str), &request);
+        let mut headers = LoginHeaders::from_request(names.iter().map(String::as_str), &request);
         let sent = [("COOKIE", "forged"), ("X-Session", "s"), ("x-user", "root")];
         headers.emulate(
             &names,
             &sent.map(|(name, value)| (name.into(), value.into())).into(),
         );
         assert_eq!(
-            asked(LoginDetails::default(), &headers),
+            callback_json(LoginDetails::default(), &headers),
             json!({"action": "connect", "headers": {"cookie": "a=1; b=2", "x-session": "s"}})
         );
     }
 
     #[test]
-    fn the_data_of_a_client_cannot_add_fields_to_the_question() {
+    fn client_data_cannot_inject_fields_into_the_callback() {
         let with = |data| LoginDetails {
             data,
             name: "js",
@@ -176,24 +183,24 @@ mod tests {
         };
         let none = LoginHeaders::default();
         assert_eq!(
-            asked(with(b"[1]"), &none),
+            callback_json(with(b"[1]"), &none),
             json!({"action": "connect", "headers": {}, "data": [1], "name": "js"})
         );
-        assert!(with(br#"1,"action":"call""#).question(&none).is_err());
-        assert!(with(b"\xff").question(&none).is_err());
+        assert!(with(br#"1,"action":"call""#).callback_body(&none).is_err());
+        assert!(with(b"\xff").callback_body(&none).is_err());
     }
 
     #[test]
-    fn an_answer_needs_allow_and_its_claims_are_an_object() {
-        let answer = LoginAnswer::parse(br#"{"allow":true,"claims":null,"data":[1]}"#).unwrap();
-        assert!(answer.allow && answer.claims.is_empty());
-        assert_eq!(answer.data.as_deref(), Some("[1]"));
-        for wrong in [
+    fn a_response_requires_allow_and_object_claims() {
+        let response = LoginAnswer::parse(br#"{"allow":true,"claims":null,"data":[1]}"#).unwrap();
+        assert!(response.allow && response.claims.is_empty());
+        assert_eq!(response.data.as_deref(), Some("[1]"));
+        for invalid in [
             r#"{"claims":{"sub":"a"}}"#,
             r#"{"allow":true,"claims":"a"}"#,
             "",
         ] {
-            assert!(LoginAnswer::parse(wrong.as_bytes()).is_err(), "{wrong}");
+            assert!(LoginAnswer::parse(invalid.as_bytes()).is_err(), "{invalid}");
         }
     }
 }

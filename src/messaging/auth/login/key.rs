@@ -1,7 +1,7 @@
-//! The keys that verify tokens, from secrets, PEM files, JWKS and lists of certificates.
+//! Token verification keys, parsed from secrets, PEM files, JWKS documents and certificate maps.
 //!
-//! *Invariant:* a key serves only algorithms of its own family. If a public key were accepted as an HMAC secret, anyone
-//! could sign tokens.
+//! *Invariant:* a key is used only with algorithms from its own family. If a public key were
+//! accepted as an HMAC secret, anyone could sign tokens.
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{DecodingKey, DecodingKeyKind};
@@ -19,98 +19,104 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use super::signature::{self, Algorithm};
 
-/// Minimum length of a secret, in bytes: what HS256 requires (RFC 7518, section 3.2). The RFC asks for more with HS384
-/// and HS512. Enforcing that would protect nothing, because a forger could attack the same secret through HS256.
+/// Minimum secret length in bytes, as required for HS256 (RFC 7518, section 3.2). The RFC requires
+/// longer secrets for HS384 and HS512, but enforcing that would gain nothing, because a forger
+/// could attack the same secret through HS256.
 const SECRET_BYTES_MIN: usize = 32;
-/// The members of a JWK that describe a key for verifying (RFC 7517, section 4, and RFC 7518, section 6).
+/// The JWK members that are relevant to verification (RFC 7517, section 4, and RFC 7518, section
+/// 6).
 const JWK_MEMBERS: [&str; 11] = [
     "kty", "use", "key_ops", "alg", "kid", "crv", "x", "y", "n", "e", "k",
 ];
 
-/// Why a secret or a file of keys is refused. No error quotes anything of it.
+/// An invalid secret or key file. The messages never include any of its contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The secret is too short.
     #[error(
-        "a secret must have at least 32 bytes, because anybody with one token can try to guess a shorter one. Make a \
-         new one with `openssl rand -hex 32`, and let your backend sign with it. A Centrifugo that still runs takes \
-         it as hmac_secret_key, and the old one as hmac_previous_secret_key"
+        "a secret must be at least 32 bytes long, because anyone with a token can brute-force a \
+         shorter one. Generate a new one with `openssl rand -hex 32`, and sign with it in your \
+         backend. If Centrifugo is still running, set its hmac_secret_key to the new secret and \
+         hmac_previous_secret_key to the old one"
     )]
     ShortSecret,
-    /// The file has neither of the two formats.
+    /// The file is neither PEM nor a JSON key set.
     #[error(
-        "it is neither a public key in PEM nor a JWKS (JSON); a secret belongs to --jwt-secret-file"
+        "it is neither a public key in PEM nor a JWKS (JSON); for a secret, use --jwt-secret-file"
     )]
     Format,
-    /// A PEM block is damaged, or its key is too weak or of another kind.
+    /// A PEM block is corrupt, or its key is too weak or of an unsupported type.
     #[error(
-        "it is no public key of RSA, P-256, P-384, P-521 or Ed25519; an RSA key needs 2048 to 8192 bits"
+        "it is not an RSA, P-256, P-384, P-521 or Ed25519 public key; an RSA key needs 2048 to 8192 bits"
     )]
     NoPublicKey,
-    /// A PEM block has a private key.
+    /// A PEM block contains a private key.
     #[error(
-        "it is a private key; give the public one, which `openssl pkey -in FILE -pubout` prints"
+        "it is a private key; use the public key, which `openssl pkey -in FILE -pubout` prints"
     )]
     PrivateKey,
-    /// No key of a JWKS can be used.
+    /// A JWKS contains no usable key.
     #[error(
-        "it has no key for signatures by RSA, P-256, P-384, P-521, Ed25519 or HMAC; an RSA key needs 2048 to 8192 bits"
+        "it has no RSA, P-256, P-384, P-521, Ed25519 or HMAC signature key; an RSA key needs 2048 to 8192 bits"
     )]
     NoUsableKey,
 }
 
-/// A secret or a public key that is strong enough.
+/// A secret or public key that meets the strength requirements.
 pub(super) struct Key {
-    /// The `kid` of the key; `None` if the key is tried for all tokens.
+    /// The key's `kid`. A key without one is tried for every token.
     pub id: Option<String>,
-    /// The algorithms that it may be used for, all of one family. Never empty.
+    /// The algorithms that the key may be used with. Never empty, and all from the same family.
     algorithms: Vec<Algorithm>,
     material: DecodingKey,
 }
 
-/// The keys from one file or URL. Without [`std::fmt::Debug`], so that no log can show them.
+/// The keys from one file or URL. Does not implement [`std::fmt::Debug`], so that keys cannot be
+/// logged.
 #[derive(Default)]
 pub struct KeySet {
     pub(super) keys: Vec<Key>,
-    /// The keys verify only tokens with this `iss`. Some providers have the same keys for all their issuers.
+    /// If set, the keys verify only tokens with this `iss`. Some providers share keys between all
+    /// their issuers.
     issuer: Option<String>,
-    /// The source contained secrets, which were left out of `keys`.
+    /// Whether the source contained secrets that were excluded from `keys`.
     pub has_skipped_secret: bool,
 }
 
-/// What a token says about a key that the node does not have. None of it is verified.
+/// A token's unverified description of a key that the node does not have.
 pub struct MissingKey {
-    /// The token has a `kid`.
+    /// Whether the token has a `kid`.
     pub(super) has_id: bool,
     pub(super) algorithm: Algorithm,
     pub(super) issuer: Option<String>,
 }
 
 impl KeySet {
-    pub(super) fn of_secret(secret: &[u8]) -> Result<Self, KeyError> {
-        let keys = vec![Key::of_secret(secret)?];
+    pub(super) fn from_secret(secret: &[u8]) -> Result<Self, KeyError> {
+        let keys = vec![Key::from_secret(secret)?];
         Ok(Self {
             keys,
             ..Self::default()
         })
     }
 
-    /// Reads the keys in a file: PEM blocks, or JSON. Returns at least one.
-    pub(super) fn of_file(file: &[u8]) -> Result<Self, KeyError> {
+    /// Parses a key file in PEM or JSON format. The result contains at least one key.
+    pub(super) fn from_file(file: &[u8]) -> Result<Self, KeyError> {
         let text = std::str::from_utf8(file).map_err(|_| KeyError::Format)?;
         if text.trim_start().starts_with('{') {
-            return Self::of_json(file, None);
+            return Self::from_json(file, None);
         }
-        let keys = all_in_pem(text)?;
+        let keys = parse_pem(text)?;
         Ok(Self {
             keys,
             ..Self::default()
         })
     }
 
-    /// Reads a JWKS (RFC 7517), or an object with a certificate in PEM for each `kid`, as Firebase has. Returns at least
-    /// one key. Those that cannot be used are ignored, as RFC 7517, section 5, requires.
-    pub(super) fn of_json(json: &[u8], issuer: Option<&str>) -> Result<Self, KeyError> {
+    /// Parses a JWKS (RFC 7517), or a Firebase-style object that maps each `kid` to a PEM
+    /// certificate. Unusable keys are ignored, as specified in RFC 7517, section 5. The result
+    /// contains at least one key.
+    pub(super) fn from_json(json: &[u8], issuer: Option<&str>) -> Result<Self, KeyError> {
         let set = parse_object(json).map_err(|_| KeyError::Format)?;
         let is_pem = |value: &Value| {
             value
@@ -118,9 +124,9 @@ impl KeySet {
                 .is_some_and(|text| text.starts_with("-----BEGIN "))
         };
         let keys: Vec<_> = match set.get("keys") {
-            Some(Value::Array(entries)) => entries.iter().filter_map(Key::of_jwk).collect(),
+            Some(Value::Array(entries)) => entries.iter().filter_map(Key::from_jwk).collect(),
             _ if !set.is_empty() && set.values().all(is_pem) => {
-                set.iter().filter_map(Key::of_certificate).collect()
+                set.iter().filter_map(Key::from_certificate).collect()
             }
             _ => return Err(KeyError::Format),
         };
@@ -135,12 +141,12 @@ impl KeySet {
         })
     }
 
-    /// Returns the only issuer whose tokens the keys verify, if there is one.
+    /// Returns the issuer that the keys are restricted to, if any.
     pub fn issuer(&self) -> Option<&str> {
         self.issuer.as_deref()
     }
 
-    /// Returns whether the keys verify tokens with this `iss`.
+    /// Returns whether the keys may verify tokens with this `iss`.
     pub(super) fn is_for(&self, issuer: Option<&str>) -> bool {
         self.issuer.is_none() || self.issuer() == issuer
     }
@@ -153,21 +159,24 @@ impl KeySet {
             .collect()
     }
 
-    /// Returns whether a key can also sign.
+    /// Returns whether the set contains an HMAC secret, which could also be used to sign tokens.
     pub fn has_secret(&self) -> bool {
         self.keys.iter().any(Key::is_secret)
     }
 
-    /// Removes the keys that can also sign. That may leave none.
+    /// Removes all HMAC secrets, which may leave the set empty.
     pub(super) fn skip_secrets(&mut self) {
         self.has_skipped_secret |= self.has_secret();
         self.keys.retain(|key| !key.is_secret());
     }
 
-    /// Returns whether fetching this set again might bring the key. The `kid` does not decide
-    /// that: it is unique only within one set, and some providers give each new key the same one.
-    pub fn may_gain(&self, key: &MissingKey) -> bool {
-        // Most likely the token was made with a wrong secret, which a provider of public keys will never have.
+    /// Returns whether refetching this set might provide the missing key.
+    ///
+    /// The `kid` cannot be used to decide this: it is unique only within one set, and some
+    /// providers reuse it for each new key.
+    pub fn may_provide(&self, key: &MissingKey) -> bool {
+        // Such a token was most likely signed with the wrong secret, which a provider of public
+        // keys will never publish.
         let is_wrong_secret = !key.has_id
             && Algorithm::HMAC.contains(&key.algorithm)
             && !self.keys.is_empty()
@@ -177,25 +186,26 @@ impl KeySet {
 }
 
 impl Key {
-    /// Makes a key for HS256, HS384 and HS512.
-    fn of_secret(secret: &[u8]) -> Result<Self, KeyError> {
-        let material = DecodingKey::from_secret(secret).ok();
-        let key = material.filter(|_| secret.len() >= SECRET_BYTES_MIN);
-        let key = key.map(|key| Self::new(key, &Algorithm::HMAC));
-        key.ok_or(KeyError::ShortSecret)
+    /// Creates a key for HS256, HS384 and HS512.
+    fn from_secret(secret: &[u8]) -> Result<Self, KeyError> {
+        if secret.len() < SECRET_BYTES_MIN {
+            return Err(KeyError::ShortSecret);
+        }
+        let material = DecodingKey::from_secret(secret).map_err(|_| KeyError::ShortSecret)?;
+        Ok(Self::new(material, &Algorithm::HMAC))
     }
 
-    /// Returns whether the key may be used for `algorithm`.
-    pub fn serves(&self, algorithm: Algorithm) -> bool {
+    /// Returns whether the key may be used with `algorithm`.
+    pub fn supports(&self, algorithm: Algorithm) -> bool {
         self.algorithms.contains(&algorithm)
     }
 
     fn is_secret(&self) -> bool {
-        Algorithm::HMAC.iter().any(|hmac| self.serves(*hmac))
+        Algorithm::HMAC.iter().any(|hmac| self.supports(*hmac))
     }
 
-    /// Returns whether `signature` is this key's signature of `message`.
-    pub fn has_signed(&self, message: &str, signature: &[u8], algorithm: Algorithm) -> bool {
+    /// Returns whether `signature` is a valid signature of `message` under this key.
+    pub fn verify(&self, message: &str, signature: &[u8], algorithm: Algorithm) -> bool {
         signature::is_valid(&self.material, algorithm, message.as_bytes(), signature)
     }
 
@@ -207,9 +217,10 @@ impl Key {
         }
     }
 
-    /// Returns `None` unless the key has an odd modulus of 2,048 (RFC 7518, section 3.3) to 8,192 bits, and an odd
-    /// exponent of 2 to 33 bits. *ring* verifies no signature with other keys. Both numbers are big-endian.
-    fn of_rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
+    /// Creates an RSA key from big-endian components. Returns `None` unless the modulus is odd and
+    /// has 2,048 (RFC 7518, section 3.3) to 8,192 bits, and the exponent is odd and has 2 to 33
+    /// bits. *ring* cannot verify signatures with any other key.
+    fn from_rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
         let [modulus, exponent] = [modulus, exponent]
             .map(|number| &number[number.iter().take_while(|byte| **byte == 0).count()..]);
         let append = |value: u64, byte: &u8| Some(value.checked_mul(256)? + u64::from(*byte));
@@ -220,8 +231,9 @@ impl Key {
         (are_odd && fits).then(|| Self::new(material, &Algorithm::RSA))
     }
 
-    /// Returns `None` unless `point` has the length of an uncompressed point (SEC 1, section 2.3.3) or an Ed25519 key.
-    fn of_point(curve: &EllipticCurve, point: &[u8]) -> Option<Self> {
+    /// Creates an elliptic-curve key. Returns `None` unless `point` has the length of an
+    /// uncompressed point (SEC 1, section 2.3.3) or an Ed25519 key.
+    fn from_point(curve: &EllipticCurve, point: &[u8]) -> Option<Self> {
         let (material, algorithm) = match (curve, point.len()) {
             (EllipticCurve::P256, 65) => (DecodingKey::from_ec_der(point), Algorithm::ES256),
             (EllipticCurve::P384, 97) => (DecodingKey::from_ec_der(point), Algorithm::ES384),
@@ -232,89 +244,90 @@ impl Key {
         Some(Self::new(material, &[algorithm]))
     }
 
-    /// Reads an `RSAPublicKey` (RFC 8017, appendix A.1.1).
-    fn of_pkcs1(der: &[u8]) -> Option<Self> {
+    /// Parses an `RSAPublicKey` (RFC 8017, appendix A.1.1).
+    fn from_pkcs1(der: &[u8]) -> Option<Self> {
         let key = without_trailing_bytes(RSAPublicKey::from_der(der))?;
         let is_positive = |number: &[u8]| number.first().is_some_and(|first| *first < 0x80);
-        Self::of_rsa(key.modulus, key.exponent)
+        Self::from_rsa(key.modulus, key.exponent)
             .filter(|_| is_positive(key.modulus) && is_positive(key.exponent))
     }
 
-    /// Reads a `SubjectPublicKeyInfo` (RFC 5280, section 4.1).
-    fn of_spki(info: &SubjectPublicKeyInfo<'_>) -> Option<Self> {
+    /// Parses a `SubjectPublicKeyInfo` (RFC 5280, section 4.1).
+    fn from_spki(info: &SubjectPublicKeyInfo<'_>) -> Option<Self> {
         let (kind, key) = (&info.algorithm.algorithm, &info.subject_public_key.data);
         let parameters = info.algorithm.parameters.as_ref();
         let curve = parameters.and_then(|parameters| parameters.as_oid().ok());
         if *kind == OID_PKCS1_RSAENCRYPTION {
-            Self::of_pkcs1(key)
+            Self::from_pkcs1(key)
         } else if *kind == OID_SIG_ED25519 {
-            Self::of_point(&EllipticCurve::Ed25519, key)
+            Self::from_point(&EllipticCurve::Ed25519, key)
         } else if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == Some(OID_EC_P256) {
-            Self::of_point(&EllipticCurve::P256, key)
+            Self::from_point(&EllipticCurve::P256, key)
         } else if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == Some(OID_NIST_EC_P384) {
-            Self::of_point(&EllipticCurve::P384, key)
+            Self::from_point(&EllipticCurve::P384, key)
         } else if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == Some(OID_NIST_EC_P521) {
-            Self::of_point(&EllipticCurve::P521, key)
+            Self::from_point(&EllipticCurve::P521, key)
         } else {
             None
         }
     }
 
-    /// Reads the first key in a PEM text, and gives it an id.
-    fn of_certificate((id, pem): (&String, &Value)) -> Option<Self> {
-        let key = all_in_pem(pem.as_str()?).ok()?.into_iter().next()?;
+    /// Parses one entry of a certificate map, using the first key in its PEM text.
+    fn from_certificate((id, pem): (&String, &Value)) -> Option<Self> {
+        let key = parse_pem(pem.as_str()?).ok()?.into_iter().next()?;
         let id = Some(id.clone());
         Some(Self { id, ..key })
     }
 
-    /// Returns `None` if the key is for something else than signatures. With `alg` it serves only that algorithm.
-    fn of_jwk(entry: &Value) -> Option<Self> {
+    /// Parses a JWK. Returns `None` if the key is not intended for signatures. If it has an `alg`,
+    /// it is restricted to that algorithm.
+    fn from_jwk(entry: &Value) -> Option<Self> {
         let jwk = jwk(entry)?;
         let material = DecodingKey::from_jwk(&jwk).ok()?;
         let mut key = match (&jwk.algorithm, material.kind()) {
-            (_, DecodingKeyKind::RsaModulusExponent { n, e }) => Self::of_rsa(n, e)?,
+            (_, DecodingKeyKind::RsaModulusExponent { n, e }) => Self::from_rsa(n, e)?,
             (AlgorithmParameters::OctetKey(_), DecodingKeyKind::SecretOrDer(secret)) => {
-                Self::of_secret(secret).ok()?
+                Self::from_secret(secret).ok()?
             }
             (
                 AlgorithmParameters::EllipticCurve(parameters),
                 DecodingKeyKind::SecretOrDer(point),
-            ) => Self::of_point(&parameters.curve, point)?,
+            ) => Self::from_point(&parameters.curve, point)?,
             (
                 AlgorithmParameters::OctetKeyPair(parameters),
                 DecodingKeyKind::SecretOrDer(point),
-            ) => Self::of_point(&parameters.curve, point)?,
+            ) => Self::from_point(&parameters.curve, point)?,
             _ => return None,
         };
-        let about = jwk.common;
-        key.id = about.key_id;
-        if about.key_algorithm.is_some() {
+        let common = jwk.common;
+        key.id = common.key_id;
+        if common.key_algorithm.is_some() {
             let named = Algorithm::deserialize(&entry["alg"]).ok()?;
             key.algorithms.retain(|own| named == *own);
         }
-        let signs = about
+        let signs = common
             .public_key_use
             .is_none_or(|usage| usage == PublicKeyUse::Signature);
-        let verifies = about
+        let verifies = common
             .key_operations
             .is_none_or(|all| all.contains(&KeyOperations::Verify));
-        let is_of_family = key.material.family() == material.family();
-        (signs && verifies && is_of_family && !key.algorithms.is_empty()).then_some(key)
+        let is_same_family = key.material.family() == material.family();
+        (signs && verifies && is_same_family && !key.algorithms.is_empty()).then_some(key)
     }
 }
 
-/// Returns a parsed value, unless bytes follow it.
+/// Returns the parsed value, or `None` if parsing failed or left trailing bytes.
 fn without_trailing_bytes<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
     let (rest, value) = parsed.ok()?;
     rest.is_empty().then_some(value)
 }
 
-fn all_in_pem(text: &str) -> Result<Vec<Key>, KeyError> {
+fn parse_pem(text: &str) -> Result<Vec<Key>, KeyError> {
     let blocks = pem::parse_many(text).map_err(|_| KeyError::NoPublicKey)?;
     if blocks.is_empty() {
         return Err(KeyError::Format);
     }
-    // The parser ignores an incomplete block at the end.
+    // The PEM parser silently ignores a truncated final block.
     if blocks.len() != text.matches("-----BEGIN ").count() {
         return Err(KeyError::NoPublicKey);
     }
@@ -322,11 +335,11 @@ fn all_in_pem(text: &str) -> Result<Vec<Key>, KeyError> {
         let der = block.contents();
         let key = match block.tag() {
             "PUBLIC KEY" => without_trailing_bytes(SubjectPublicKeyInfo::from_der(der))
-                .and_then(|info| Key::of_spki(&info)),
-            "RSA PUBLIC KEY" => Key::of_pkcs1(der),
-            // The certificate itself is not checked.
+                .and_then(|info| Key::from_spki(&info)),
+            "RSA PUBLIC KEY" => Key::from_pkcs1(der),
+            // Only the key is used. The certificate itself is not validated.
             "CERTIFICATE" => without_trailing_bytes(X509Certificate::from_der(der))
-                .and_then(|certificate| Key::of_spki(certificate.public_key())),
+                .and_then(|certificate| Key::from_spki(certificate.public_key())),
             kind if kind.ends_with("PRIVATE KEY") => return Err(KeyError::PrivateKey),
             _ => None,
         };
@@ -335,17 +348,22 @@ fn all_in_pem(text: &str) -> Result<Vec<Key>, KeyError> {
     keys.collect()
 }
 
-/// Reads an entry of a JWKS. The library gets only the members that we use, so that an odd extra member cannot make it reject
-/// the key. It gets no nested object either, because it would parse that in the unsafe way that [`parse_object`] avoids.
+/// Deserializes one JWKS entry.
+///
+/// Only the members that we use are passed to the library, so that an unusual extra member cannot
+/// make it reject the key. Nested objects are never passed, because the library would parse them in
+/// the unsafe way that [`parse_object`] avoids.
 fn jwk(entry: &Value) -> Option<Jwk> {
     let mut members = entry.as_object()?.clone();
     members.retain(|name, _| JWK_MEMBERS.contains(&name.as_str()));
-    // The library would refuse the whole key for an id that is no string.
+    // The library would reject the entire key if its ID is not a string.
     members.retain(|name, value| name != "kid" || value.is_string());
     let is_flat = |value: &Value| match value {
         Value::Array(all) => all.iter().all(Value::is_string),
         _ => !value.is_object(),
     };
-    let members = Some(members).filter(|members| members.values().all(is_flat))?;
+    if !members.values().all(is_flat) {
+        return None;
+    }
     Jwk::deserialize(Value::Object(members)).ok()
 }

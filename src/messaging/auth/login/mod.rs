@@ -1,6 +1,8 @@
-//! Authentication of users by tokens, by tickets of other nodes, and by the backend.
+//! User authentication with tokens, redirect tickets and login callbacks.
 //!
-//! *Invariant:* no error or debug output contains a token, a ticket or a key.
+//! Each method produces a [`Principal`], which holds the user's identity and claims.
+//!
+//! *Invariant:* errors and debug output never contain a token, ticket or key.
 
 mod backend;
 mod key;
@@ -25,54 +27,57 @@ pub use ticket::{BadTicket, SpentTickets, TicketKey};
 pub use token::TokenError;
 pub use token::{ConnectionToken, Keyring, SignedClaims, SubscriptionToken, user_of};
 
-/// The claims of a token, by their names.
+/// A token's claims, keyed by name.
 pub type Claims = serde_json::Map<String, Value>;
 
-/// Claims that differ between two tokens with the same rights (RFC 7519, 4.1, and Centrifugo's `expire_at`).
+/// Claims that can differ between otherwise equivalent tokens (RFC 7519, section 4.1, and
+/// Centrifugo's `expire_at`).
 const PER_TOKEN_CLAIMS: [&str; 5] = ["exp", "nbf", "iat", "jti", "expire_at"];
 
-/// The claims of a token in the memory of a session.
+/// A token's claims, in the compact form that a session keeps in memory.
 ///
-/// Many requests need the rights, so they are kept parsed. The rest stays JSON
-/// text, which typically takes 0.5 KB; a map would take 2.5 KB.
+/// Permissions are needed by many requests, so they are stored parsed. Everything else stays as
+/// JSON text, which typically takes 0.5 KB rather than the 2.5 KB of a map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionClaims {
     pub json: Box<str>,
     pub rooms: Permissions,
     pub users: Permissions,
-    /// The names in the claims `channels` and `subs`, sorted, each once.
+    /// The channels listed in the `channels` and `subs` claims, sorted and deduplicated.
     pub channels: Box<[Box<str>]>,
-    /// The claim `channels` is not a list of strings. The token is still valid, because not every protocol uses this claim.
+    /// Whether the `channels` claim is something other than a list of strings. This does not
+    /// invalidate the token, because not every protocol uses the claim.
     pub has_malformed_channels: bool,
-    /// What is wrong with the claim `info`, `b64info` or `subs`. The token is still valid, and the claim counts as absent.
+    /// Any error in the `info`, `b64info` or `subs` claim. The token remains valid, and the claim
+    /// is treated as absent.
     pub option_error: Option<OptionError>,
     /// See [`Principal::info`].
     pub info: Option<Arc<str>>,
 }
 
-/// The claim `rooms` or `users`.
+/// A parsed `rooms` or `users` claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Permissions {
-    pub valid: Box<[Right]>,
-    /// The claim is no object, or has invalid entries.
+    pub valid: Box<[PermissionEntry]>,
+    /// Whether the claim is not an object, or has invalid entries.
     pub is_malformed: bool,
 }
 
-/// An entry such as `"news:*":"r"`.
+/// One entry of a `rooms` or `users` claim, such as `"news:*":"r"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Right {
+pub struct PermissionEntry {
     pub pattern: Box<str>,
-    /// `r`: the user may join and see who is there.
+    /// `r`: the user may join and see presence.
     pub read: bool,
     /// `w`: the user may send.
     pub write: bool,
 }
 
 impl SessionClaims {
-    /// Parses the rights in `claims`, and stores all claims as JSON.
+    /// Parses the permissions in `claims`, and stores the full set as JSON.
     pub fn new(claims: &Claims) -> Self {
-        let permissions = |name| claims.get(name).map(Permissions::of).unwrap_or_default();
-        let json = serde_json::to_string(claims).expect("claims have a JSON form");
+        let permissions = |name| claims.get(name).map(Permissions::from_claim).unwrap_or_default();
+        let json = serde_json::to_string(claims).expect("claims serialize to JSON");
         let (json, rooms, users) = (json.into(), permissions("rooms"), permissions("users"));
         let (info, subs_error) = (options::info(claims), options::subs(claims).err());
         Self {
@@ -90,7 +95,8 @@ impl SessionClaims {
         }
     }
 
-    /// Returns the entries of the claim `subs` that have any option, with their channels. This parses all claims.
+    /// Returns the channel and options of each `subs` entry that sets any option. This reparses all
+    /// claims.
     pub fn subs(&self) -> Vec<(Box<str>, SubscriptionOptions)> {
         if self.channels.is_empty() {
             return Vec::new();
@@ -98,40 +104,41 @@ impl SessionClaims {
         options::subs(&self.to_map()).unwrap_or_default()
     }
 
-    /// Returns whether the claim `channels` or `subs` has this name.
-    pub fn names_channel(&self, name: &str) -> bool {
+    /// Returns whether the `channels` or `subs` claim lists `name`.
+    pub fn lists_channel(&self, name: &str) -> bool {
         self.channels
             .binary_search_by(|channel| (**channel).cmp(name))
             .is_ok()
     }
 
-    /// Returns whether the claims `channels` and `subs` of another token name the same channels, and the token has the same
-    /// faults.
+    /// Returns whether both tokens list the same channels in `channels` and `subs`, and have the
+    /// same claim errors.
     pub fn has_channels_of(&self, other: &Self) -> bool {
         self.channels == other.channels
             && self.has_malformed_channels == other.has_malformed_channels
             && self.option_error == other.option_error
     }
 
-    /// Parses the claims again. If they are nested too deep to be parsed, they cannot
-    /// have come from a token, and the result is empty.
+    /// Reparses the claims. Returns an empty map if they are nested too deeply to parse, which
+    /// cannot happen with claims from a token.
     pub fn to_map(&self) -> Claims {
         parse_object(self.json.as_bytes()).unwrap_or_default()
     }
 
-    /// Returns one claim. This parses all of them.
+    /// Returns a single claim. This reparses all claims.
     pub fn get(&self, name: &str) -> Option<Value> {
         self.to_map().remove(name)
     }
 
-    /// Returns true if another token has the same claims, except those that change with each token.
+    /// Returns whether both tokens have the same claims, ignoring those that change with every
+    /// token.
     pub fn says_the_same_as(&self, other: &Self) -> bool {
-        let lasting = |claims: &Self| {
+        let stable_claims = |claims: &Self| {
             let mut claims = claims.to_map();
             claims.retain(|name, _| !PER_TOKEN_CLAIMS.contains(&name.as_str()));
             claims
         };
-        lasting(self) == lasting(other)
+        stable_claims(self) == stable_claims(other)
     }
 }
 
@@ -148,19 +155,19 @@ fn channels(claims: &Claims, has_valid_subs: bool) -> Box<[Box<str>]> {
 }
 
 impl Permissions {
-    fn of(claim: &Value) -> Self {
+    fn from_claim(claim: &Value) -> Self {
         let entries = claim.as_object();
-        let right = |(pattern, permissions): (&String, &Value)| {
+        let entry = |(pattern, permissions): (&String, &Value)| {
             let permissions = permissions.as_str()?;
             ["r", "w", "rw", "wr"]
                 .contains(&permissions)
-                .then(|| Right {
+                .then(|| PermissionEntry {
                     pattern: pattern.as_str().into(),
                     read: permissions.contains('r'),
                     write: permissions.contains('w'),
                 })
         };
-        let valid: Box<[_]> = entries.into_iter().flatten().filter_map(right).collect();
+        let valid: Box<[_]> = entries.into_iter().flatten().filter_map(entry).collect();
         Self {
             is_malformed: entries.is_none_or(|entries| entries.len() != valid.len()),
             valid,
@@ -168,30 +175,34 @@ impl Permissions {
     }
 }
 
-/// An authenticated user, with what its token or ticket says.
+/// An authenticated user, with the claims from their token, ticket or login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
     pub user: UserId,
-    /// When the session needs a fresh token, in milliseconds since the Unix epoch, if ever: `expire_at`, or else `exp`.
+    /// When the session needs a new token, if ever, in Unix milliseconds. Taken from `expire_at` if
+    /// present, and otherwise from `exp`.
     pub expires_at: Option<u64>,
-    /// The claims of the token; `None` without a token.
+    /// The token's claims, or `None` if there is no token.
     pub claims: Option<Arc<SessionClaims>>,
-    /// The backend gave the claims, so the client has no token to renew. It connects again when they expire.
-    pub is_of_backend: bool,
+    /// Whether the claims came from a login callback. Such a client has no token to refresh, and
+    /// reconnects when the claims expire.
+    pub is_from_backend: bool,
 }
 
 impl Principal {
-    /// Returns a principal without a token: an anonymous client, or a user of a node that takes no tokens.
+    /// Creates a principal with no token, for an anonymous client or a node that does not use
+    /// tokens.
     pub fn without_token(user: UserId) -> Self {
         Self {
             user,
             expires_at: None,
             claims: None,
-            is_of_backend: false,
+            is_from_backend: false,
         }
     }
 
-    /// Returns what others see beside the client: the claim `info` or `b64info`, as JSON of at most [`INFO_BYTES_MAX`].
+    /// Returns the `info` or `b64info` claim, which other clients see alongside this one. It is
+    /// JSON of at most [`INFO_BYTES_MAX`] bytes.
     pub fn info(&self) -> Option<&Arc<str>> {
         self.claims.as_ref()?.info.as_ref()
     }
@@ -208,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn session_claims_can_be_read_again() {
+    fn session_claims_round_trip() {
         let claims = json!({"sub": "alice", "te\"am": "r\u{e9}d", "n": 7, "rooms": {"a": "r"}});
         let session_claims = session_claims(&claims);
         assert_eq!(Value::from(session_claims.to_map()), claims);
@@ -219,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_entry_gives_no_permissions() {
+    fn an_invalid_entry_grants_no_permissions() {
         let session_claims = session_claims(&json!({
             "rooms": {"a": "r", "b": "w", "c": "wr", "d": "read", "e": ["r"], "f": ""},
             "users": "*",
         }));
         let permissions = session_claims.rooms.valid.iter();
         let permissions: Vec<_> = permissions
-            .map(|right| (&*right.pattern, right.read, right.write))
+            .map(|entry| (&*entry.pattern, entry.read, entry.write))
             .collect();
         assert_eq!(
             permissions,
@@ -239,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_names_of_channels_tell_two_tokens_apart() {
+    fn compares_channels_by_name_only() {
         let first = session_claims(&json!({"channels": ["b", "a"]}));
         let is_same = |claims| session_claims(&claims).has_channels_of(&first);
         assert!(is_same(

@@ -1,6 +1,6 @@
-//! The claims with which a token describes a client or a subscription to others: `info`, `data` and `override`.
+//! The `info`, `data` and `override` claims, which describe a client or subscription.
 //!
-//! They have the names and meanings that Centrifugo gave them. A claim that is `null` counts as absent.
+//! Their names and meanings follow Centrifugo. A `null` claim is treated as absent.
 
 use std::sync::Arc;
 
@@ -11,39 +11,41 @@ use serde_json::Value;
 
 use super::Claims;
 
-/// Maximum size of an `info`, in bytes of JSON. Each message of the client carries it, and each entry of presence.
+/// Maximum size of an `info` value, in bytes of JSON. It is attached to each of the client's
+/// messages and presence entries.
 pub const INFO_BYTES_MAX: usize = 2048;
 
-/// What a subscription token, or an entry of the claim `subs`, says about a subscription.
+/// Per-subscription options from a subscription token or an entry in the `subs` claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SubscriptionOptions {
-    /// JSON that others see beside the client in this channel, of at most [`INFO_BYTES_MAX`].
+    /// JSON that others see alongside the client in this channel, up to [`INFO_BYTES_MAX`] bytes.
     pub info: Option<Arc<str>>,
-    /// JSON for the client itself, in the result of the subscription.
+    /// JSON that is returned to the client in the subscribe result.
     pub data: Option<Arc<str>>,
-    /// The claim `override`.
+    /// The `override` claim.
     pub overrides: Overrides,
 }
 
-/// Options of a channel that are different for one subscription. `None`: as for all others.
+/// Per-subscription overrides of a channel's options. `None` keeps the channel's setting.
 ///
-/// `force_recovery` and `force_positioning` are checked, and not stored: every subscription has both.
+/// `force_recovery` and `force_positioning` are validated but not stored, because both are always
+/// enabled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Overrides {
-    /// The client appears in the channel's presence.
+    /// Whether the client appears in the channel's presence.
     pub presence: Option<bool>,
-    /// Others are told when the client joins and leaves.
+    /// Whether others are notified when the client joins and leaves.
     pub join_leave: Option<bool>,
-    /// The client is told who joins and leaves, even if it has not asked.
+    /// Whether the client receives join and leave events without requesting them.
     pub force_push_join_leave: Option<bool>,
 }
 
-/// Why a claim cannot be honoured. The text quotes nothing of it.
+/// An invalid or unsupported claim. The message never includes the claim's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
     #[error("the token's {0} must be JSON in base64; binary data is not supported")]
     NotJson(&'static str),
-    #[error("the token's info has more than {INFO_BYTES_MAX} bytes")]
+    #[error("the token's info is larger than {INFO_BYTES_MAX} bytes")]
     InfoTooLong,
     #[error(r#"the token's override must look like {{"presence":{{"value":true}}}}"#)]
     Override,
@@ -52,8 +54,8 @@ pub enum OptionError {
 }
 
 impl SubscriptionOptions {
-    /// Reads the claims of a subscription token, or an entry of `subs`.
-    pub(super) fn of(claims: &Claims) -> Result<Self, OptionError> {
+    /// Parses the claims of a subscription token, or an entry in `subs`.
+    pub(super) fn from_claims(claims: &Claims) -> Result<Self, OptionError> {
         Ok(Self {
             info: info(claims)?,
             data: json(claims, "data", "b64data")?,
@@ -62,7 +64,7 @@ impl SubscriptionOptions {
     }
 }
 
-/// Returns the claim `b64info` or `info` as JSON.
+/// Returns the `b64info` or `info` claim as JSON.
 pub(super) fn info(claims: &Claims) -> Result<Option<Arc<str>>, OptionError> {
     match json(claims, "info", "b64info")? {
         Some(info) if info.len() > INFO_BYTES_MAX => Err(OptionError::InfoTooLong),
@@ -70,14 +72,14 @@ pub(super) fn info(claims: &Claims) -> Result<Option<Arc<str>>, OptionError> {
     }
 }
 
-/// Returns the entries of the claim `subs` that have any option, with their channels.
+/// Returns the channel and options of each `subs` entry that sets any option.
 pub(super) fn subs(claims: &Claims) -> Result<Vec<(Box<str>, SubscriptionOptions)>, OptionError> {
     let entries = present(claims, "subs").map(|subs| subs.as_object().ok_or(OptionError::Subs));
     let mut all = Vec::new();
     for (channel, entry) in entries.transpose()?.into_iter().flatten() {
         let options = match entry {
-            Value::Object(entry) => SubscriptionOptions::of(entry)?,
-            // PHP writes an empty object as a list.
+            Value::Object(entry) => SubscriptionOptions::from_claims(entry)?,
+            // PHP encodes an empty object as a list.
             Value::Array(list) if list.is_empty() => continue,
             Value::Null => continue,
             _ => return Err(OptionError::Subs),
@@ -94,7 +96,8 @@ pub(super) fn present<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
     claims.get(name).filter(|value| !value.is_null())
 }
 
-/// Returns the JSON in the claim `encoded`, or else the claim `plain`.
+/// Returns the JSON from the base64 claim `encoded` if it is set, and otherwise from the claim
+/// `plain`.
 fn json(
     claims: &Claims,
     plain: &str,
@@ -104,7 +107,8 @@ fn json(
         return Ok(present(claims, plain).map(|value| value.to_string().into()));
     };
     let bytes = text.as_str().and_then(|text| STANDARD.decode(text).ok());
-    // The value is serialized again, because a line break in it would end a message of Centrifugo's protocol.
+    // Reserialize the value, because a line break in it would terminate a Centrifugo protocol
+    // message.
     let value = bytes.and_then(|bytes| parse_value(&bytes).ok());
     let value = value.ok_or(OptionError::NotJson(encoded))?;
     Ok(Some(value.to_string().into()))
@@ -114,14 +118,14 @@ fn overrides(claim: &Value) -> Result<Overrides, OptionError> {
     let claim = claim.as_object().ok_or(OptionError::Override)?;
     let flag = |name| match present(claim, name) {
         None => Ok(None),
-        // Backends in Go omit a `value` that is false.
+        // Go backends omit `value` when it is false.
         Some(Value::Object(flag)) => present(flag, "value")
             .map_or(Some(false), Value::as_bool)
             .map(Some)
             .ok_or(OptionError::Override),
         Some(_) => Err(OptionError::Override),
     };
-    // These two are only validated: every subscription has recovery and positioning.
+    // These two are only validated, because recovery and positioning are always enabled.
     flag("force_recovery")?;
     flag("force_positioning")?;
     Ok(Overrides {
@@ -138,7 +142,7 @@ mod tests {
     use super::*;
 
     fn options(claims: &Value) -> Result<SubscriptionOptions, OptionError> {
-        SubscriptionOptions::of(claims.as_object().unwrap())
+        SubscriptionOptions::from_claims(claims.as_object().unwrap())
     }
 
     #[test]
@@ -152,13 +156,13 @@ mod tests {
             info(json!({"info": 1, "b64info": encoded})),
             Ok(Some(r#"{"a":1}"#.into()))
         );
-        for odd in [json!(STANDARD.encode([0xff])), json!("*"), json!(7)] {
-            let rejected = info(json!({"b64info": odd}));
+        for invalid in [json!(STANDARD.encode([0xff])), json!("*"), json!(7)] {
+            let rejected = info(json!({"b64info": invalid}));
             assert_eq!(rejected, Err(OptionError::NotJson("b64info")));
         }
-        let of_bytes = |bytes: usize| info(json!({"info": "x".repeat(bytes - 2)})).map(drop);
-        assert_eq!(of_bytes(INFO_BYTES_MAX), Ok(()));
-        assert_eq!(of_bytes(INFO_BYTES_MAX + 1), Err(OptionError::InfoTooLong));
+        let with_size = |bytes: usize| info(json!({"info": "x".repeat(bytes - 2)})).map(drop);
+        assert_eq!(with_size(INFO_BYTES_MAX), Ok(()));
+        assert_eq!(with_size(INFO_BYTES_MAX + 1), Err(OptionError::InfoTooLong));
     }
 
     #[test]
@@ -172,12 +176,12 @@ mod tests {
         };
         let claim = json!({"presence": {}, "force_push_join_leave": {"value": true}});
         assert_eq!(overrides(claim), Ok(expected));
-        for odd in [
+        for invalid in [
             json!(true),
             json!({"presence": false}),
             json!({"force_recovery": {"value": 1}}),
         ] {
-            assert_eq!(overrides(odd), Err(OptionError::Override));
+            assert_eq!(overrides(invalid), Err(OptionError::Override));
         }
     }
 

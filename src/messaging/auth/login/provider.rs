@@ -1,7 +1,7 @@
-//! The keys that an identity provider publishes at a URL: what its documents say, and when to fetch them.
+//! Keys published by an identity provider: parses its documents, and schedules when to fetch them.
 //!
-//! *Invariant:* whatever tokens the clients present, they cause a burst of at most
-//! [`ON_DEMAND_BURST`] fetches, and then one fetch in each [`ON_DEMAND_INTERVAL`].
+//! *Invariant:* no matter which tokens clients present, they trigger at most [`ON_DEMAND_BURST`]
+//! fetches in a burst, and then one per [`ON_DEMAND_INTERVAL`].
 
 use std::time::Duration;
 
@@ -11,65 +11,69 @@ use ringpost_base::util::json::parse_value;
 use super::key::{KeyError, KeySet};
 use crate::limits::rate::{Bucket, Rate};
 
-/// What follows an issuer's URL in that of its discovery document (`OpenID` Connect Discovery 1.0, section 4).
+/// The path of the discovery document, relative to the issuer URL (`OpenID` Connect Discovery 1.0,
+/// section 4).
 const DISCOVERY: &str = "/.well-known/openid-configuration";
-/// Time after which keys are fetched again, if their answer has no `max-age`.
+/// The refresh interval for keys whose response has no `max-age`.
 const AGE_DEFAULT: Duration = Duration::from_secs(60);
-/// Bounds of that time. The upper one is how long a withdrawn key may go on working; some providers would allow a day.
+/// Bounds on the refresh interval. The maximum limits how long a revoked key keeps working. Some
+/// providers would allow a full day.
 const AGE_MIN: Duration = Duration::from_secs(5);
 const AGE_MAX: Duration = Duration::from_secs(15 * 60);
-/// The pause after a failure doubles from a second up to this.
+/// Maximum retry delay. The delay starts at one second, and doubles after each failure.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Average time between two fetches for tokens with unknown keys, and how many may follow each other after a pause.
+/// The rate limit for fetches triggered by tokens with unknown keys.
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(5);
 const ON_DEMAND_BURST: u32 = 3;
-/// Clients wait for a fetch until this long after its start. Centrifugo's libraries give up on a command after 5 s.
+/// How long clients wait for a fetch, measured from its start. Centrifugo SDKs time out a command
+/// after 5 s.
 pub const WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// What an `OpenID` issuer says about itself.
+/// The relevant fields of an `OpenID` discovery document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Issuer {
-    /// The `iss` of its tokens.
+    /// The `iss` value in the issuer's tokens.
     pub name: String,
-    /// The URL of its key set.
+    /// The URL of the issuer's key set.
     pub keys_url: String,
 }
 
-/// Why a provider's answer cannot be used. No error quotes a key.
+/// An unusable response from a provider. The messages never include key material.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DocumentError {
-    #[error("it is no key set (JSON)")]
+    #[error("it is not a JSON key set")]
     NoKeySet,
     #[error(transparent)]
     Keys(KeyError),
     #[error(
-        "it has only secrets (kty oct), with which anybody who reads them can sign tokens; they are used only from loopback"
+        "it has only secrets (kty oct), which let anyone who reads them sign tokens; secrets are accepted only from loopback"
     )]
     OnlySecrets,
-    #[error("it is no discovery document with `issuer` and `jwks_uri`")]
+    #[error("it is not a discovery document with `issuer` and `jwks_uri`")]
     NoDiscovery,
-    #[error("it is about the issuer {0:?}; if that is yours, name it in --jwt-issuer")]
+    #[error("it describes the issuer {0:?}; if that is correct, add it to --jwt-issuer")]
     OtherIssuer(String),
     #[error(
-        "its issuer is {0:?}, which --jwt-issuer does not have in exactly this spelling, so its keys could verify no \
-         token. If your tokens have another `iss`, give the URL of the key set (`jwks_uri`) to --jwt-keys"
+        "its issuer is {0:?}, which does not exactly match any --jwt-issuer, so its keys could \
+         not verify any token. If your tokens have a different `iss`, pass the key set's URL \
+         (`jwks_uri`) to --jwt-keys"
     )]
     IssuerNotAccepted(String),
     #[error("its `jwks_uri` cannot be used: {0}")]
     KeysUrl(#[from] AddressError),
 }
 
-/// Returns the URL of the discovery document for the URL of an issuer, or of that document itself.
+/// Returns the discovery URL for `url`, which may be an issuer URL or already a discovery URL.
 pub fn discovery_url(url: &str) -> String {
     let (issuer, query) = url.split_at(address::without_query(url).len());
     let issuer = issuer.strip_suffix(DISCOVERY).unwrap_or(issuer);
     format!("{}{DISCOVERY}{query}", issuer.trim_end_matches('/'))
 }
 
-/// Reads a key set: a JWKS, or certificates by their ids. With an `issuer`, the keys verify only its tokens.
-/// Secrets are skipped unless the set `is_local`, which means that it comes from loopback.
+/// Parses a JWKS or a certificate map. If `issuer` is set, the keys verify only that issuer's
+/// tokens. Secrets are skipped unless the set was fetched from a loopback address (`is_local`).
 pub fn key_set(body: &[u8], issuer: Option<&str>, is_local: bool) -> Result<KeySet, DocumentError> {
-    let mut set = KeySet::of_json(body, issuer).map_err(|error| match error {
+    let mut set = KeySet::from_json(body, issuer).map_err(|error| match error {
         KeyError::Format => DocumentError::NoKeySet,
         error => DocumentError::Keys(error),
     })?;
@@ -83,27 +87,29 @@ pub fn key_set(body: &[u8], issuer: Option<&str>, is_local: bool) -> Result<KeyS
 }
 
 impl Issuer {
-    /// Parses the discovery document that was fetched from `url`. If `accepted` lists issuers, the document
-    /// must name one of them, whatever the URL is: a node may reach its provider under another name than
-    /// the users do. Otherwise the document must name the issuer that belongs to `url` (section 4.3).
-    pub fn of(body: &[u8], url: &str, accepted: &[String]) -> Result<Self, DocumentError> {
+    /// Parses the discovery document fetched from `url`.
+    ///
+    /// If `accepted` is not empty, the document's issuer must be in it, regardless of the URL,
+    /// because a node may reach the provider under a different name than users do. Otherwise, the
+    /// issuer must correspond to `url` (section 4.3).
+    pub fn from_discovery(body: &[u8], url: &str, accepted: &[String]) -> Result<Self, DocumentError> {
         let document = parse_value(body).unwrap_or_default();
         let (Some(name), Some(keys_url)) =
             (document["issuer"].as_str(), document["jwks_uri"].as_str())
         else {
             return Err(DocumentError::NoDiscovery);
         };
-        let shown = || name.chars().take(200).collect();
+        let truncated_name = || name.chars().take(200).collect();
         if accepted.is_empty() {
             if discovery_url(name) != address::without_query(url) {
-                return Err(DocumentError::OtherIssuer(shown()));
+                return Err(DocumentError::OtherIssuer(truncated_name()));
             }
         } else if !accepted.iter().any(|issuer| issuer == name) {
-            return Err(DocumentError::IssuerNotAccepted(shown()));
+            return Err(DocumentError::IssuerNotAccepted(truncated_name()));
         }
         address::key_url(keys_url)?;
-        // Plain HTTP is allowed only for loopback. Without this check a remote provider
-        // could make the node call its own loopback addresses.
+        // Plain HTTP is allowed only for loopback. Without this check, a remote provider could
+        // direct the node to its own loopback addresses.
         if url.starts_with("https://") && !keys_url.starts_with("https://") {
             return Err(AddressError::NotHttps.into());
         }
@@ -114,7 +120,7 @@ impl Issuer {
     }
 }
 
-/// Returns the time after which to fetch keys again, by the values of the header `Cache-Control` that came with them.
+/// Returns the refresh interval for keys that were served with the given `Cache-Control` values.
 pub fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Duration {
     let directives = cache_control.flat_map(|value| value.split(','));
     let max_age = directives
@@ -126,17 +132,19 @@ pub fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Duration {
     })
 }
 
-/// Decides when the keys of one provider are fetched. One fetch runs at a time. Times count from an arbitrary, common origin.
+/// Schedules the key fetches for one provider. Only one fetch runs at a time. Times are measured
+/// from an arbitrary common origin.
 #[derive(Debug, Default)]
 pub struct Schedule {
     phase: Phase,
-    /// The number of fetches that have ended.
-    ended: u64,
-    /// Number of failed fetches in a row.
+    /// Number of completed fetches.
+    completed: u64,
+    /// Number of consecutive failed fetches.
     failures: u32,
-    /// When the next regular fetch starts. Tokens can ask for one before, but cannot postpone this one.
+    /// When the next periodic fetch starts. Tokens can trigger an earlier fetch, but cannot
+    /// postpone this one.
     due_at: Duration,
-    /// Limits the fetches that tokens cause.
+    /// Rate-limits the fetches triggered by tokens.
     on_demand: Bucket,
 }
 
@@ -144,41 +152,45 @@ pub struct Schedule {
 enum Phase {
     #[default]
     Idle,
-    /// A token has asked for a fetch, which has not begun.
+    /// A token has requested a fetch that has not started yet.
     Requested { since: Duration },
     Running {
         since: Duration,
-        /// A token caused this fetch before a regular one was due. Such a fetch may skip discovery.
+        /// A token triggered this fetch before a periodic one was due. Such a fetch may skip
+        /// discovery.
         is_for_token: bool,
     },
 }
 
-/// The fetch that a token with an unknown key waits for.
+/// The fetch that a token with an unknown key is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wait {
-    /// The number of the fetch, counted from 1.
+    /// The fetch's sequence number, starting at 1.
     pub number: u64,
-    /// When to give up.
+    /// When to stop waiting.
     pub until: Duration,
-    /// The fetch begins after the token has arrived. Only then does a missing key prove that the provider lacks it.
+    /// Whether the fetch starts after the token arrived. Only such a fetch proves that the provider
+    /// does not have the key.
     pub is_conclusive: bool,
 }
 
 impl Schedule {
-    /// Asks for a fetch, or joins the one under way. Returns `None` if tokens have
-    /// caused too many fetches, or if the one under way has already taken [`WAIT_MAX`].
+    /// Requests a fetch, or joins the one in progress. Returns `None` if on-demand fetches are
+    /// being rate-limited, or if the current fetch has already taken [`WAIT_MAX`].
     pub fn request(&mut self, now: Duration) -> Option<Wait> {
         let (since, is_conclusive) = match self.phase {
             Phase::Running { since, .. } => (since, false),
             Phase::Requested { since } => (since, true),
             Phase::Idle => {
                 let rate = Rate::every(ON_DEMAND_INTERVAL, ON_DEMAND_BURST);
-                rate.take(&mut self.on_demand, now).then_some(())?;
+                if !rate.take(&mut self.on_demand, now) {
+                    return None;
+                }
                 self.phase = Phase::Requested { since: now };
                 (now, true)
             }
         };
-        let (number, until) = (self.ended + 1, since + WAIT_MAX);
+        let (number, until) = (self.completed + 1, since + WAIT_MAX);
         (now < until).then_some(Wait {
             number,
             until,
@@ -186,7 +198,7 @@ impl Schedule {
         })
     }
 
-    /// Returns the time until the next fetch should begin.
+    /// Returns the time until the next fetch should start.
     pub fn pause(&self, now: Duration) -> Duration {
         match self.phase {
             Phase::Requested { .. } => Duration::ZERO,
@@ -194,7 +206,7 @@ impl Schedule {
         }
     }
 
-    /// Records that a fetch begins. Returns whether a token has asked for it.
+    /// Records the start of a fetch. Returns whether it is an on-demand fetch for a token.
     pub fn begin(&mut self, now: Duration) -> bool {
         let is_for_token = matches!(self.phase, Phase::Requested { .. }) && now < self.due_at;
         self.phase = Phase::Running {
@@ -204,7 +216,8 @@ impl Schedule {
         is_for_token
     }
 
-    /// Records the end of a fetch, with the [`lifetime`] of its keys unless it has failed. Returns its number.
+    /// Records the end of a fetch, and returns its sequence number. `lifetime` is the [`lifetime`]
+    /// of the fetched keys, or `None` if the fetch failed.
     pub fn end(&mut self, now: Duration, lifetime: Option<Duration>) -> u64 {
         let retry = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(RETRY_MAX);
         self.failures = lifetime.map_or(self.failures.saturating_add(1), |_| 0);
@@ -216,8 +229,8 @@ impl Schedule {
             _ => due_at,
         };
         self.phase = Phase::Idle;
-        self.ended += 1;
-        self.ended
+        self.completed += 1;
+        self.completed
     }
 }
 
@@ -232,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_tokens_causes_a_burst_of_fetches_and_then_the_rate() {
+    fn rate_limits_fetches_during_a_flood_of_tokens() {
         let mut schedule = Schedule::default();
         for now in (0..60_000).step_by(10).map(ms) {
             schedule.request(now);
@@ -241,20 +254,20 @@ mod tests {
                 schedule.end(now, Some(AGE_DEFAULT));
             }
         }
-        assert_eq!(schedule.ended, 3 + 11);
+        assert_eq!(schedule.completed, 3 + 11);
     }
 
     #[test]
-    fn fetches_for_tokens_do_not_postpone_the_regular_one() {
-        let (mut schedule, mut regular) = (Schedule::default(), Vec::new());
+    fn on_demand_fetches_do_not_postpone_periodic_ones() {
+        let (mut schedule, mut periodic) = (Schedule::default(), Vec::new());
         for now in (0..=120).step_by(10).map(Duration::from_secs) {
             schedule.request(now).unwrap();
             if !schedule.begin(now) {
-                regular.push(now.as_secs());
+                periodic.push(now.as_secs());
             }
             schedule.end(now, Some(AGE_DEFAULT));
         }
-        assert_eq!(regular, [0, 60, 120]);
+        assert_eq!(periodic, [0, 60, 120]);
     }
 
     #[test]
@@ -271,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_after_failures_grows_to_a_bound_and_starts_anew_after_a_success() {
+    fn backoff_is_capped_and_resets_after_a_success() {
         let mut schedule = Schedule::default();
         let mut pause = |lifetime| {
             schedule.begin(ms(0));
@@ -312,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_live_for_their_max_age_within_bounds() {
+    fn clamps_the_key_lifetime_from_max_age() {
         for (header, seconds) in [
             ("public, Max-Age=120, must-revalidate", 120),
             ("s-maxage=7, max-age=86400", 900),
@@ -329,11 +342,11 @@ mod tests {
     }
 
     #[test]
-    fn a_discovered_issuer_must_be_among_the_accepted_ones_in_its_own_spelling() {
+    fn a_discovered_issuer_must_exactly_match_an_accepted_one() {
         let read = |issuer: &str, accepted: &str| {
             let body = json!({"issuer": issuer, "jwks_uri": "https://keys.example"}).to_string();
             let url = discovery_url("https://id.example");
-            Issuer::of(body.as_bytes(), &url, &[accepted.to_owned()]).map(drop)
+            Issuer::from_discovery(body.as_bytes(), &url, &[accepted.to_owned()]).map(drop)
         };
         assert_eq!(
             read("https://public.example", "https://public.example"),
@@ -346,13 +359,13 @@ mod tests {
     }
 
     #[test]
-    fn a_discovery_document_must_name_its_own_issuer_and_safe_keys() {
+    fn discovery_requires_a_matching_issuer_and_an_https_key_url() {
         let url = discovery_url("https://id.example/a/");
         assert_eq!(url, "https://id.example/a/.well-known/openid-configuration");
         assert_eq!(discovery_url(&format!("{url}?p=1")), format!("{url}?p=1"));
         let read = |issuer: &str, keys: &str| {
             let body = json!({"issuer": issuer, "jwks_uri": keys}).to_string();
-            Issuer::of(body.as_bytes(), &url, &[])
+            Issuer::from_discovery(body.as_bytes(), &url, &[])
         };
         for issuer in ["https://id.example/a", "https://id.example/a/"] {
             assert_eq!(read(issuer, "https://keys.example").unwrap().name, issuer);

@@ -1,8 +1,10 @@
-//! Checks the signatures of tokens with *ring*, which TLS uses, too. Only P-521, which *ring* lacks, is left to `p521`.
+//! Token signature verification. This uses *ring*, which is already a dependency for TLS, and the
+//! `p521` crate for the one curve that *ring* lacks.
 //!
-//! `jsonwebtoken` verifies only through one provider of cryptography for the whole process, and that choice belongs to the
-//! program around a node. Its own providers would also add a second cryptography library: `aws-lc` takes minutes to build,
-//! and the `rsa` crate has had an open advisory for years (RUSTSEC-2023-0071).
+//! `jsonwebtoken` can verify only through a process-wide crypto provider, and that choice belongs
+//! to the application that embeds the node. Its built-in providers would also add a second
+//! cryptography library: `aws-lc` takes minutes to build, and the `rsa` crate has had an open
+//! advisory for years (RUSTSEC-2023-0071).
 
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, DecodingKeyKind};
 use p521::ecdsa::signature::Verifier as _;
@@ -12,8 +14,8 @@ use ring::signature::{
 };
 use serde::Deserialize;
 
-/// The algorithms of signatures, by their names in `alg` (RFC 7518, section 3.1, and RFC 8037). The list of
-/// `jsonwebtoken` lacks ES512.
+/// The supported signature algorithms, named as in the `alg` header (RFC 7518, section 3.1, and RFC
+/// 8037). The equivalent enum in `jsonwebtoken` lacks ES512.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Algorithm {
     HS256,
@@ -28,7 +30,7 @@ pub enum Algorithm {
     ES256,
     ES384,
     ES512,
-    /// RFC 9864 has renamed it.
+    /// Renamed to `Ed25519` by RFC 9864.
     #[serde(alias = "Ed25519")]
     EdDSA,
 }
@@ -56,8 +58,8 @@ impl Algorithm {
     }
 }
 
-/// Returns whether `signature` is the signature of `message` by `key`. Always false
-/// if the algorithm is of another family than the key.
+/// Returns whether `signature` is a valid signature of `message` under `key`. Always `false` if the
+/// algorithm and the key belong to different families.
 pub(super) fn is_valid(
     key: &DecodingKey,
     algorithm: Algorithm,
@@ -65,18 +67,20 @@ pub(super) fn is_valid(
     signature: &[u8],
 ) -> bool {
     use DecodingKeyKind::{RsaModulusExponent, SecretOrDer};
-    let scheme = Some(Scheme::of(algorithm)).filter(|_| key.family() == algorithm.family());
-    let verified = match (scheme, key.kind()) {
-        (Some(Scheme::Hmac(hash)), SecretOrDer(secret)) => {
+    if key.family() != algorithm.family() {
+        return false;
+    }
+    let verified = match (Scheme::new(algorithm), key.kind()) {
+        (Scheme::Hmac(hash), SecretOrDer(secret)) => {
             hmac::verify(&hmac::Key::new(hash, secret), message, signature)
         }
-        (Some(Scheme::Rsa(parameters)), RsaModulusExponent { n, e }) => {
+        (Scheme::Rsa(parameters), RsaModulusExponent { n, e }) => {
             RsaPublicKeyComponents { n, e }.verify(parameters, message, signature)
         }
-        (Some(Scheme::Curve(curve)), SecretOrDer(point)) => {
+        (Scheme::Curve(curve), SecretOrDer(point)) => {
             UnparsedPublicKey::new(curve, point).verify(message, signature)
         }
-        (Some(Scheme::P521), SecretOrDer(point)) => {
+        (Scheme::P521, SecretOrDer(point)) => {
             return verify_p521(point, message, signature).is_ok();
         }
         _ => return false,
@@ -89,7 +93,7 @@ fn verify_p521(point: &[u8], message: &[u8], signature: &[u8]) -> Result<(), p52
     p521::ecdsa::VerifyingKey::from_sec1_bytes(point)?.verify(message, &signature)
 }
 
-/// An algorithm in the terms of the library that has it.
+/// An algorithm as represented by the library that implements it.
 enum Scheme {
     Hmac(hmac::Algorithm),
     Rsa(&'static RsaParameters),
@@ -98,7 +102,7 @@ enum Scheme {
 }
 
 impl Scheme {
-    fn of(algorithm: Algorithm) -> Self {
+    fn new(algorithm: Algorithm) -> Self {
         match algorithm {
             Algorithm::HS256 => Self::Hmac(hmac::HMAC_SHA256),
             Algorithm::HS384 => Self::Hmac(hmac::HMAC_SHA384),

@@ -1,10 +1,12 @@
-//! Tickets: proofs for another node that a user has shown a valid token.
+//! Redirect tickets, which prove to another node that a user has presented a valid token.
 //!
-//! A redirected client gets a ticket in its new URL. It cannot rely on its token, because most HTTP libraries drop the
-//! `Authorization` header when a redirect leads to another host. A ticket is valid once, for a short time, at one node.
+//! A redirected client receives a ticket in its new URL. It cannot rely on its token, because most
+//! HTTP libraries drop the `Authorization` header when they follow a redirect to another host. A
+//! ticket is short-lived, single-use, and valid on only one node.
 //!
-//! Each node makes a new key at every start and sends it to the other nodes. A restart thus invalidates all earlier tickets,
-//! so the list of spent tickets need not be stored. A ticket is a JSON Web Token that is signed with this key by HS256.
+//! A ticket is a JSON Web Token signed with HS256, using the target node's key. Each node generates
+//! a new key at startup and sends it to its peers. A restart therefore invalidates all earlier
+//! tickets, so the list of spent tickets does not need to be persisted.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,25 +22,29 @@ use serde_json::value::RawValue;
 
 use super::{Principal, SessionClaims};
 
-/// The header of all tickets, `{"typ":"JWT","alg":"HS256"}`, and the dot behind it.
+/// The encoded header of every ticket, `{"typ":"JWT","alg":"HS256"}`, followed by a dot.
 const HEADER: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJIUzI1NiJ9.";
-/// Time for which the ticket of a redirect is valid, in milliseconds.
+/// Lifetime of a redirect ticket, in milliseconds.
 pub const TICKET_MS: u64 = 30_000;
-/// A ticket that expires later than this from now is refused, in milliseconds. It
-/// allows for [`TICKET_MS`], the longest drain, and clocks that differ.
+/// Tickets that expire further in the future than this are rejected, in milliseconds. The value
+/// allows for [`TICKET_MS`], the longest drain, and clock skew.
 const AHEAD_MS_MAX: u64 = 25 * 60 * 60 * 1000;
-/// Maximum size of the claims in a ticket, in bytes, since the ticket is part of a URL.
+/// Maximum size of a ticket's claims in bytes, because the ticket must fit in a URL.
 const CLAIMS_BYTES_MAX: usize = 2048;
-/// Time for which a used ticket is remembered after its expiry, in milliseconds: the clock may be set back.
+/// How long a spent ticket is remembered after it expires, in milliseconds, in case the clock is
+/// set back.
 const REMEMBERED_MS: u64 = 60_000;
-/// Maximum number of remembered tickets, about 50 bytes each. Beyond it tickets are refused; tokens still work.
+/// Maximum number of spent tickets to remember, at about 50 bytes each. Beyond this, tickets are
+/// rejected, but tokens still work.
 const SPENT_MAX: usize = 1_000_000;
 
-/// The secret that signs and verifies the tickets for one node. The node makes it at its start, and tells its peers.
+/// The secret that signs and verifies one node's tickets. The node generates it at startup and
+/// shares it with its peers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TicketKey(pub [u8; 32]);
 
-/// The content of a ticket. Times are in milliseconds since the Unix epoch.
+/// A ticket's payload. The field names are part of the format that nodes exchange. Times are in
+/// Unix milliseconds.
 #[derive(Serialize, Deserialize)]
 struct Ticket {
     node: String,
@@ -46,28 +52,30 @@ struct Ticket {
     ends_at: u64,
     token_ends_at: Option<u64>,
     nonce: u128,
-    /// Kept as text, so that the extra level of the ticket cannot push deeply nested claims over the parser's depth limit.
+    /// Kept as raw JSON, so that the ticket's extra nesting level cannot push deeply nested claims
+    /// over the parser's depth limit.
     claims: Option<Box<RawValue>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_of_backend: bool,
 }
 
-/// Why a ticket is refused. The client can still use its token.
+/// Why a ticket was rejected. The client can still authenticate with its token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadTicket {
-    /// The ticket is malformed, or was made for another node or another process of this node.
+    /// The ticket is malformed, was issued for another node, or predates this node's last restart.
     #[error("the ticket is not for this node; start again with a token")]
     Wrong,
     #[error("the ticket has expired; start again with a token")]
     Expired,
-    #[error("the ticket was used before; start again with a token")]
+    #[error("the ticket has already been used; start again with a token")]
     Spent,
     #[error("too many tickets in a short time; start again with a token")]
     TooMany,
 }
 
 impl TicketKey {
-    /// Issues a ticket for the node `owner`. Each needs a new nonce. Returns `None` if the claims are too long.
+    /// Issues a ticket for the node `owner`. `nonce` must be unique. Returns `None` if the claims
+    /// are too large.
     pub fn issue(
         &self,
         principal: &Principal,
@@ -86,7 +94,7 @@ impl TicketKey {
             ends_at,
             token_ends_at: principal.expires_at,
             nonce,
-            is_of_backend: principal.is_of_backend,
+            is_of_backend: principal.is_from_backend,
             claims: claims.transpose().ok()?,
         };
         let claims = URL_SAFE_NO_PAD.encode(serde_json::to_vec(&ticket).ok()?);
@@ -107,7 +115,7 @@ impl TicketKey {
         serde_json::from_slice(&claims).ok()
     }
 
-    /// Verifies and spends a ticket. `owner` is this node.
+    /// Verifies a ticket and marks it as spent. `owner` is the local node.
     pub fn redeem(
         &self,
         ticket: &str,
@@ -127,19 +135,19 @@ impl TicketKey {
             .claims
             .map(|claims| parse_object(claims.get().as_bytes()));
         let claims = claims.transpose().map_err(|_| BadTicket::Wrong)?;
-        // Spend the ticket last, so that only valid tickets take memory.
+        // Spend the ticket last, so that only valid tickets consume memory.
         spent.spend(ticket.nonce, ticket.ends_at, now)?;
         Ok(Principal {
             user,
             expires_at: ticket.token_ends_at,
-            is_of_backend: ticket.is_of_backend,
+            is_from_backend: ticket.is_of_backend,
             claims: claims.map(|claims| Arc::new(SessionClaims::new(&claims))),
         })
     }
 }
 
 impl Principal {
-    /// Returns whether the claims are short enough for a URL.
+    /// Returns whether the claims are small enough to fit in a URL.
     pub fn fits_into_ticket(&self) -> bool {
         self.claims
             .as_ref()
@@ -153,7 +161,7 @@ impl fmt::Debug for TicketKey {
     }
 }
 
-/// The expiry and the nonce of each used ticket.
+/// The expiry time and nonce of each spent ticket.
 #[derive(Debug, Default)]
 pub struct SpentTickets(BTreeSet<(u64, u128)>);
 
@@ -169,8 +177,10 @@ impl SpentTickets {
         if self.0.len() >= SPENT_MAX {
             return Err(BadTicket::TooMany);
         }
-        let is_new = self.0.insert((ends_at, nonce));
-        is_new.then_some(()).ok_or(BadTicket::Spent)
+        if !self.0.insert((ends_at, nonce)) {
+            return Err(BadTicket::Spent);
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,8 @@
-//! Verifies the tokens of users: JSON Web Tokens (RFC 7519).
+//! Verification of user tokens, which are JSON Web Tokens (RFC 7519).
 //!
-//! `jsonwebtoken` reads the keys of a JWKS. Its `decode` is not used: it needs a crypto provider for the
-//! whole process, reads the clock, and parses untrusted JSON in the unsafe way that [`parse_object`] avoids.
+//! `jsonwebtoken` is used only to parse JWKS keys. Its `decode` function requires a process-wide
+//! crypto provider, reads the clock, and parses untrusted JSON in the unsafe way that
+//! [`parse_object`] avoids.
 
 use std::sync::Arc;
 
@@ -20,10 +21,11 @@ use super::options::{OptionError, SubscriptionOptions, present};
 use super::signature::Algorithm;
 use super::{Claims, Principal, SessionClaims};
 
-/// Maximum length of a token, in bytes. The value is an estimate. Without a limit, a token could be as large as a message.
+/// Maximum token length in bytes. The value is an estimate. Without a limit, a token could be as
+/// large as a message.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
-/// The header of a token (RFC 7515, section 4.1).
+/// A token's header (RFC 7515, section 4.1).
 #[derive(Deserialize)]
 struct Header {
     alg: Box<RawValue>,
@@ -31,8 +33,8 @@ struct Header {
     crit: Option<IgnoredAny>,
 }
 
-/// The claims that must not occur twice in a token. Only its parser is used: the
-/// derived one refuses duplicates, which [`Claims`] would accept.
+/// The claims that must not appear twice in a token. This type exists only for its derived
+/// deserializer, which rejects the duplicate keys that [`Claims`] would accept.
 #[derive(Deserialize)]
 #[expect(dead_code)]
 struct UniqueClaims {
@@ -50,47 +52,50 @@ struct UniqueClaims {
     client_id: Option<IgnoredAny>,
 }
 
-/// What a valid token of a connection says.
+/// The contents of a valid connection token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionToken {
-    /// `None` if `sub` is absent or empty: the token is for an anonymous client.
+    /// `None` if `sub` is absent or empty, which means that the token is for an anonymous client.
     pub user: Option<UserId>,
     /// See [`Principal::expires_at`].
     pub expires_at: Option<u64>,
     pub claims: Arc<SessionClaims>,
 }
 
-/// What a valid token of a subscription says.
+/// The contents of a valid subscription token.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SubscriptionToken {
-    /// When the subscription needs a fresh token, in milliseconds since the Unix epoch, if ever.
+    /// When the subscription needs a new token, if ever, in Unix milliseconds.
     pub expires_at: Option<u64>,
-    /// The token is only for the connection with this client id.
+    /// If set, the token is valid only for the connection with this client ID.
     pub client: Option<Box<str>>,
     pub options: SubscriptionOptions,
 }
 
-/// The keys that verify tokens. It does not implement [`std::fmt::Debug`], so that no log can show them.
+/// The keys used to verify tokens. Does not implement [`std::fmt::Debug`], so that keys cannot be
+/// logged.
 #[derive(Clone, Default)]
 pub struct Keyring {
     sets: Vec<Arc<KeySet>>,
 }
 
-/// The claims of a token whose signature is valid. Their content, such as expiry and audience, is not checked yet.
+/// The claims of a token with a valid signature. The claims themselves, such as expiry and
+/// audience, have not been validated yet.
 pub struct SignedClaims(Claims);
 
-/// The parts of a token. Nothing of it is verified.
+/// A token that has been split into its parts but not verified.
 struct Unverified<'a> {
     algorithm: Algorithm,
     kid: Option<String>,
-    /// The header and the claims, as they were signed.
+    /// The encoded header and claims, exactly as they were signed.
     signed: &'a str,
-    /// The claims in base64url.
+    /// The base64url-encoded claims.
     claims: &'a str,
     signature: Vec<u8>,
 }
 
-/// Why a token is refused. The client gets the text, which quotes nothing of the token.
+/// Why a token was rejected. The message is sent to the client, and never includes any part of the
+/// token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The token is malformed, or requires an unsupported extension.
@@ -105,18 +110,19 @@ pub enum TokenError {
         "the token is signed with {0:?}, and this node has no key for that (--jwt-keys, --jwt-secret-file)"
     )]
     NoKeyFor(Algorithm),
-    #[error("the token names a key (kid) that this node does not have")]
+    #[error("the token uses a key (kid) that this node does not have")]
     UnknownKey,
-    /// The only temporary error: the token may be good.
+    /// The only transient error. The token may be valid.
     #[error(
         "the token's key is unknown, and the keys of its issuer cannot be fetched now; try again in a few seconds"
     )]
     KeysUnavailable,
-    #[error("the token's signature is wrong")]
+    #[error("the token's signature is invalid")]
     Signature,
-    /// An issuer that builds its JSON by joining strings could be tricked into adding a second `sub`.
-    #[error("the token gives a claim twice that names its user, its times or its rights")]
-    Repeated,
+    /// An issuer that builds JSON by string concatenation could be tricked into adding a second
+    /// `sub`.
+    #[error("the token has a duplicate claim for its user, validity period or permissions")]
+    DuplicateClaim,
     #[error("the token's {0} must be a number of seconds since 1970")]
     Time(&'static str),
     #[error("the token has expired")]
@@ -127,18 +133,19 @@ pub enum TokenError {
     Audience,
     #[error("the token is not from an accepted issuer (iss)")]
     Issuer,
-    #[error("the token has no valid user id (sub): {0}")]
+    #[error("the token has no valid user ID (sub): {0}")]
     User(String),
-    #[error("the token has no user id (sub)")]
+    #[error("the token has no user ID (sub)")]
     NoUser,
     #[error(
-        "the user id {BACKEND_USER}, and those that begin with {ANONYMOUS_PREFIX}, are reserved"
+        "the user ID {BACKEND_USER} and IDs that start with {ANONYMOUS_PREFIX} are reserved"
     )]
     Reserved,
     #[error(transparent)]
     Option(#[from] OptionError),
-    /// The token has the claim `channel`, so it is for one room and must not open or renew a connection.
-    #[error("this is the token of a subscription")]
+    /// The token has a `channel` claim, so it applies to one room and must not open or refresh a
+    /// connection.
+    #[error("this is a subscription token")]
     Subscription,
     #[error("the token is for another user, client or channel")]
     Channel,
@@ -148,22 +155,25 @@ impl Keyring {
     /// Adds a secret for HS256, HS384 and HS512.
     ///
     /// # Errors
-    /// The secret is too short. The keyring is unchanged.
+    ///
+    /// Fails if the secret is too short, and leaves the keyring unchanged.
     pub fn add_secret(&mut self, secret: &[u8]) -> Result<(), KeyError> {
-        self.add(KeySet::of_secret(secret)?.into());
+        self.add(KeySet::from_secret(secret)?.into());
         Ok(())
     }
 
-    /// Adds the keys in a file: PEM blocks, a JWKS (RFC 7517), or an object of certificates by their ids.
+    /// Adds the keys from a file that contains PEM blocks, a JWKS (RFC 7517), or a JSON object that
+    /// maps key IDs to certificates.
     ///
     /// # Errors
-    /// The file is invalid or has no usable key. The keyring is unchanged.
+    ///
+    /// Fails if the file is invalid or has no usable key, and leaves the keyring unchanged.
     pub fn add_file(&mut self, file: &[u8]) -> Result<(), KeyError> {
-        self.add(KeySet::of_file(file)?.into());
+        self.add(KeySet::from_file(file)?.into());
         Ok(())
     }
 
-    /// Adds the keys of a provider.
+    /// Adds a provider's key set.
     pub fn add(&mut self, keys: Arc<KeySet>) {
         self.sets.push(keys);
     }
@@ -176,12 +186,15 @@ impl Keyring {
             .eq(other.sets.iter().map(Arc::as_ptr))
     }
 
-    /// If [`Self::check_signature`] has failed with an `error` that another key could
-    /// resolve, describes the key that the token needs. This checks no signature.
+    /// Describes the key that `token` needs, if [`Self::check_signature`] failed with an `error`
+    /// that another key could resolve. Does not verify the signature.
     pub fn missing_key(token: &str, error: &TokenError) -> Option<MissingKey> {
         use TokenError::{Issuer, NoKeyFor, Signature, UnknownKey};
-        // `Issuer` counts too: two issuers may share their keys, and only the other one's set may have been fetched so far.
-        matches!(error, Signature | UnknownKey | NoKeyFor(_) | Issuer).then_some(())?;
+        // `Issuer` is included because two issuers may share keys, and so far only the other
+        // issuer's set may have been fetched.
+        if !matches!(error, Signature | UnknownKey | NoKeyFor(_) | Issuer) {
+            return None;
+        }
         let token = Unverified::parse(token).ok()?;
         Some(MissingKey {
             issuer: issuer_of(&token.claims().ok()?).map(str::to_owned),
@@ -190,15 +203,18 @@ impl Keyring {
         })
     }
 
-    /// Refuses a token that no key could make valid, which saves a fetch of keys. This matters for a client that wakes
-    /// up with an old token whose key is retired: it learns that the token has expired, and so asks for a new one.
+    /// Rejects a token that no key could make valid, which avoids a key fetch.
+    ///
+    /// This matters when a client wakes up with an old token whose key has been retired. The client
+    /// is told that the token has expired, which prompts it to get a new one.
     pub fn check_unverified(token: &str, trust: &UserTrust, now: u64) -> Result<(), TokenError> {
         let claims = Unverified::parse(token)?.claims()?;
         check_audience_and_issuer(&claims, trust)?;
         expiry(&claims, trust, now).map(drop)
     }
 
-    /// Verifies the token of a connection for these audiences and issuers. `now` is in Unix milliseconds.
+    /// Verifies a connection token against the configured audiences and issuers. `now` is in Unix
+    /// milliseconds.
     pub fn verify(
         &self,
         token: &str,
@@ -208,11 +224,14 @@ impl Keyring {
         self.check_signature(token)?.of_connection(trust, now)
     }
 
-    /// Checks that a key for the token's issuer has signed it. Each key is tried at most once, which takes up to 1 ms (P-521).
+    /// Checks that the token was signed by a key that is valid for its issuer. Each key is tried at
+    /// most once, which takes up to 1 ms (for P-521).
     pub fn check_signature(&self, token: &str) -> Result<SignedClaims, TokenError> {
         let token = Unverified::parse(token)?;
         let mut signers = self.signers(&token).peekable();
-        signers.peek().ok_or_else(|| self.signature_error(&token))?;
+        if signers.peek().is_none() {
+            return Err(self.signature_error(&token));
+        }
         let claims = token.claims()?;
         if !signers.any(|set| set.is_for(issuer_of(&claims))) {
             return Err(TokenError::Issuer);
@@ -220,22 +239,23 @@ impl Keyring {
         Ok(SignedClaims(claims))
     }
 
-    /// Returns the sets that have the key of the token's signature. Two issuers may have the same keys.
+    /// Returns the key sets that can verify the token's signature. There may be several, because
+    /// issuers can share keys.
     fn signers(&self, token: &Unverified<'_>) -> impl Iterator<Item = &Arc<KeySet>> {
-        let has_signed = |key: &Key| {
-            token.may_be_of(key) && key.has_signed(token.signed, &token.signature, token.algorithm)
+        let verifies = |key: &Key| {
+            token.matches_key(key) && key.verify(token.signed, &token.signature, token.algorithm)
         };
         self.sets
             .iter()
-            .filter(move |set| set.keys.iter().any(has_signed))
+            .filter(move |set| set.keys.iter().any(verifies))
     }
 
-    /// Returns the most precise error for a token whose signature no key verifies.
+    /// Returns the most specific error for a token that no key can verify.
     fn signature_error(&self, token: &Unverified<'_>) -> TokenError {
         let keys = || self.sets.iter().flat_map(|set| &set.keys);
-        if keys().any(|key| token.may_be_of(key)) {
+        if keys().any(|key| token.matches_key(key)) {
             TokenError::Signature
-        } else if keys().any(|key| key.serves(token.algorithm)) {
+        } else if keys().any(|key| key.supports(token.algorithm)) {
             TokenError::UnknownKey
         } else {
             TokenError::NoKeyFor(token.algorithm)
@@ -244,7 +264,8 @@ impl Keyring {
 }
 
 impl SignedClaims {
-    /// Checks them as the claims of a connection, for these audiences and issuers. `now` is in Unix milliseconds.
+    /// Validates the claims as a connection token, against the configured audiences and issuers.
+    /// `now` is in Unix milliseconds.
     pub fn of_connection(
         &self,
         trust: &UserTrust,
@@ -252,23 +273,24 @@ impl SignedClaims {
     ) -> Result<ConnectionToken, TokenError> {
         let Self(claims) = self;
         check_audience_and_issuer(claims, trust)?;
-        let token = ConnectionToken::of(claims, trust, now)?;
+        let token = ConnectionToken::from_claims(claims, trust, now)?;
         if present(claims, "channel").is_some_and(|channel| channel != "") {
             return Err(TokenError::Subscription);
         }
         Ok(token)
     }
 
-    /// Returns the user that they name, whether or not they are valid.
+    /// Returns the user in `sub`, without validating the other claims.
     pub fn user(&self) -> Option<UserId> {
         user_of(&self.0).ok()?
     }
 
-    /// Checks them as the claims of a subscription to a channel. The user is `None` for an anonymous client, whose token
-    /// must have none either.
+    /// Validates the claims as a subscription token for `user` and `channel`. `user` is `None` for
+    /// an anonymous client, whose token must not specify a user either.
     pub fn of_subscription(
         &self,
-        (user, channel): (Option<&UserId>, &str),
+        user: Option<&UserId>,
+        channel: &str,
         trust: &UserTrust,
         now: u64,
     ) -> Result<SubscriptionToken, TokenError> {
@@ -287,7 +309,7 @@ impl SignedClaims {
         Ok(SubscriptionToken {
             expires_at,
             client: client.transpose()?.map(Box::from),
-            options: SubscriptionOptions::of(claims)?,
+            options: SubscriptionOptions::from_claims(claims)?,
         })
     }
 }
@@ -310,22 +332,22 @@ impl<'a> Unverified<'a> {
             kid: header.kid,
             signed,
             claims,
-            // A signature that is not base64url is malformed, not wrong.
+            // A signature that is not base64url counts as malformed rather than invalid.
             signature: decode(signature)?,
         })
     }
 
-    /// Returns whether `key` should be tried for this token. A key without an id is
-    /// tried for all tokens, and a token without a `kid` with all keys.
-    fn may_be_of(&self, key: &Key) -> bool {
-        key.serves(self.algorithm) && (key.id.is_none() || self.kid.is_none() || key.id == self.kid)
+    /// Returns whether to try `key` for this token. A key without an ID is tried for every token,
+    /// and a token without a `kid` is tried with every key.
+    fn matches_key(&self, key: &Key) -> bool {
+        key.supports(self.algorithm) && (key.id.is_none() || self.kid.is_none() || key.id == self.kid)
     }
 
     fn claims(&self) -> Result<Claims, TokenError> {
         let json = decode(self.claims)?;
         let claims = parse_object(&json).map_err(|_| TokenError::Malformed)?;
-        // The JSON was parsed above, so a duplicate claim is the only possible error.
-        parse::<UniqueClaims>(&json).map_err(|_| TokenError::Repeated)?;
+        // The JSON parsed successfully above, so the only possible error is a duplicate claim.
+        parse::<UniqueClaims>(&json).map_err(|_| TokenError::DuplicateClaim)?;
         Ok(claims)
     }
 }
@@ -334,9 +356,9 @@ fn issuer_of(claims: &Claims) -> Option<&str> {
     claims.get("iss")?.as_str()
 }
 
-/// Checks whom a token is for, and whom it is from.
+/// Checks the `aud` and `iss` claims against the configured values.
 fn check_audience_and_issuer(claims: &Claims, trust: &UserTrust) -> Result<(), TokenError> {
-    // The access tokens of Cognito have no `aud`. They name the application in `client_id`.
+    // Cognito access tokens have no `aud`, and identify the application in `client_id` instead.
     let audience = claims.get("aud").or_else(|| claims.get("client_id"));
     if !is_accepted(audience, &trust.audiences) {
         return Err(TokenError::Audience);
@@ -349,8 +371,9 @@ fn check_audience_and_issuer(claims: &Claims, trust: &UserTrust) -> Result<(), T
 }
 
 impl ConnectionToken {
-    /// Reads claims whose origin is trusted, and checks their times. `now` is in Unix milliseconds.
-    pub fn of(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Self, TokenError> {
+    /// Builds a token from trusted claims, and validates their timestamps. `now` is in Unix
+    /// milliseconds.
+    pub fn from_claims(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Self, TokenError> {
         let expires_at = expiry(claims, trust, now)?;
         Ok(Self {
             user: user_of(claims)?,
@@ -359,25 +382,27 @@ impl ConnectionToken {
         })
     }
 
-    /// Returns the token's user, or [`TokenError::NoUser`].
+    /// Converts the token into a [`Principal`]. Fails with [`TokenError::NoUser`] if it has no
+    /// user.
     pub fn into_principal(self) -> Result<Principal, TokenError> {
         Ok(Principal {
             user: self.user.ok_or(TokenError::NoUser)?,
             expires_at: self.expires_at,
             claims: Some(self.claims),
-            is_of_backend: false,
+            is_from_backend: false,
         })
     }
 }
 
-/// Checks the times of a token. Returns when the session or subscription that it
-/// authorises expires, in Unix milliseconds, if ever.
+/// Validates a token's timestamps. Returns when the session or subscription that it authorizes
+/// expires, if ever, in Unix milliseconds.
 ///
-/// If the token has `expire_at`, that is the expiry (0 means never), and `exp` only
-/// limits how long the token can be presented. Without `expire_at`, `exp` means both.
+/// If the token has `expire_at`, that is the expiry (0 means never), and `exp` only limits how long
+/// the token can be presented. Otherwise, `exp` serves both purposes.
 fn expiry(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Option<u64>, TokenError> {
     let leeway = millis(trust.leeway);
-    // A token that is accepted only by the leeway expires at the end of the leeway, any other at its own time.
+    // A token that is accepted only because of the leeway expires when the leeway ends. Any other
+    // token expires at its stated time.
     let end = |at: u64| {
         let ends = [at, at.saturating_add(leeway)];
         ends.into_iter()
@@ -395,24 +420,27 @@ fn expiry(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Option<u64>, T
     expire_at.map(end).transpose()
 }
 
-/// Returns the user in `sub`, or `None` if that is absent or empty. Integers are
-/// accepted, because many frameworks put a database id there.
+/// Returns the user in `sub`, or `None` if the claim is absent or empty. Integers are accepted,
+/// because many frameworks put a database ID there.
 ///
 /// # Errors
-/// `TokenError::User`.
+///
+/// Fails with [`TokenError::User`] if `sub` is not a valid user ID, or [`TokenError::Reserved`] if
+/// the ID is reserved.
 pub fn user_of(claims: &Claims) -> Result<Option<UserId>, TokenError> {
     let user = match present(claims, "sub") {
         None => return Ok(None),
         Some(Value::String(name)) if name.is_empty() => return Ok(None),
         Some(Value::String(name)) => UserId::new(name),
-        // A number beyond 64 bits is parsed as a float and loses digits, so it could name another user.
+        // A number that exceeds 64 bits is parsed as a float and loses digits, so it could identify
+        // the wrong user.
         Some(Value::Number(number)) if !number.is_f64() => UserId::new(&number.to_string()),
         Some(_) => {
-            let why = "it must be a string, or a whole number of at most 64 bits";
-            return Err(TokenError::User(why.to_owned()));
+            let reason = "it must be a string, or a whole number of at most 64 bits";
+            return Err(TokenError::User(reason.to_owned()));
         }
     };
-    match user.map_err(|why| TokenError::User(why.to_string()))? {
+    match user.map_err(|reason| TokenError::User(reason.to_string()))? {
         user if user.is_reserved() => Err(TokenError::Reserved),
         user => Ok(Some(user)),
     }
@@ -428,7 +456,8 @@ fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, TokenError> {
     serde_json::from_slice(json).map_err(|_| TokenError::Malformed)
 }
 
-/// Returns a time claim in milliseconds. An invalid time is an error, never ignored.
+/// Returns a timestamp claim in milliseconds. An invalid value is an error rather than being
+/// ignored.
 fn time(claims: &Claims, name: &'static str) -> Result<Option<u64>, TokenError> {
     let Some(value) = claims.get(name) else {
         return Ok(None);
@@ -441,7 +470,8 @@ fn time(claims: &Claims, name: &'static str) -> Result<Option<u64>, TokenError> 
     Ok(Some(ms))
 }
 
-/// Returns true if a claim is one of the names or a list that has one of them, or if there are no names.
+/// Returns `true` if `names` is empty, or if the claim is one of `names` or a list that contains
+/// one.
 fn is_accepted(claim: Option<&Value>, names: &[String]) -> bool {
     let has_name = |value: &Value| names.iter().any(|name| value == name);
     names.is_empty()

@@ -1,4 +1,4 @@
-//! The names in certificates, derived certificates, and handshakes in memory.
+//! Tests for certificate names, derived certificates and in-memory handshakes.
 
 use std::io;
 
@@ -15,11 +15,11 @@ fn node(id: &str) -> NodeId {
 }
 
 fn with_secrets(id: &str, secrets: &[&str]) -> Credentials {
-    Credentials::of_secret(secrets.join("\n").as_bytes(), "ringpost", &node(id)).unwrap()
+    Credentials::from_secret(secrets.join("\n").as_bytes(), "ringpost", &node(id)).unwrap()
 }
 
-/// Performs a handshake. Returns the names that the server and the client see.
-fn shake(client: &Credentials, server: &Credentials) -> Result<[Names; 2], rustls::Error> {
+/// Performs a handshake. Returns the peer names as seen by the server and by the client.
+fn handshake(client: &Credentials, server: &Credentials) -> Result<[NodeNames; 2], rustls::Error> {
     let name = ServerName::try_from("ringpost").unwrap();
     let mut client = ClientConnection::new(Arc::clone(&client.client), name)?;
     let mut server = ServerConnection::new(Arc::clone(&server.server))?;
@@ -34,14 +34,14 @@ fn shake(client: &Credentials, server: &Credentials) -> Result<[Names; 2], rustl
         client.process_new_packets()?;
     }
     assert_eq!(client.alpn_protocol(), Some(ALPN));
-    let first = |chain: Option<&[CertificateDer<'_>]>| Names::of(&chain.unwrap()[0]).unwrap();
+    let first = |chain: Option<&[CertificateDer<'_>]>| NodeNames::from_certificate(&chain.unwrap()[0]).unwrap();
     Ok([
         first(server.peer_certificates()),
         first(client.peer_certificates()),
     ])
 }
 
-/// A CA, with its certificate in PEM.
+/// A CA and its PEM certificate.
 struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -59,7 +59,7 @@ impl Ca {
         Self { issuer, pem }
     }
 
-    /// Returns the files of a node: the CA, a certificate and its key.
+    /// Returns a node's three files: the CA, the node's certificate and its key.
     fn files(&self, name: &str, until_year: i32) -> [LoadedFile; 3] {
         let mut params = CertificateParams::new(vec![format!("{name}.nodes")]).unwrap();
         params.not_after = date_time_ymd(until_year, 1, 1);
@@ -73,7 +73,7 @@ impl Ca {
     }
 
     fn credentials(&self, id: &str) -> Credentials {
-        Credentials::of_files(&self.files(id, 4000), &node(id)).unwrap()
+        Credentials::from_files(&self.files(id, 4000), &node(id)).unwrap()
     }
 }
 
@@ -94,42 +94,42 @@ fn pem(label: &str, der: &[u8]) -> String {
 #[test]
 fn nodes_with_the_same_secret_see_each_others_names() {
     let (one, other) = (with_secrets("n1", &[OLD]), with_secrets("n2", &[OLD]));
-    let [client, server] = shake(&one, &other).unwrap();
-    assert!(client.has("n1") && !client.has("n2"), "{client}");
-    assert!(server.has("n2") && !server.has("n1"), "{server}");
+    let [client, server] = handshake(&one, &other).unwrap();
+    assert!(client.contains("n1") && !client.contains("n2"), "{client}");
+    assert!(server.contains("n2") && !server.contains("n1"), "{server}");
 }
 
 #[test]
 fn another_secret_or_another_cluster_is_rejected_on_both_sides() {
     let one = with_secrets("n1", &[OLD]);
-    let elsewhere = Credentials::of_secret(OLD.as_bytes(), "other", &node("n2")).unwrap();
+    let elsewhere = Credentials::from_secret(OLD.as_bytes(), "other", &node("n2")).unwrap();
     for other in [with_secrets("n2", &[NEW]), elsewhere] {
-        assert!(shake(&one, &other).is_err());
-        assert!(shake(&other, &one).is_err());
+        assert!(handshake(&one, &other).is_err());
+        assert!(handshake(&other, &one).is_err());
     }
 }
 
 #[test]
-fn a_secret_can_be_replaced_in_three_steps() {
+fn a_secret_can_be_rotated_in_three_steps() {
     let steps = [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW]];
     let at = |id, step: usize| with_secrets(id, steps[step]);
     for (step, next) in [(0, 1), (1, 2), (2, 3)] {
         for (one, other) in [(step, next), (next, step), (step, step)] {
-            let shaken = shake(&at("n1", one), &at("n2", other));
-            assert!(shaken.is_ok(), "{one} to {other}: {shaken:?}");
+            let result = handshake(&at("n1", one), &at("n2", other));
+            assert!(result.is_ok(), "{one} to {other}: {result:?}");
         }
     }
-    assert!(shake(&at("n1", 0), &at("n2", 3)).is_err());
+    assert!(handshake(&at("n1", 0), &at("n2", 3)).is_err());
 }
 
 #[test]
-fn only_certificates_of_the_same_ca_are_accepted() {
+fn accepts_only_certificates_from_the_same_ca() {
     let (ca, other) = (Ca::new("ours"), Ca::new("theirs"));
     let n1 = ca.credentials("n1");
-    assert!(shake(&n1, &ca.credentials("n2")).is_ok());
-    assert!(shake(&n1, &other.credentials("n2")).is_err());
-    assert!(shake(&other.credentials("n2"), &n1).is_err());
-    assert!(shake(&with_secrets("n2", &[OLD]), &n1).is_err());
+    assert!(handshake(&n1, &ca.credentials("n2")).is_ok());
+    assert!(handshake(&n1, &other.credentials("n2")).is_err());
+    assert!(handshake(&other.credentials("n2"), &n1).is_err());
+    assert!(handshake(&with_secrets("n2", &[OLD]), &n1).is_err());
 }
 
 #[test]
@@ -138,26 +138,26 @@ fn both_cas_in_one_file_are_accepted() {
     let both = file("peer-ca", &format!("{}{}", ca.pem, other.pem));
     let [n1, n2] = [(ca, "n1"), (other, "n2")].map(|(ca, id)| {
         let [_, certificate, key] = ca.files(id, 4000);
-        Credentials::of_files(&[both.clone(), certificate, key], &node(id)).unwrap()
+        Credentials::from_files(&[both.clone(), certificate, key], &node(id)).unwrap()
     });
-    assert!(shake(&n1, &n2).is_ok());
-    assert!(shake(&n2, &n1).is_ok());
+    assert!(handshake(&n1, &n2).is_ok());
+    assert!(handshake(&n2, &n1).is_ok());
 }
 
 #[test]
 fn an_expired_certificate_is_rejected() {
     let ca = Ca::new("ours");
     let n1 = ca.credentials("n1");
-    let over = Credentials::of_files(&ca.files("n2", 2001), &node("n2")).unwrap();
-    assert!(shake(&n1, &over).is_err());
-    assert!(shake(&over, &n1).is_err());
+    let expired = Credentials::from_files(&ca.files("n2", 2001), &node("n2")).unwrap();
+    assert!(handshake(&n1, &expired).is_err());
+    assert!(handshake(&expired, &n1).is_err());
 }
 
 #[test]
 fn a_client_without_a_certificate_is_rejected() {
-    let mut nameless = with_secrets("n2", &[OLD]);
+    let mut anonymous = with_secrets("n2", &[OLD]);
     let verifier = NodeVerifier {
-        roots: Arc::clone(&nameless.roots),
+        roots: Arc::clone(&anonymous.roots),
         algorithms: ring::default_provider().signature_verification_algorithms,
     };
     let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -166,8 +166,8 @@ fn a_client_without_a_certificate_is_rejected() {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
-    nameless.client = Arc::new(client);
-    let rejected = shake(&nameless, &with_secrets("n1", &[OLD])).unwrap_err();
+    anonymous.client = Arc::new(client);
+    let rejected = handshake(&anonymous, &with_secrets("n1", &[OLD])).unwrap_err();
     assert!(
         matches!(rejected, rustls::Error::NoCertificatesPresented),
         "{rejected}"
@@ -185,8 +185,8 @@ fn an_error_names_the_file_that_does_not_match() {
             key: keys[at],
             ..files[at].clone()
         });
-        let rejected = Credentials::of_files(&files, &node("n1")).err();
-        rejected.expect("the files are refused")
+        let rejected = Credentials::from_files(&files, &node("n1")).err();
+        rejected.expect("the files should be rejected")
     };
     let [ca, certificate, key] = &good;
     let empty = file("peer-ca", "");
@@ -225,7 +225,7 @@ fn a_node_gets_a_new_key_at_every_start() {
     assert_ne!(one.1, other.1);
 }
 
-fn names(common: &[&str], dns: &[&str]) -> Names {
+fn names(common: &[&str], dns: &[&str]) -> NodeNames {
     let dns: Vec<String> = dns.iter().map(ToString::to_string).collect();
     let mut params = CertificateParams::new(dns).unwrap();
     params.distinguished_name = DistinguishedName::new();
@@ -236,26 +236,26 @@ fn names(common: &[&str], dns: &[&str]) -> Names {
         params.distinguished_name.push(DnType::CommonName, *name);
     }
     let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-    Names::of(certificate.der()).unwrap()
+    NodeNames::from_certificate(certificate.der()).unwrap()
 }
 
 #[test]
 fn a_certificate_names_nodes_by_common_name_and_dns_names() {
     let names = names(&["n1"], &["n2", "n3.ringpost.svc"]);
     for named in ["n1", "n2", "n3", "n3.ringpost.svc"] {
-        assert!(names.has(named), "{named} in {names}");
+        assert!(names.contains(named), "{named} in {names}");
     }
     for other in ["", "ringpost", "svc", "N1", "n", "n11", "not-a-node"] {
-        assert!(!names.has(other), "{other} in {names}");
+        assert!(!names.contains(other), "{other} in {names}");
     }
 }
 
 #[test]
 fn wildcards_and_invalid_names_match_no_node() {
     let none = names(&["a b"], &["*.ringpost.svc", "n1..svc", "n2.a b"]);
-    assert_eq!(none, Names(BTreeSet::new()), "{none}");
+    assert_eq!(none, NodeNames(BTreeSet::new()), "{none}");
     assert_eq!(none.to_string(), "no node");
-    assert!(!none.has("*"));
+    assert!(!none.contains("*"));
 }
 
 #[test]
@@ -264,19 +264,19 @@ fn a_common_name_may_be_a_printable_string() {
     let name = DnValue::PrintableString("n7".try_into().unwrap());
     params.distinguished_name.push(DnType::CommonName, name);
     let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-    assert!(Names::of(certificate.der()).unwrap().has("n7"));
+    assert!(NodeNames::from_certificate(certificate.der()).unwrap().contains("n7"));
 }
 
 #[test]
-fn a_common_name_of_another_string_type_names_no_node() {
+fn ignores_common_names_with_other_string_types() {
     let mut params = CertificateParams::default();
     let name = DnValue::Ia5String("n7".try_into().unwrap());
     params.distinguished_name.push(DnType::CommonName, name);
     let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-    assert!(!Names::of(certificate.der()).unwrap().has("n7"));
+    assert!(!NodeNames::from_certificate(certificate.der()).unwrap().contains("n7"));
 }
 
 #[test]
 fn an_invalid_certificate_is_rejected() {
-    assert!(Names::of(&CertificateDer::from(vec![1, 2, 3])).is_err());
+    assert!(NodeNames::from_certificate(&CertificateDer::from(vec![1, 2, 3])).is_err());
 }

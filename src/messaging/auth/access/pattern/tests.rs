@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::auth::login::SessionClaims;
 
-/// Returns whether a pattern matches for alice, whose token has some claims.
+/// Matches a pattern as the user `alice`, with a fixed set of claims.
 fn matches_for_alice(pattern: &str, name: &str) -> bool {
     let claims = json!({"team": "red*", "tenant": 42, "empty": "", "list": ["a"], "share": 0.5});
     let claims = claims.as_object().map(SessionClaims::new);
@@ -61,7 +61,7 @@ fn without_a_session_placeholders_match_any_characters() {
 }
 
 #[test]
-fn misspelt_placeholders_are_rejected() {
+fn rejects_misspelled_placeholders() {
     for good in ["", "*", "a{user}b", "{claim:team}-*", "a}b"] {
         assert_eq!(check(good), Ok(()), "{good}");
     }
@@ -72,17 +72,17 @@ fn misspelt_placeholders_are_rejected() {
 }
 
 /// A simple reference implementation without placeholders.
-fn matches_plainly(pattern: &str, name: &str) -> bool {
+fn matches_naively(pattern: &str, name: &str) -> bool {
     match pattern.chars().next() {
         None => name.is_empty(),
         Some('*') => {
             let ends = name.char_indices().map(|(at, _)| at).chain([name.len()]);
             ends.into_iter()
-                .any(|at| matches_plainly(&pattern[1..], &name[at..]))
+                .any(|at| matches_naively(&pattern[1..], &name[at..]))
         }
         Some(first) => name
             .strip_prefix(first)
-            .is_some_and(|rest| matches_plainly(&pattern[first.len_utf8()..], rest)),
+            .is_some_and(|rest| matches_naively(&pattern[first.len_utf8()..], rest)),
     }
 }
 
@@ -104,7 +104,7 @@ fn a_long_pattern_with_many_stars_is_matched_in_linear_time() {
 proptest! {
     #[test]
     fn patterns_match_like_the_reference_implementation(pattern in "[ab*é]{0,8}", name in "[abé]{0,10}") {
-        prop_assert_eq!(matches_for_alice(&pattern, &name), matches_plainly(&pattern, &name));
+        prop_assert_eq!(matches_for_alice(&pattern, &name), matches_naively(&pattern, &name));
     }
 
     #[test]

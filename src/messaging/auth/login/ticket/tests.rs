@@ -14,7 +14,7 @@ fn key() -> TicketKey {
 
 fn alice() -> Principal {
     Principal {
-        is_of_backend: true,
+        is_from_backend: true,
         user: UserId::new("alice").unwrap(),
         expires_at: Some(NOW + 90_000),
         claims: None,
@@ -52,7 +52,7 @@ fn a_ticket_is_valid_for_one_process_of_one_node() {
 }
 
 #[test]
-fn a_ticket_expires_with_its_own_time_or_with_its_token() {
+fn a_ticket_expires_on_its_own_or_with_its_token() {
     let mut spent = SpentTickets::default();
     let late = issue(&alice(), &owner("n2"), NOW, 1);
     assert_eq!(redeemed(&late, &mut spent), Err(BadTicket::Expired));
@@ -85,7 +85,7 @@ fn a_ticket_contains_the_claims_unless_they_are_too_long() {
 }
 
 #[test]
-fn used_tickets_are_forgotten_after_they_have_expired() {
+fn evicts_spent_tickets_after_they_expire() {
     let mut spent = SpentTickets::default();
     for number in 0..10_000_u64 {
         let now = NOW + number * 100;
@@ -95,7 +95,7 @@ fn used_tickets_are_forgotten_after_they_have_expired() {
             spent.spend(nonce, now + TICKET_MS, now),
             Err(BadTicket::Spent)
         );
-        // Ten tickets are used in a second.
+        // The loop spends ten tickets per second.
         let remembered = (TICKET_MS + REMEMBERED_MS) / 100;
         assert!(spent.0.len() as u64 <= remembered);
     }
@@ -108,7 +108,7 @@ fn debug_output_does_not_contain_the_key() {
 
 proptest! {
     #[test]
-    fn a_changed_ticket_is_rejected(at in 0_usize..500, by in 1_u8..10, user in "[a-z]{1,40}") {
+    fn rejects_tampered_tickets(at in 0_usize..500, by in 1_u8..10, user in "[a-z]{1,40}") {
         let principal = Principal { user: UserId::new(&user).unwrap(), ..alice() };
         let ticket = issue(&principal, &owner("n2"), NOW + 1, 1);
         let mut changed = ticket.clone().into_bytes();
@@ -121,7 +121,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_rejected(text in any::<String>()) {
+    fn rejects_arbitrary_text(text in any::<String>()) {
         prop_assert!(redeemed(&text, &mut SpentTickets::default()).is_err());
     }
 }

@@ -12,7 +12,8 @@ use super::*;
 const NOW: u64 = 1_700_000_000_000;
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 
-/// Signed with `openssl dgst -sha256 -sign` from {"alg":"RS256"} and {"sub":"alice"}.
+/// The header `{"alg":"RS256"}` and claims `{"sub":"alice"}`, signed with
+/// `openssl dgst -sha256 -sign`.
 const RSA_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJhbGljZSJ9.R4WWsuv-XHVU0-V1dYjsB0k0GBQZxP35MuQbt7bIkRHK7KDbMO5wqE075c74NWd_MC2Yx4GG7KnOsyn5t5vyF2GnwFN5IgII2-o3sFMcuzX2XHuXuXLv1xq5LMO2_s7UbuXzertBcgRAdVOjOTqgCYtZQuvs4vA8roS2HhLqOW_qyrkv4byD5FlV_M6gtkb55OSPhILHHNwsN9jbmLCz6l5kQHtbiMA99lc8T-7JeSMvUYuCPdUrmp6Vs1eb6pyCSLWGvPca2EtpqdwL6_ntP6iw0AtWPgYxXfzjXBZHvdZKjMKr-5e2PQ-1pGaQRa3oto2K5tq9ONLseozVz3ZtIQ";
 const RSA_MODULUS: &str = "tXqMwkmGnnS7ObtB7tXKRwE0YiJCWFfqq_VXv-dFCu3a0_1_kwHhR4GkV7mkxyvyqIIiKUKwDS8i26dFUGYF4VY9cnmuiZY0hc-JvvOvMk1ezKm6fMLZ-6PM_mfBp3oj4pGE4llgBXDu7hR1sKvza3NkqsS_Ir2yx95lwYAV1X4YCA5t8MOKBbgGPw4lwkViMpH1cKnJmHDkHCPzswaMa-w3DeMMX_5KFqfXaO4aVcDPaIkk_Y_vbxqybREj4EIio6o9w7VNAjL2hGyt7nA4fGabNgxhWQ7hhp_FKzL49qc5QdVT1yaV3xGnFseeAY97bDLJ7l8jJKYkRZzh0DkqqQ";
 const RSA_PEM: &str = "-----BEGIN PUBLIC KEY-----
@@ -38,14 +39,14 @@ struct Issuer {
 
 impl Issuer {
     fn new(algorithm: Algorithm) -> Self {
-        let how = match algorithm {
+        let scheme = match algorithm {
             Algorithm::ES256 => Some(&rcgen::PKCS_ECDSA_P256_SHA256),
             Algorithm::EdDSA => Some(&rcgen::PKCS_ED25519),
             _ => None,
         };
         Self {
             algorithm,
-            keys: how.map(|how| KeyPair::generate_for(how).unwrap()),
+            keys: scheme.map(|scheme| KeyPair::generate_for(scheme).unwrap()),
         }
     }
 
@@ -79,8 +80,8 @@ impl Issuer {
         let random = SystemRandom::new();
         let signature = match self.algorithm {
             Algorithm::ES256 => {
-                let how = &ECDSA_P256_SHA256_FIXED_SIGNING;
-                let keys = EcdsaKeyPair::from_pkcs8(how, &private, &random).unwrap();
+                let scheme = &ECDSA_P256_SHA256_FIXED_SIGNING;
+                let keys = EcdsaKeyPair::from_pkcs8(scheme, &private, &random).unwrap();
                 URL_SAFE_NO_PAD.encode(keys.sign(&random, message).unwrap())
             }
             Algorithm::EdDSA => {
@@ -137,8 +138,8 @@ fn a_token_is_valid_only_for_its_own_key() {
             assert_eq!(rejected, Err(TokenError::NoKeyFor(issuer.algorithm)));
         }
         if issuer.algorithm != Algorithm::HS256 {
-            let stranger = Issuer::new(issuer.algorithm);
-            let rejected = verify(&stranger.keyring(), &token);
+            let untrusted = Issuer::new(issuer.algorithm);
+            let rejected = verify(&untrusted.keyring(), &token);
             assert_eq!(rejected, Err(TokenError::Signature));
         }
     }
@@ -148,7 +149,7 @@ fn a_token_is_valid_only_for_its_own_key() {
 fn an_rs256_token_is_valid_for_a_key_in_any_format() {
     let jwk = json!({"kty": "RSA", "n": RSA_MODULUS, "e": "AQAB"});
     let jwks = json!({"keys": [jwk]}).to_string();
-    // Both PEM formats have the same bytes from this offset on.
+    // From this offset on, both PEM formats contain the same bytes.
     let spki = pem::parse(RSA_PEM).unwrap();
     let pkcs1 = pem::encode(&pem::Pem::new("RSA PUBLIC KEY", &spki.contents()[24..]));
     for file in [RSA_PEM, &jwks, &pkcs1] {
@@ -165,7 +166,7 @@ fn an_rs256_token_is_valid_for_a_key_in_any_format() {
 }
 
 #[test]
-fn a_jwk_that_names_an_algorithm_serves_no_other() {
+fn a_jwk_with_alg_is_restricted_to_that_algorithm() {
     let with = |alg: &str| {
         let jwk = json!({"kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "alg": alg, "x5c": 7});
         let mut keyring = Keyring::default();
@@ -206,23 +207,23 @@ fn a_public_key_is_never_used_as_a_secret() {
 }
 
 #[test]
-fn an_unsupported_algorithm_is_rejected_with_the_supported_ones() {
+fn the_unsupported_algorithm_error_lists_the_supported_ones() {
     let keyring = Issuer::with_secret().keyring();
     let rejected = |header: &str| {
         let token = format!("{}.e30.c2ln", URL_SAFE_NO_PAD.encode(header));
         verify(&keyring, &token).unwrap_err().to_string()
     };
     for alg in ["HS1", "hs256", "RSA-OAEP", "ES256K", "none"] {
-        let said = rejected(&json!({"alg": alg}).to_string());
+        let message = rejected(&json!({"alg": alg}).to_string());
         assert!(
-            said.contains("HS256/384/512, RS256/384/512, PS256/384/512, ES256/384/512 or EdDSA"),
-            "{alg}: {said}"
+            message.contains("HS256/384/512, RS256/384/512, PS256/384/512, ES256/384/512 or EdDSA"),
+            "{alg}: {message}"
         );
     }
-    let said = rejected(r#"{"alg":"ES256"}"#);
+    let message = rejected(r#"{"alg":"ES256"}"#);
     assert!(
-        said.contains("ES256") && said.contains("--jwt-keys"),
-        "{said}"
+        message.contains("ES256") && message.contains("--jwt-keys"),
+        "{message}"
     );
     for header in ["not JSON", "{}", "[]"] {
         assert_eq!(rejected(header), TokenError::Malformed.to_string());
@@ -263,20 +264,20 @@ fn times_are_checked_with_the_leeway() {
         leeway: Duration::from_secs(5),
         ..Default::default()
     };
-    let judged = |claims: Value| {
+    let validate = |claims: Value| {
         let token = issuer.sign(None, &claims);
         let principal = issuer.keyring().verify(&token, &policy, NOW);
         principal.map(|principal| principal.expires_at)
     };
     let seconds = NOW / 1000;
-    let with = |name: &str, time: Value| judged(json!({"sub": "a", name: time}));
+    let with = |name: &str, time: Value| validate(json!({"sub": "a", name: time}));
     assert_eq!(with("exp", json!(seconds - 4)), Ok(Some(NOW + 1000)));
     assert_eq!(with("exp", json!(seconds - 5)), Err(TokenError::Expired));
     assert_eq!(with("exp", json!(seconds + 5)), Ok(Some(NOW + 5000)));
     assert_eq!(with("exp", json!(1e300)), Ok(Some(u64::MAX)));
     assert_eq!(with("nbf", json!(seconds + 5)), Ok(None));
     assert_eq!(with("nbf", json!(seconds + 6)), Err(TokenError::NotYet));
-    // An invalid time is an error, and not treated as a missing one.
+    // An invalid timestamp is an error, rather than being treated as absent.
     for odd in [json!("1"), json!(null), json!(-1), json!([1])] {
         assert_eq!(
             with("exp", odd.clone()),
@@ -299,13 +300,13 @@ fn audience_and_issuer_are_checked_if_configured() {
         issuers: vec!["https://id".into()],
         ..Default::default()
     };
-    let judged = |claims: Value| {
+    let validate = |claims: Value| {
         let token = issuer.sign(None, &claims);
         issuer.keyring().verify(&token, &policy, NOW).map(drop)
     };
     let good = json!({"sub": "a", "aud": ["x", "mail"], "iss": "https://id"});
-    assert_eq!(judged(good), Ok(()));
-    let with = |aud: Value, iss: Value| judged(json!({"sub": "a", "aud": aud, "iss": iss}));
+    assert_eq!(validate(good), Ok(()));
+    let with = |aud: Value, iss: Value| validate(json!({"sub": "a", "aud": aud, "iss": iss}));
     assert_eq!(with(json!("chat"), json!("https://id")), Ok(()));
     assert_eq!(
         with(json!("x"), json!("https://id")),
@@ -377,12 +378,12 @@ fn expire_at_ends_the_session_and_exp_only_the_token() {
             "{claims}"
         );
         claims["channel"] = json!("news");
-        let (token, whose) = (issuer.sign(None, &claims), (Some(&alice), "news"));
+        let token = issuer.sign(None, &claims);
         let subscription = issuer
             .keyring()
             .check_signature(&token)
             .unwrap()
-            .of_subscription(whose, &trust, NOW);
+            .of_subscription(Some(&alice), "news", &trust, NOW);
         assert_eq!(
             subscription.map(|token| token.expires_at),
             expected,
@@ -398,14 +399,14 @@ fn a_subscription_token_without_a_user_is_only_for_anonymous_clients() {
         let token = issuer.sign(None, &json!({"sub": sub, "channel": "news"}));
         let (keyring, trust) = (issuer.keyring(), UserTrust::default());
         let claims = keyring.check_signature(&token).unwrap();
-        claims.of_subscription((user, "news"), &trust, NOW).is_ok()
+        claims.of_subscription(user, "news", &trust, NOW).is_ok()
     };
     assert!(is_valid("", None) && is_valid("alice", Some(&alice)));
     assert!(!is_valid("", Some(&alice)) && !is_valid("alice", None));
 }
 
 #[test]
-fn client_id_stands_in_for_an_absent_audience_only() {
+fn client_id_is_used_only_if_aud_is_absent() {
     let issuer = Issuer::with_secret();
     let policy = UserTrust {
         audiences: vec!["chat".into()],
@@ -423,7 +424,7 @@ fn client_id_stands_in_for_an_absent_audience_only() {
 }
 
 #[test]
-fn an_option_that_cannot_be_honoured_is_noted_and_counts_as_absent() {
+fn an_invalid_option_is_recorded_and_treated_as_absent() {
     let issuer = Issuer::with_secret();
     for claims in [
         json!({"sub": "a", "b64info": "/w=="}),
@@ -451,7 +452,7 @@ fn no_token_can_claim_a_reserved_id() {
 }
 
 #[test]
-fn a_token_may_use_the_claim_channels_for_something_else() {
+fn a_token_may_use_the_channels_claim_for_other_purposes() {
     let issuer = Issuer::with_secret();
     let token = issuer.sign(None, &json!({"sub": "a", "channels": {"mail": true}}));
     assert!(verify(&issuer.keyring(), &token).is_ok());
@@ -464,12 +465,12 @@ fn a_duplicate_claim_is_rejected() {
         let claims = format!(r#"{{"{claim}":"a","{claim}":"b"}}"#);
         let token = issuer.sign_text(r#"{"alg":"HS256"}"#, &claims);
         let rejected = verify(&issuer.keyring(), &token);
-        assert_eq!(rejected, Err(TokenError::Repeated));
+        assert_eq!(rejected, Err(TokenError::DuplicateClaim));
     }
 }
 
 #[test]
-fn a_jwks_provides_the_key_that_a_token_names() {
+fn selects_the_jwks_key_by_kid() {
     let first = Issuer::new(Algorithm::ES256);
     let second = Issuer::new(Algorithm::ES256);
     let third = Issuer::new(Algorithm::EdDSA);
@@ -492,7 +493,7 @@ fn a_jwks_provides_the_key_that_a_token_names() {
 }
 
 #[test]
-fn certificates_by_their_ids_are_a_key_set() {
+fn accepts_a_certificate_map_as_a_key_set() {
     let issuers = [Algorithm::ES256; 2].map(Issuer::new);
     let [first, second] = issuers.each_ref().map(|issuer| {
         let keys = issuer.keys.as_ref().unwrap();
@@ -516,58 +517,59 @@ fn certificates_by_their_ids_are_a_key_set() {
     );
 }
 
-fn set_of(issuer: &Issuer, name: Option<&str>) -> Arc<KeySet> {
+fn key_set_for(issuer: &Issuer, name: Option<&str>) -> Arc<KeySet> {
     let set = json!({"keys": [issuer.jwk("1")]}).to_string();
-    KeySet::of_json(set.as_bytes(), name).unwrap().into()
+    KeySet::from_json(set.as_bytes(), name).unwrap().into()
 }
 
 #[test]
-fn keys_that_issuers_share_verify_only_the_tokens_of_those_that_are_trusted() {
+fn shared_keys_verify_only_tokens_from_trusted_issuers() {
     let (shared, mut keyring) = (Issuer::new(Algorithm::ES256), Keyring::default());
-    keyring.add(set_of(&shared, Some("https://id/a")));
-    keyring.add(set_of(&shared, Some("https://id/b")));
-    let of = |iss: Value| {
+    keyring.add(key_set_for(&shared, Some("https://id/a")));
+    keyring.add(key_set_for(&shared, Some("https://id/b")));
+    let verify_issuer = |iss: Value| {
         let token = shared.sign(Some("1"), &json!({"sub": "alice", "iss": iss}));
         verify(&keyring, &token).map(drop)
     };
     assert_eq!(
-        [of(json!("https://id/a")), of(json!("https://id/b"))],
+        [verify_issuer(json!("https://id/a")), verify_issuer(json!("https://id/b"))],
         [Ok(()), Ok(())]
     );
     for other in [json!("https://id/c"), json!(null), json!(["https://id/a"])] {
-        assert_eq!(of(other), Err(TokenError::Issuer));
+        assert_eq!(verify_issuer(other), Err(TokenError::Issuer));
     }
 }
 
 fn is_worth_a_fetch(keyring: &Keyring, set: &KeySet, token: &str) -> bool {
     let error = keyring.check_signature(token).err();
     let missing = error.and_then(|error| Keyring::missing_key(token, &error));
-    missing.is_some_and(|key| set.may_gain(&key))
+    missing.is_some_and(|key| set.may_provide(&key))
 }
 
 #[test]
-fn the_keys_of_another_source_do_not_prevent_a_fetch() {
+fn keys_from_another_source_do_not_prevent_a_fetch() {
     let [old, new, other] = [Algorithm::ES256; 3].map(Issuer::new);
     let stale = json!({"keys": [old.jwk("0")]}).to_string();
-    let stale = Arc::new(KeySet::of_json(stale.as_bytes(), Some("https://id")).unwrap());
+    let stale = Arc::new(KeySet::from_json(stale.as_bytes(), Some("https://id")).unwrap());
     let token = new.sign(Some("1"), &json!({"iss": "https://id"}));
-    // The same `kid` in a file, the same `kid` of another issuer, and the same key of another issuer.
+    // Three cases: the same `kid` in a file, the same `kid` from another issuer, and the same key
+    // from another issuer.
     for (key, issuer) in [
         (&other, None),
         (&other, Some("https://b")),
         (&new, Some("https://b")),
     ] {
         let mut keyring = Keyring::default();
-        keyring.add(set_of(key, issuer));
+        keyring.add(key_set_for(key, issuer));
         keyring.add(Arc::clone(&stale));
         assert!(is_worth_a_fetch(&keyring, &stale, &token), "{issuer:?}");
     }
 }
 
 #[test]
-fn only_a_key_that_the_provider_could_have_is_worth_a_fetch() {
+fn fetches_only_keys_that_the_provider_could_have() {
     let [known, new] = [Algorithm::ES256; 2].map(Issuer::new);
-    let (own, set) = (Issuer::with_secret(), set_of(&known, Some("https://id")));
+    let (own, set) = (Issuer::with_secret(), key_set_for(&known, Some("https://id")));
     let mut keyring = own.keyring();
     keyring.add(Arc::clone(&set));
     let is_fetched = |issuer: &Issuer, kid, iss: &str| {
@@ -581,9 +583,9 @@ fn only_a_key_that_the_provider_could_have_is_worth_a_fetch() {
         !is_fetched(&own, Some("2"), "https://id"),
         "signed with the secret"
     );
-    let of_other_type = Issuer::new(Algorithm::EdDSA);
+    let other_type = Issuer::new(Algorithm::EdDSA);
     for kid in [Some("1"), None] {
-        assert!(is_fetched(&of_other_type, kid, "https://id"), "{kid:?}");
+        assert!(is_fetched(&other_type, kid, "https://id"), "{kid:?}");
     }
     let mut without_secret = Keyring::default();
     without_secret.add(Arc::clone(&set));
@@ -623,7 +625,7 @@ fn each_pem_block_is_a_separate_key() {
     let mut keyring = Keyring::default();
     keyring.add_file(pems.as_bytes()).unwrap();
     for issuer in &issuers {
-        // Keys without an id are tried for any `kid`.
+        // Keys without an ID are tried for any `kid`.
         let token = issuer.sign(Some("any"), &json!({"sub": "alice"}));
         assert!(verify(&keyring, &token).is_ok(), "{:?}", issuer.algorithm);
     }
@@ -636,7 +638,7 @@ fn files_without_a_usable_key_are_rejected() {
         assert_eq!(rejected(file), KeyError::Format);
     }
     assert_eq!(rejected(b"{\"keys\":[]}"), KeyError::NoUsableKey);
-    // The curve of ES256K, whose points are as long as those of P-256.
+    // The curve used by ES256K, whose points have the same length as P-256 points.
     assert_eq!(rejected(SECP256K1_PEM.as_bytes()), KeyError::NoPublicKey);
     let private = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     assert_eq!(
@@ -671,7 +673,7 @@ proptest! {
 }
 
 #[test]
-fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
+fn unusual_claims_round_trip_through_tokens_and_tickets() {
     use crate::auth::login::{SpentTickets, TicketKey};
 
     let odd = "$serde_json::private::RawValue";
@@ -700,7 +702,7 @@ fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
 }
 
 #[test]
-fn an_rsa_key_that_could_verify_no_token_is_rejected() {
+fn rejects_unusable_rsa_keys() {
     for (bits, exponent, is_usable) in [
         (1024, 65_537_u64, false),
         (2048, 65_537, true),
@@ -735,9 +737,10 @@ fn an_rsa_key_that_could_verify_no_token_is_rejected() {
     }
 }
 
-/// A program around a node may sign tokens with `jsonwebtoken`, and can choose its provider only once.
+/// An embedding application may sign tokens with `jsonwebtoken`, and can choose its crypto provider
+/// only once.
 #[test]
-fn verifying_leaves_the_provider_of_the_process_unchosen() {
+fn verification_does_not_install_a_global_crypto_provider() {
     for issuer in Issuer::all() {
         let token = issuer.sign(None, &json!({"sub": "alice"}));
         assert!(verify(&issuer.keyring(), &token).is_ok());
@@ -746,7 +749,7 @@ fn verifying_leaves_the_provider_of_the_process_unchosen() {
 }
 
 #[test]
-fn a_jwk_whose_id_is_no_string_is_a_key_without_an_id() {
+fn ignores_a_non_string_kid_in_a_jwk() {
     let issuer = Issuer::new(Algorithm::ES256);
     let mut jwk = issuer.jwk("1");
     jwk["kid"] = json!(7);
