@@ -1,7 +1,9 @@
-//! Whether a client may do what it asks: by its token and the node's rules, and by the backend where these say so.
+//! Decides whether a client may perform an action, based on its token, the node's access rules and,
+//! where those defer to it, the backend.
 //!
-//! Nothing is read from a client while the backend is asked, so a slow answer delays only the requests of that session.
-//! Tokens and leases still end on time meanwhile, because another task ends them; see [`Permissions`](super::Permissions).
+//! The client is not read during an authorization callback, so a slow backend only delays that
+//! session's requests. Tokens and leases still expire on time, because a separate task handles
+//! that. See [`Permissions`](super::Permissions).
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,29 +26,30 @@ use super::membership::{AssumedMembership, OWNER_TIMEOUT};
 use super::state::ClientSession;
 use crate::router::MemberStatus;
 
-/// Why an action is not allowed yet.
+/// The reason an action could not be allowed locally.
 #[derive(Debug)]
 pub(super) struct Denial {
     reason: Reason,
-    /// Set if another membership would allow the action.
+    /// Set if a different membership status would allow the action.
     assumed: Option<Box<AssumedMembership>>,
 }
 
 #[derive(Debug)]
 enum Reason {
-    /// The token or the rules refuse it.
+    /// The token or the rules reject the action.
     Rejected(Rejection),
-    /// The backend has to decide.
+    /// The backend must decide.
     Ask(Question),
 }
 
-/// Returns the refusal of an action that depends on a membership which this node cannot know now.
+/// Returns the retryable error for an action that depends on a membership this node cannot
+/// currently determine.
 pub(super) fn membership_unknown() -> Rejection {
     let message = "this node does not know yet whether the user is a member";
     Rejection::new(ErrorCode::Unreachable, message)
 }
 
-/// An action, and the basis on which the session asks for it.
+/// An action, and the basis on which the session requests it.
 #[derive(Clone, Copy)]
 pub(super) struct WantedAction<'a> {
     pub basis: Basis,
@@ -55,24 +58,28 @@ pub(super) struct WantedAction<'a> {
 
 impl<'a> From<Action<'a>> for WantedAction<'a> {
     fn from(action: Action<'a>) -> Self {
-        let basis = Basis::Request;
-        Self { basis, action }
+        Self {
+            basis: Basis::Request,
+            action,
+        }
     }
 }
 
-/// The outcome for one action. An action that the backend or a membership has allowed has a lease.
+/// The result of authorizing one action. It includes a lease if the backend or a membership allowed
+/// the action.
 pub(super) type Permission = Result<Option<Lease>, Rejection>;
 
 impl ClientSession<'_> {
-    /// Checks a send. Returns the condition that the room's owner has to check, if the right depends on a membership.
+    /// Checks a send. If the permission depends on a membership, returns the condition for the
+    /// room's owner to verify.
     pub(super) fn check_send(&mut self, action: Action<'_>) -> Result<SendCondition, Denial> {
         self.check(Basis::Request, action, |access, decision, status| {
             access.send_condition(decision, status.grant().is_some())
         })
     }
 
-    /// Checks an action that lasts, such as a join. If only a membership allows it, it gets a lease, so that it ends with the
-    /// membership.
+    /// Checks a lasting action, such as a join. If only a membership allows it, returns a lease so
+    /// that it ends with the membership.
     fn check_for_lease(
         &mut self,
         basis: Basis,
@@ -85,7 +92,8 @@ impl ClientSession<'_> {
         })
     }
 
-    /// Checks an action against the token, the rules and the user's membership. If they allow it, `allowed` makes the result.
+    /// Checks an action against the token, the rules and the user's membership. If they allow it,
+    /// `allowed` builds the result.
     fn check<T>(
         &mut self,
         basis: Basis,
@@ -101,7 +109,7 @@ impl ClientSession<'_> {
         let permissions = status.grant().map(|grant| grant.permissions);
         let known = subject(permissions);
         let decision = access.decide_on(basis, &known, action);
-        // Whether a membership with these rights would change the verdict.
+        // Whether a membership with these permissions would change the verdict.
         let differs = |permissions| {
             access
                 .decide_on(basis, &subject(Some(permissions)), action)
@@ -111,7 +119,8 @@ impl ClientSession<'_> {
         let is_undecided = match status {
             MemberStatus::Unknown => differs(Permissions::Read) || differs(Permissions::ReadWrite),
             MemberStatus::Changing => {
-                // A subscription that rests on the membership must not pass for one of a user who is no member.
+                // A subscription that derives from the membership must not be mistaken for a
+                // non-member's subscription.
                 let is_joined = |room| self.session.has_joined_as_member(room);
                 action.room().is_some_and(is_joined)
                     || (decision.verdict == AccessVerdict::Rejected
@@ -137,8 +146,8 @@ impl ClientSession<'_> {
         Err(Denial { reason, assumed })
     }
 
-    /// Returns the outcome of each check, or `None` if the session loses its rights meanwhile.
-    /// Without a `backend`, a question for it counts as unanswered.
+    /// Resolves each check to a final result, or returns `None` if the session is revoked in the
+    /// meantime. If `backend` is `None`, checks that need it are treated as unanswered.
     async fn resolve(
         &mut self,
         checks: Vec<Result<Option<Lease>, Denial>>,
@@ -147,8 +156,8 @@ impl ClientSession<'_> {
         let decided = join_all(checks.iter().map(|check| decide(check, backend)));
         let mut permissions = self.wait_unless_revoked(decided).await?;
 
-        let (router, session, began) = (self.router(), self.session, Instant::now());
-        let may_ask = self.usage.now >= self.usage.skips_owners_until;
+        let (router, session, started_at) = (self.router(), self.session, Instant::now());
+        let may_query_owner = self.usage.now >= self.usage.skips_owners_until;
         let mut confirmations = Vec::new();
         for (check, permission) in checks.into_iter().zip(&mut permissions) {
             if let Some(assumed) = check.err().and_then(|denial| denial.assumed)
@@ -156,33 +165,33 @@ impl ClientSession<'_> {
                 && !rejection.code.retry()
             {
                 confirmations.push(async move {
-                    if !(may_ask && assumed.is_confirmed(router, session.user()).await) {
+                    if !(may_query_owner && assumed.is_confirmed(router, session.user()).await) {
                         *rejection = membership_unknown();
                     }
                 });
             }
         }
         self.wait_unless_revoked(join_all(confirmations)).await?;
-        if began.elapsed() >= OWNER_TIMEOUT {
-            // Otherwise each queued request for that room would stall the session again.
+        if started_at.elapsed() >= OWNER_TIMEOUT {
+            // Otherwise, every queued request for that room would stall the session again.
             self.usage.skips_owners_until = self.usage.now + 2 * OWNER_TIMEOUT;
         }
         Some(permissions)
     }
 
-    /// Returns the final outcome for an action that [`Self::check`] has not allowed, asking the backend if that decides. Returns
-    /// `None` if the session loses its rights meanwhile.
+    /// Resolves a denial from [`Self::check`] to a final result, calling the backend if necessary.
+    /// Returns `None` if the session is revoked in the meantime.
     pub(super) async fn resolve_denial(&mut self, denial: Denial) -> Option<Permission> {
         let (router, backend) = (self.router(), self.context.backend.as_deref());
         let permission = self.resolve(vec![Err(denial)], backend).await?.remove(0);
-        router
-            .counters()
-            .not_allowed
-            .inc_by(permission.is_err().into());
+        if permission.is_err() {
+            router.counters().not_allowed.inc();
+        }
         Some(permission)
     }
 
-    /// Returns the outcome for each action of a request, or `None` if the session loses its rights meanwhile.
+    /// Authorizes each action of a request, or returns `None` if the session is revoked in the
+    /// meantime.
     pub(super) async fn authorize(
         &mut self,
         actions: &[WantedAction<'_>],
@@ -192,16 +201,16 @@ impl ClientSession<'_> {
         let (mut all, mut is_unanswered) = (Vec::with_capacity(actions.len()), false);
         for chunk in actions.chunks(QUESTIONS_OF_USER_MAX) {
             self.yield_if_due().await;
-            let checks = chunk
+            let checks: Vec<_> = chunk
                 .iter()
-                .map(|wanted| self.check_for_lease(wanted.basis, wanted.action));
-            let checks: Vec<_> = checks.collect();
+                .map(|requested| self.check_for_lease(requested.basis, requested.action))
+                .collect();
             if checks.iter().all(Result::is_ok) {
                 all.extend(checks.into_iter().flatten().map(Ok));
                 continue;
             }
-            // The client is not read meanwhile. So the backend is not asked about the rest of a long list after it
-            // failed to answer, or after the deadline.
+            // The client is not being read, so stop calling the backend for the rest of a long list
+            // once it has failed to respond or the deadline has passed.
             let backend = backend.filter(|_| {
                 !is_unanswered && Instant::now() < deadline && !self.session.outbox().is_closing()
             });
@@ -215,15 +224,15 @@ impl ClientSession<'_> {
         Some(all)
     }
 
-    /// Returns the leases for the actions of a request that needs all of them. Otherwise answers the request `id` with the
-    /// first refusal, and returns `None`.
+    /// Authorizes a request that needs all of `actions`, and returns their leases. If any is
+    /// denied, replies to request `id` with the first rejection and returns `None`.
     pub(super) async fn authorize_all(
         &mut self,
         id: &str,
         actions: &[Action<'_>],
     ) -> Option<Vec<Option<Lease>>> {
-        let wanted: Vec<_> = actions.iter().copied().map(WantedAction::from).collect();
-        let permissions = self.authorize(&wanted).await?;
+        let requested: Vec<_> = actions.iter().copied().map(WantedAction::from).collect();
+        let permissions = self.authorize(&requested).await?;
         let mut leases = Vec::with_capacity(actions.len());
         for (permission, action) in permissions.into_iter().zip(actions) {
             match permission {
@@ -237,12 +246,12 @@ impl ClientSession<'_> {
         Some(leases)
     }
 
-    /// Answers the request `id` with the refusal of one of its actions.
+    /// Replies to request `id` with the rejection of one of its actions.
     fn reject_action(&self, id: &str, action: Action<'_>, rejection: Rejection) {
         self.router().counters().not_allowed.inc();
         let id = id.into();
         self.session.send_reply(
-            if self.is_decided(action, |decision| decision.is_turned_off()) {
+            if self.decision_matches(action, |decision| decision.is_turned_off()) {
                 Reply::TurnedOff { id, rejection }
             } else {
                 Reply::Failed { id, rejection }
@@ -250,33 +259,34 @@ impl ClientSession<'_> {
         );
     }
 
-    /// Decides for each room that the session may join whether it may also hear of the room's clients, if it asks to. A
-    /// room loses its permission if the backend decides that and does not answer. Returns `None` if the session loses its
-    /// rights meanwhile.
+    /// For each allowed room in which the session asks to follow client presence, decides whether
+    /// it may.
+    ///
+    /// If the backend has to decide and does not respond, the join of that room fails too. Returns
+    /// `None` if the session is revoked in the meantime.
     pub(super) async fn authorize_following(
         &mut self,
         rooms: Vec<&mut JoinRoom>,
         permissions: &mut [Permission],
     ) -> Option<()> {
         fn following(entry: &JoinRoom) -> Action<'_> {
-            let (room, is_subscriber) = (&entry.room, true);
             Action::RoomPresence {
-                room,
-                is_subscriber,
+                room: &entry.room,
+                is_subscriber: true,
             }
         }
-        let mut asking: Vec<_> = rooms.into_iter().zip(permissions).collect();
-        asking.retain(|(entry, permission)| {
+        let mut followers: Vec<_> = rooms.into_iter().zip(permissions).collect();
+        followers.retain(|(entry, permission)| {
             entry.presence.asks
                 && permission.is_ok()
-                && self.is_decided(following(entry), |decision| decision.has_own_rule())
+                && self.decision_matches(following(entry), |decision| decision.has_own_rule())
         });
-        let wanted: Vec<WantedAction<'_>> = asking
+        let requested: Vec<WantedAction<'_>> = followers
             .iter()
             .map(|(entry, _)| following(entry).into())
             .collect();
-        let answers = self.authorize(&wanted).await?;
-        for ((entry, permission), answer) in asking.into_iter().zip(answers) {
+        let answers = self.authorize(&requested).await?;
+        for ((entry, permission), answer) in followers.into_iter().zip(answers) {
             match answer {
                 Err(rejection) if rejection.code.retry() => *permission = Err(rejection),
                 answer => entry.presence.asks = answer.is_ok(),
@@ -285,8 +295,8 @@ impl ClientSession<'_> {
         Some(())
     }
 
-    /// Returns whether the decision of the token and the rules about an action passes a test.
-    fn is_decided(&self, action: Action<'_>, test: impl FnOnce(Decision<'_>) -> bool) -> bool {
+    /// Applies `test` to the decision that the token and the rules reach for `action`.
+    fn decision_matches(&self, action: Action<'_>, test: impl FnOnce(Decision<'_>) -> bool) -> bool {
         let (access, claims) = (self.rules(), self.session.claims());
         test(access.decide(
             &Subject::new(self.session.user(), claims.as_deref()),
@@ -294,13 +304,13 @@ impl ClientSession<'_> {
         ))
     }
 
-    /// Waits for the backend, or for anything else that may take long. Returns `None` as soon as
-    /// the token has expired or a backend has closed the session.
+    /// Awaits the backend, or any other potentially slow operation. Returns `None` as soon as the
+    /// token expires or a backend closes the session.
     pub(super) async fn wait_unless_revoked<T>(
         &mut self,
         answer: impl Future<Output = T>,
     ) -> Option<T> {
-        // A slow backend must not hold up the logins and lists of others.
+        // Release the slot, so that a slow backend does not delay other users' logins and lists.
         self.slot = None;
         let (outbox, mut answer) = (self.session.outbox(), pin!(answer));
         let answer = poll_fn(|cx| {
@@ -315,7 +325,8 @@ impl ClientSession<'_> {
         answer
     }
 
-    /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
+    /// Rechecks the session's rooms and subscriptions, and revokes those that are no longer
+    /// allowed.
     pub(super) async fn recheck(&mut self, change: Change) {
         self.router().review_memberships(self.session);
         for leased in self.session.leased() {
@@ -326,15 +337,15 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Returns the node's present rules, for [`Self::recheck_if_changed`].
+    /// Returns the current access rules, for passing to [`Self::recheck_if_changed`].
     pub(super) fn rules(&self) -> Arc<Access> {
         self.router().config.access.load_full()
     }
 
-    /// Checks the session again if the rules have changed since a request was checked against these `rules`.
+    /// Rechecks the session if the rules have changed since a request was checked against `rules`.
     ///
-    /// When the rules change, the node checks the leases of all sessions. If that happens between the check of a request and
-    /// the moment at which it gets its lease, the node's check misses that lease.
+    /// A rule change triggers a review of every session's leases. If that review runs after a
+    /// request is checked but before its lease is set, it misses the lease.
     pub(super) async fn recheck_if_changed(&mut self, rules: &Arc<Access>) {
         if !Arc::ptr_eq(rules, &self.rules()) {
             self.recheck(Change::Rules).await;
@@ -342,7 +353,7 @@ impl ClientSession<'_> {
     }
 }
 
-/// Returns the outcome of a check according to the token, the rules and the backend.
+/// Returns the final result of a check, calling the backend if necessary.
 async fn decide(
     check: &Result<Option<Lease>, Denial>,
     backend: Option<&dyn Backend>,

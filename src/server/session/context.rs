@@ -1,4 +1,4 @@
-//! What all sessions of a node share, and what they need from the layers above them.
+//! State shared by all sessions on a node, and the interfaces that they need from higher layers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,60 +16,65 @@ use tokio::time::Instant;
 use super::permissions::Permissions;
 use crate::router::Router;
 
-/// Maximum number of questions about one user that the backend has at a time, so that no user can block the others.
+/// Maximum number of concurrent callbacks per user, so that no user can monopolize the backend.
 pub(crate) const QUESTIONS_OF_USER_MAX: usize = 16;
 
 /// The operator's backend at `--access-url`.
 #[async_trait::async_trait]
 pub(crate) trait Backend: Send + Sync {
-    /// Returns the maximum time from a question to its answer.
+    /// Returns the maximum time that a callback can take.
     fn patience(&self) -> Duration;
 
-    /// Returns the lease for an action that the backend allows. Fails if it refuses, or gives no valid answer in time.
+    /// Makes an authorization callback and returns the lease. Fails if the backend denies the
+    /// action or does not return a valid response in time.
     async fn ask(&self, question: &Question) -> Result<Lease, Rejection>;
 
-    /// Shows a client's message to the backend. Fails if there is no valid answer in time.
+    /// Makes a moderation callback for a client's message. Fails if there is no valid response in
+    /// time.
     async fn check(&self, question: &Question) -> Result<CheckAnswer, Rejection>;
 
-    /// Passes on a client's call. Returns the result, a checked JSON value.
+    /// Forwards a client's method call. Returns the result as validated JSON.
     async fn call(&self, question: &Question) -> Result<Box<str>, Rejection>;
 
-    /// Asks who a client without a token is. `address` is the one whose limits apply to it, if any. Returns `None` if
-    /// there is no valid answer in time.
+    /// Makes a login callback for a client that has no token. `address` is the address whose limits
+    /// apply to the client, if any. Returns `None` if there is no valid response in time.
     async fn log_in(&self, address: Option<IpAddr>, question: &Bytes) -> Option<LoginAnswer>;
 }
 
-/// The keys that verify tokens. They may change while the node runs.
+/// The keys for verifying tokens, which can change at runtime.
 #[async_trait::async_trait]
 pub(crate) trait KeySource: Send + Sync {
-    /// Checks the signature of a token. If an identity provider may have its key by now, waits up to a few seconds for a
-    /// fetch, unless no key could make the token valid. `now` is in Unix milliseconds.
+    /// Verifies a token's signature. `now` is in milliseconds since the Unix epoch.
+    ///
+    /// If an identity provider may have published the key since the last fetch, this waits up to a
+    /// few seconds for a new fetch, unless no key could make the token valid.
     ///
     /// # Errors
-    /// [`TokenError::KeysUnavailable`] if the key is unknown and cannot be fetched now.
+    /// Returns [`TokenError::KeysUnavailable`] if the key is unknown and cannot currently be
+    /// fetched.
     async fn check_signature(
         &self,
         token: &str,
-        wanted: &UserTrust,
+        trust: &UserTrust,
         now: u64,
     ) -> Result<SignedClaims, TokenError>;
 }
 
-/// What all sessions of a node share.
+/// State shared by all sessions on a node.
 pub(crate) struct SessionContext {
     pub(super) router: Arc<Router>,
     pub permissions: Arc<Permissions>,
     pub(super) config: Arc<Config>,
-    /// `None` if the node accepts any user name without a token.
+    /// `None` if authentication is disabled.
     pub(super) keys: Option<Arc<dyn KeySource>>,
     pub backend: Option<Arc<dyn Backend>>,
     pub(super) message_rate: Rate,
-    /// The start of the clock that the rates use.
+    /// The zero point of the rate limiters' clock.
     pub(super) started: Instant,
 }
 
 impl SessionContext {
-    /// Creates the context, with the rates of `config`.
+    /// Creates the context, taking the rate limits from `config`.
     pub fn new(
         router: Arc<Router>,
         permissions: Arc<Permissions>,
@@ -89,7 +94,7 @@ impl SessionContext {
         }
     }
 
-    /// Returns the bounds of the lists in a request.
+    /// Returns the length limits for lists in a request.
     pub fn request_limits(&self) -> RequestLimits {
         RequestLimits {
             presence_users_max: self.config.limits.presence_users_max,

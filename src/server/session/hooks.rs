@@ -1,50 +1,51 @@
-//! The points at which a program's handler takes part in a session.
+//! The hooks through which an application's handler participates in a session.
 
 use ringpost_base::error::Rejection;
 use ringpost_base::id::RoomName;
 use ringpost_protocol::client::{RawMessage, Recipient, SendRequest};
 
-/// A program's handler, bound to one session. Its calls never overlap. The default methods change nothing.
+/// An application's handler, bound to one session. Calls never overlap. The default implementations
+/// have no effect.
 #[async_trait::async_trait]
 pub(crate) trait Hooks: Send + Sync {
-    /// The session has started.
+    /// Called when the session starts.
     async fn on_open(&self);
 
-    /// The client sends a message that its rights allow.
+    /// Called when the client sends a message that its permissions allow.
     async fn on_send(&self, _send: &SendRequest<'_>) -> Decision {
         Decision::Pass
     }
 
-    /// The client joins a room that its rights allow.
+    /// Called when the client joins a room that its permissions allow.
     async fn on_join(&self, _room: &RoomName) -> Result<(), Rejection> {
         Ok(())
     }
 
-    /// The client calls a method. Both the argument and the result are checked JSON values. `None` leaves the answer to
-    /// the backend.
+    /// Called when the client calls a method. The argument and the result are both validated JSON.
+    /// Returning `None` forwards the call to the backend.
     async fn on_call(&self, _method: &str, _argument: &str) -> Option<Result<Box<str>, Rejection>> {
         None
     }
 
-    /// The client has sent a message in the program's own protocol.
+    /// Called when the client sends a message in the application's own protocol.
     async fn on_raw(&self, _message: RawMessage) {}
 
-    /// The node has closed the session with this code. [`Self::on_close`] follows.
+    /// Called before [`Self::on_close`] if the node closed the session, with the close code.
     async fn on_close_code(&self, code: u16);
 
-    /// The session has ended.
+    /// Called when the session has ended.
     async fn on_close(&self);
 }
 
-/// What a handler wants done with a client's message.
+/// A handler's decision about a client's message.
 #[derive(Debug)]
 pub(crate) enum Decision {
-    /// Send it unchanged.
+    /// Send the message unchanged.
     Pass,
-    /// Send this instead, under the same id. `body` is a checked JSON value.
+    /// Send this instead, under the same ID. `body` is validated JSON.
     Rewrite { to: Recipient, body: Box<str> },
-    /// Answer with this error.
+    /// Reply with this error.
     Reject(Rejection),
-    /// The handler has dealt with the message itself. Send nothing, and answer that it was sent.
+    /// The handler consumed the message. Send nothing, but report it as sent.
     Taken,
 }

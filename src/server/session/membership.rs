@@ -1,7 +1,8 @@
-//! Confirms rejections that a membership would lift.
+//! Confirms rejections that a membership would overturn.
 //!
-//! A session learns of memberships asynchronously, and during a network partition not at all.
-//! Clients give up after `not_allowed`, so the room's owner and its replicas have to confirm it.
+//! A session learns of memberships asynchronously, and not at all during a network partition.
+//! Clients do not retry after `not_allowed`, so the room's owner and its replicas must confirm such
+//! a rejection first.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::router::{Router, TICK};
 
-/// Maximum wait for a room's owner. The session's later requests wait, too.
+/// Maximum time to wait for a room's owner. The session's later requests are blocked meanwhile.
 pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a session knew about a membership when it checked an action.
+/// The membership that a session assumed when it checked an action.
 #[derive(Debug)]
 pub(super) struct AssumedMembership {
     pub room: RoomName,
@@ -27,7 +28,7 @@ pub(super) struct AssumedMembership {
 impl AssumedMembership {
     /// Returns whether the room's owner agrees within [`OWNER_TIMEOUT`].
     pub async fn is_confirmed(&self, router: &Router, user: &UserId) -> bool {
-        match timeout(OWNER_TIMEOUT, self.ask_owner(router, user)).await {
+        match timeout(OWNER_TIMEOUT, self.query_owner(router, user)).await {
             Ok(Some(MemberCheck::Member { grant, .. })) => {
                 self.permissions == Some(grant.permissions)
             }
@@ -38,7 +39,7 @@ impl AssumedMembership {
     }
 
     /// Retries while the room changes owners. Returns `None` if the room is unavailable.
-    async fn ask_owner(&self, router: &Router, user: &UserId) -> Option<MemberCheck> {
+    async fn query_owner(&self, router: &Router, user: &UserId) -> Option<MemberCheck> {
         let deadline = router.now() + OWNER_TIMEOUT;
         loop {
             let owner = router.topology().owner(self.room.as_str());

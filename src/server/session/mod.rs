@@ -1,28 +1,33 @@
-//! One client: its requests, its rights and its limits, for all protocols and without a socket.
+//! Protocol-independent handling of one client's requests, permissions and limits.
 //!
-//! The connection in `frontend` decodes a request and gives it to [`ClientSession::handle`]. The session then:
+//! A connection in `frontend` decodes each request and passes it to [`ClientSession::handle`],
+//! which:
 //!
-//! 1. counts the request against its limits (`throttle`);
-//! 2. refuses it, or lets it wait, if the node is overloaded (`overload`);
-//! 3. checks the client's rights (`authorization`, `membership`, `tokens`);
-//! 4. shows a message to the backend, if a rule says so (`moderation`);
-//! 5. asks the handler of the program that embeds the node, if there is one (`hooks`);
-//! 6. has the router carry it out (`requests`).
+//! 1. counts the request against the session's limits (`throttle`);
+//! 2. rejects or delays it if the node is overloaded (`overload`);
+//! 3. checks the client's permissions (`authorization`, `membership`, `tokens`);
+//! 4. submits messages to the moderation callback, if a rule requires it (`moderation`);
+//! 5. calls the embedding application's handler, if there is one (`hooks`);
+//! 6. hands the request to the router (`requests`).
 //!
-//! Replies and messages return through the outbox of [`crate::router::Session`], which is the router's handle of the same
-//! client. Two parts serve all sessions of a node: `rights` ends tokens and leases on time, and `relay` passes on the commands
-//! of clients without a WebSocket.
+//! Replies and messages travel back through the outbox of [`crate::router::Session`], the router's
+//! handle to the same client. Three components serve all sessions on a node: `permissions` expires
+//! tokens and leases, `commands` executes backends' session commands, and `relay` forwards requests
+//! from clients that have no WebSocket.
 //!
-//! Some words that these files use:
+//! # Terminology
 //!
-//! - A *turn* is what a session's task does before it yields. A session gets no further turn while
-//!   its user is over the [CPU budget](ringpost_messaging::limits::user_work).
-//! - A *lease* records why a session may be in a room or watch presence, and until when.
-//! - A *slot* is the permission to have a login, a list or a page under way. A node has a limited number.
-//! - A *page* is one part of a long answer, such as history or the members of a room.
+//! - A *turn* is the work that a session's task does between yields. A session receives no further
+//!   turns while its user is over the [CPU budget](ringpost_messaging::limits::user_work).
+//! - A *lease* records why a session may be in a room or watch presence, and until when. It is
+//!   unrelated to a node's lease from the coordinator.
+//! - A *slot* is a permit to have a login, list or page in progress. Each node has a limited
+//!   number.
+//! - A *page* is one part of a long response, such as history or a member list.
 //! - The *backend* is the operator's service at `--access-url`.
 //!
-//! *Invariant:* the requests of a session are carried out in order, one at a time, and each has one check of its rights.
+//! *Invariant:* a session's requests are executed in order, one at a time, and each has a single
+//! permission check.
 
 mod authorization;
 mod context;

@@ -1,6 +1,7 @@
-//! Shows a client's messages, edits and reactions to the backend before they are sent, where a rule has `check = "backend"`.
+//! Submits a client's messages, edits and reactions to the moderation callback before they are
+//! sent, if a rule specifies `check = "backend"`.
 //!
-//! Nothing is read from the client meanwhile, so its messages keep their order.
+//! The client is not read during the callback, which keeps its messages in order.
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_messaging::auth::access::{CheckAnswer, Question, Subject};
@@ -10,7 +11,7 @@ use ringpost_protocol::client::{SendKind, SendRequest};
 use super::state::ClientSession;
 
 impl ClientSession<'_> {
-    /// Returns the question for the backend, if the request brings text to a moderated recipient.
+    /// Builds the moderation callback, if the request sends content to a moderated recipient.
     pub(super) fn moderation_question(&self, send: &SendRequest<'_>) -> Option<Question> {
         let has_text = !matches!(
             send.meta.kind,
@@ -30,8 +31,8 @@ impl ClientSession<'_> {
             .then(|| Question::check(&subject, send))
     }
 
-    /// Asks the backend, and gives the message the body that the backend wants. Returns `None` if the session loses its
-    /// rights meanwhile.
+    /// Makes the callback and applies any replacement body. Returns `None` if the session is
+    /// revoked in the meantime.
     pub(super) async fn moderate(
         &mut self,
         send: &mut SendRequest<'_>,
@@ -39,10 +40,11 @@ impl ClientSession<'_> {
     ) -> Option<Result<(), Rejection>> {
         let counters = self.router().counters();
         if send.meta.kind.is_part_of_text() {
-            // The backend would see only pieces, and a sender can cut any word into harmless ones.
+            // Open messages cannot be moderated: the backend would only see fragments, and a sender
+            // can split any word into harmless pieces.
             counters.not_allowed.inc();
             let message =
-                "the backend checks these messages, so they cannot grow: send the whole text";
+                "moderated messages cannot be streamed: send the whole text";
             return Some(Err(Rejection::new(ErrorCode::NotAllowed, message)));
         }
         let Some(backend) = &self.context.backend else {
@@ -53,13 +55,13 @@ impl ClientSession<'_> {
             CheckAnswer::Allow => Ok(()),
             CheckAnswer::Replace(body) if self.is_too_large(&body) => {
                 counters.requests_too_large.inc();
-                let message = "the backend has made the message too large";
+                let message = "the backend's replacement message is too large";
                 Err(Rejection::new(ErrorCode::TooLarge, message))
             }
             CheckAnswer::Replace(body) => {
                 counters.moderation_replaced.inc();
                 send.body = body.into();
-                // A reaction can only be replaced by the name of another.
+                // A reaction can only be replaced by another valid reaction name.
                 send.prepare().map_err(|_| question.rejected())
             }
             CheckAnswer::Reject { reason } => {

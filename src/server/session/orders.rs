@@ -1,5 +1,7 @@
-//! Carries out a backend's orders for the sessions of this node. Those that take rights away also reach members that are
-//! down at the time.
+//! Executes backends' session commands on this node's sessions.
+//!
+//! Commands that revoke permissions are also replayed to cluster members that were down at the
+//! time.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -19,55 +21,58 @@ use tokio::sync::Notify;
 use super::permissions::Permissions;
 use crate::router::{JoinAnswer, OrderAnswer, ReplyTo, Router, Session, SessionControl};
 
-/// Number of orders for anonymous clients that may wait. Further ones get `Busy`, and their callers repeat them.
-const WAITING_MAX: usize = 256;
-/// Tolerated difference between the clocks of two nodes when sessions are selected by their start, in milliseconds.
-const CLOCKS_DIFFER_MS: u64 = 1000;
-/// Number of anonymous sessions that follow an order before other tasks get a turn.
+/// Maximum number of queued commands for anonymous clients. Further commands fail with `Busy`, and
+/// their callers retry.
+const PENDING_MAX: usize = 256;
+/// Tolerated clock skew between nodes when selecting sessions by their start time.
+const CLOCK_SKEW_MS: u64 = 1000;
+/// Number of anonymous sessions to process before yielding to other tasks.
 const SESSIONS_PER_TURN: usize = 64;
 
-/// Remembers what users may do.
+/// A cache of authorization decisions.
 pub(crate) trait AccessCache: Debug + Send + Sync {
-    /// Forgets the rights of a user whom a backend disconnects or unsubscribes. Called before the user's sessions are changed.
+    /// Evicts the entries for a user that a backend is disconnecting or unsubscribing. Called
+    /// before the user's sessions are changed.
     fn forget(&self, user: &UserId);
 }
 
-/// The orders of backends for the sessions of this node.
+/// The executor for session commands on this node.
 #[derive(Debug)]
 pub(crate) struct Orders {
     router: Arc<Router>,
     permissions: Arc<Permissions>,
     /// `None` without `--access-url`.
     access_cache: Option<Arc<dyn AccessCache>>,
-    /// Orders for all anonymous clients that wait for their turn, the oldest first.
+    /// Pending commands that target all anonymous clients, oldest first.
     for_anonymous: Mutex<VecDeque<(SessionOrder, Arc<OrderAnswer>)>>,
-    has_waiting: Notify,
+    has_pending: Notify,
 }
 
 impl SessionControl for Orders {
-    fn take_order(&self, order: SessionOrder, reply_to: ReplyTo) {
-        // Nobody would send a missed order once more. The sender's queue bounds their number.
-        let was_missed = order.sessions.begun_by_ms.is_some();
-        if order.sessions.user.is_none()
+    fn take_order(&self, command: SessionOrder, reply_to: ReplyTo) {
+        // Never reject a replayed command, because it would not be sent again. The sender's queue
+        // bounds their number.
+        let was_missed = command.sessions.begun_by_ms.is_some();
+        if command.sessions.user.is_none()
             && !was_missed
-            && locked(&self.for_anonymous).len() >= WAITING_MAX
+            && locked(&self.for_anonymous).len() >= PENDING_MAX
         {
             return reply_to.answer(Outcome::Busy.into());
         }
         let answer = Arc::new(OrderAnswer::new(reply_to));
-        if order.revokes() && !self.router.cluster.remember_order(&order) {
+        if command.revokes() && !self.router.cluster.remember_order(&command) {
             return;
         }
-        let Some(user) = &order.sessions.user else {
-            locked(&self.for_anonymous).push_back((order, answer));
-            return self.has_waiting.notify_one();
+        let Some(user) = &command.sessions.user else {
+            locked(&self.for_anonymous).push_back((command, answer));
+            return self.has_pending.notify_one();
         };
-        // First, so that a session that escapes the order cannot use an old answer of the backend.
-        if let Some(cache) = self.access_cache.as_ref().filter(|_| order.revokes()) {
+        // Evict first, so that a session that the command misses cannot use a stale authorization.
+        if let Some(cache) = self.access_cache.as_ref().filter(|_| command.revokes()) {
             cache.forget(user);
         }
-        let sessions = begun(&order.sessions, self.router.sessions_of(user));
-        self.apply_order(&order, &sessions, &answer);
+        let sessions = started_in_time(&command.sessions, self.router.sessions_of(user));
+        self.apply_command(&command, &sessions, &answer);
     }
 
     fn membership_ended(&self, session: &Arc<Session>, room: &RoomName) {
@@ -77,29 +82,31 @@ impl SessionControl for Orders {
 }
 
 impl Orders {
-    /// Creates the orders of a router's sessions, and lets the router pass them on for as long as the result lives.
+    /// Creates the executor and registers it with the router, which forwards commands to it until
+    /// it is dropped.
     pub fn start(
         router: &Arc<Router>,
         permissions: Arc<Permissions>,
         access_cache: Option<Arc<dyn AccessCache>>,
     ) -> Arc<Self> {
-        let orders = Arc::new(Self {
+        let executor = Arc::new(Self {
             router: Arc::clone(router),
             permissions,
             access_cache,
             for_anonymous: Mutex::default(),
-            has_waiting: Notify::new(),
+            has_pending: Notify::new(),
         });
-        router.set_session_control(Arc::<Self>::downgrade(&orders));
-        orders
+        router.set_session_control(Arc::<Self>::downgrade(&executor));
+        executor
     }
 
-    /// Carries out the orders for all anonymous clients, one after the other. It yields to other tasks in between. Never returns.
+    /// Executes the commands that target all anonymous clients, one at a time, yielding regularly.
+    /// Never returns.
     pub async fn keep_ordering(&self) {
         loop {
             let first = locked(&self.for_anonymous).pop_front();
-            let Some((order, answer)) = first else {
-                self.has_waiting.notified().await;
+            let Some((command, answer)) = first else {
+                self.has_pending.notified().await;
                 continue;
             };
             if !self.router.sessions.has_anonymous() {
@@ -107,8 +114,8 @@ impl Orders {
             }
             for mut sessions in self.router.sessions_by_shard() {
                 sessions.retain(|(session, _)| session.user().is_anonymous());
-                for some in begun(&order.sessions, sessions).chunks(SESSIONS_PER_TURN) {
-                    self.apply_order(&order, some, &answer);
+                for chunk in started_in_time(&command.sessions, sessions).chunks(SESSIONS_PER_TURN) {
+                    self.apply_command(&command, chunk, &answer);
                     tokio::task::yield_now().await;
                 }
                 tokio::task::yield_now().await;
@@ -116,18 +123,18 @@ impl Orders {
         }
     }
 
-    /// Applies an order to these sessions, except those that it spares.
-    fn apply_order(
+    /// Applies a command to those of `sessions` that it selects.
+    fn apply_command(
         &self,
-        order: &SessionOrder,
+        command: &SessionOrder,
         sessions: &[Arc<Session>],
         answer: &Arc<OrderAnswer>,
     ) {
         let sessions = sessions
             .iter()
-            .filter(|session| order.sessions.includes(session.id()));
+            .filter(|session| command.sessions.includes(session.id()));
         let mut closed = 0;
-        match &order.action {
+        match &command.action {
             SessionAction::Subscribe(terms) => {
                 let terms = Arc::new(Subscription::clone(terms));
                 sessions.for_each(|session| self.subscribe(session, &terms, answer));
@@ -145,7 +152,7 @@ impl Orders {
                 }
             }
             SessionAction::Close(custom) => {
-                let close = close_of(custom.as_ref());
+                let close = close_message(custom.as_ref());
                 closed = sessions
                     .filter(|session| session.outbox().close(close.clone()))
                     .count() as u64;
@@ -158,7 +165,7 @@ impl Orders {
         answer.add_closed(closed);
     }
 
-    /// Adds a session to a room. A session that is there already only gets the new lease and info.
+    /// Adds a session to a room. If it is already there, only its lease and info are updated.
     fn subscribe(
         &self,
         session: &Arc<Session>,
@@ -199,15 +206,19 @@ impl Orders {
         }
     }
 
-    /// Removes a session from a room or from all, and tells the client.
+    /// Removes a session from one room or all rooms, and notifies the client.
     fn unsubscribe(&self, session: &Arc<Session>, room: Option<&RoomName>) {
-        // From here on no join of these rooms gets in on a permission from before.
+        // From this point, in-flight joins of these rooms cannot succeed on an earlier
+        // authorization.
         session.note_unsubscribe(room);
         let rooms = room.map_or_else(
             || session.subscriptions(Subscriptions::rooms),
             |room| vec![room.clone()],
         );
-        for room in rooms.iter().filter(|room| self.router.leave(session, room)) {
+        for room in &rooms {
+            if !self.router.leave(session, room) {
+                continue;
+            }
             session.push(Event::Unsubscribed {
                 room: room.clone(),
                 user: session.user().clone(),
@@ -216,7 +227,8 @@ impl Orders {
         }
     }
 
-    /// Replaces the expiry of a session's token. A client that expects a later one is warned at once.
+    /// Replaces the expiry of a session's token, and warns the client immediately if it moved
+    /// earlier.
     fn set_expiry(&self, session: &Arc<Session>, expires_at: Option<u64>) {
         let before = session.replace_expiry(expires_at);
         self.permissions.check_token(session);
@@ -229,19 +241,21 @@ impl Orders {
     }
 }
 
-/// Returns the sessions that have begun early enough for an order. Each comes with its start.
-fn begun(selection: &Selection, sessions: Vec<(Arc<Session>, u64)>) -> Vec<Arc<Session>> {
+/// Filters sessions, each paired with its start time, to those that started early enough for the
+/// command to apply.
+fn started_in_time(selection: &Selection, sessions: Vec<(Arc<Session>, u64)>) -> Vec<Arc<Session>> {
     let latest = selection
         .begun_by_ms
-        .map_or(u64::MAX, |at| at.saturating_add(CLOCKS_DIFFER_MS));
-    let early = sessions
+        .map_or(u64::MAX, |at| at.saturating_add(CLOCK_SKEW_MS));
+    sessions
         .into_iter()
-        .filter(|(_, since_ms)| *since_ms <= latest);
-    early.map(|(session, _)| session).collect()
+        .filter(|(_, since_ms)| *since_ms <= latest)
+        .map(|(session, _)| session)
+        .collect()
 }
 
-/// Returns the end of a session that a backend closes.
-fn close_of(custom: Option<&CustomClose>) -> Close {
+/// Returns the close message for a session that a backend disconnects.
+fn close_message(custom: Option<&CustomClose>) -> Close {
     match custom {
         None => Close::new(
             CloseCode::Disconnected.number(),

@@ -1,7 +1,8 @@
-//! A session under overload: its messages may be refused, and its lists and pages wait for a slot.
+//! Session behavior under overload: messages may be rejected, and lists and pages wait for a slot.
 //!
-//! A client sends many messages before it reads the first receipt. If one were refused and the next accepted, the repeat of the
-//! first would come second. So after a refusal all stored messages of the session are refused, until the client repeats the first.
+//! A client sends many messages before it reads the first receipt. If one were rejected and the
+//! next accepted, the retry would arrive out of order. After a rejection, all of the session's
+//! stored messages are therefore rejected until the client retries the first one.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,17 +18,19 @@ use super::state::{AwaitedRepeat, ClientSession};
 use crate::router::{Slot, SlotUse};
 use crate::runtime::random;
 
-/// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
-/// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.
-const REPEAT_MS: Range<u64> = 1000..2000;
-/// After that wait, the node still refuses what the client had sent before its end, but at most this many messages. That is twice
-/// what our clients leave unanswered.
-/// Without this bound, a client that always has more to send than its limits let the node read would be refused for ever.
+/// How long to wait for the retry. This exceeds a round trip, so the client has seen the rejection
+/// by then. It is randomized so that sessions rejected together do not all resume together.
+const RETRY_WINDOW_MS: Range<u64> = 1000..2000;
+/// After that wait, messages that the client had already sent are still rejected, up to this many.
+/// It is twice the number that our clients keep in flight. Without a limit, a client that always
+/// sends faster than the node reads would be rejected forever.
 const REJECTED_LATE_MAX: u32 = 1024;
-/// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
+/// How long to stop reading from a session after a rejection. Rejecting messages one by one would
+/// cost almost as much as accepting them.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
-/// Returns the kind of slot that a request needs. Only those that cause much work at other nodes need one.
+/// Returns the kind of slot that a request needs. Only requests that cause significant work on
+/// other nodes need one.
 fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
     match request {
         Request::Rooms {
@@ -56,15 +59,15 @@ fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
 }
 
 impl ClientSession<'_> {
-    /// Refuses a message if there is overload. Returns true then.
+    /// Rejects a message if the node is overloaded. Returns `true` if it did.
     pub(super) fn shed(&mut self, send: &SendRequest<'_>) -> bool {
         let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
-        let awaited = &mut self.usage.awaited_repeat;
-        // The wait ends with the repeat of the first refused message.
-        awaited.take_if(|awaited| {
-            *awaited.id == *send.id || awaited.rejected_late >= REJECTED_LATE_MAX
+        let retry = &mut self.usage.awaited_repeat;
+        // Stop waiting once the first rejected message is retried.
+        retry.take_if(|retry| {
+            *retry.id == *send.id || retry.rejected_late >= REJECTED_LATE_MAX
         });
-        let would_overtake = is_stored && awaited.is_some();
+        let would_overtake = is_stored && retry.is_some();
         if !would_overtake
             && !router
                 .load_shedder
@@ -73,15 +76,15 @@ impl ClientSession<'_> {
             return false;
         }
         if is_stored && !would_overtake {
-            let time = Duration::from_millis(random::within(REPEAT_MS));
-            *awaited = Some(Box::new(AwaitedRepeat {
+            let time = Duration::from_millis(random::within(RETRY_WINDOW_MS));
+            *retry = Some(Box::new(AwaitedRepeat {
                 id: RequestId::new(&send.id),
                 until: Some(Instant::now() + time),
                 rejected_late: 0,
             }));
         }
-        match awaited {
-            // No pause follows, or the node would never get to the end of what a busy client has sent.
+        match retry {
+            // Do not pause here, or the node would never work through a busy client's backlog.
             Some(first) if would_overtake && first.until.is_none() => first.rejected_late += 1,
             _ => self.usage.has_shed = true,
         }
@@ -89,7 +92,7 @@ impl ClientSession<'_> {
         true
     }
 
-    /// Pauses reading if a message of this read was refused.
+    /// Pauses reading if any message in this read was shed.
     pub(super) fn pause_after_shedding(&mut self) {
         if std::mem::take(&mut self.usage.has_shed) {
             self.usage.paused_until = self
@@ -99,15 +102,17 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Records that the node has read all that the client has sent so far. If the time for a repeat is over, any further
-    /// message was sent after the client had seen the refusal, and need not be refused.
+    /// Records that the node has read everything the client has sent so far. If the retry window
+    /// has passed, any later message was sent after the client saw the rejection, and can be
+    /// accepted.
     pub fn on_no_input(&mut self) {
         self.usage
             .awaited_repeat
-            .take_if(|awaited| awaited.until.is_none());
+            .take_if(|retry| retry.until.is_none());
     }
 
-    /// Takes a slot if the request needs one and one is free. Otherwise returns the kind of slot that it has to wait for.
+    /// Acquires a slot if the request needs one. If none is free, returns the kind of slot to wait
+    /// for.
     pub(super) fn missing_slot(&mut self, request: &Request<'_>) -> Option<SlotUse> {
         let used_for = slot_use(request)?;
         if self.slot.as_ref().is_none_or(Slot::has_ended) {
@@ -116,7 +121,7 @@ impl ClientSession<'_> {
         self.slot.is_none().then_some(used_for)
     }
 
-    /// Carries out a request when the session has a slot, or refuses it if that takes too long.
+    /// Executes a request once the session has a slot, or rejects it if the wait times out.
     pub(super) fn carry_out_in_slot<'s>(
         &'s mut self,
         request: Request<'s>,
@@ -143,7 +148,7 @@ impl ClientSession<'_> {
         })
     }
 
-    /// Gives up the session's slot if it has its `welcome` and all its pages.
+    /// Releases the session's slot once it has received its `welcome` and all requested pages.
     pub fn release_slot_if_done(&mut self) {
         let session = self.session;
         self.slot

@@ -1,6 +1,7 @@
-//! Ends a session's rights on time: its token, and the leases of its rooms and presence subscriptions.
+//! Expires sessions' tokens, and the leases on their rooms and presence subscriptions.
 //!
-//! Nothing here needs the task of the session, which may wait for its client, the backend or a handler for any time.
+//! This runs independently of each session's task, which may be blocked indefinitely on its client,
+//! the backend or a handler.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -18,97 +19,100 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
 
-/// Longest time between two checks of a token, because the machine's clock may be changed.
+/// Maximum interval between token checks, in case the system clock changes.
 pub(super) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
 
-/// A question about a lease, ready for the backend.
+/// An authorization callback that renews a lease.
 #[derive(Debug)]
 pub(crate) struct Renewal {
     pub question: Question,
-    /// The lease's `ask_at`. If that has changed when the answer arrives, the question is out of date.
+    /// The lease's `ask_at` when the callback was built. If it has changed by the time the response
+    /// arrives, the response is stale.
     ask_at: Option<Instant>,
 }
 
-/// Ends the rights of this node's sessions on time. A task calls [`Self::next_due`] for that.
+/// Expires the permissions of this node's sessions on time. A background task drives it through
+/// [`Self::next_due`].
 #[derive(Debug)]
 pub(crate) struct Permissions {
     router: Arc<Router>,
-    /// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
+    /// Sessions with a pending expiry or renewal, ordered by their next check. Each session has at
+    /// most one entry.
     timers: Mutex<BTreeMap<(Instant, SessionId), Weak<Session>>>,
-    /// Notified when another check becomes the first of `timers`.
+    /// Notified when a new entry becomes the earliest in `timers`.
     has_new_first: Notify,
 }
 
 impl Permissions {
-    /// Creates the timers for the sessions of this router.
+    /// Creates an instance for `router`, with no checks scheduled.
     pub fn new(router: Arc<Router>) -> Self {
-        let timers = Mutex::default();
         Self {
             router,
-            timers,
+            timers: Mutex::default(),
             has_new_first: Notify::new(),
         }
     }
 
-    /// Opens a session in the router, and watches its token from then on.
+    /// Opens a session in the router and starts tracking its token's expiry.
     pub fn open_session(&self, config: SessionConfig) -> Arc<Session> {
         let session = self.router.open(config);
         self.check_token(&session);
         session
     }
 
-    /// Closes a session in the router, and ends its checks. Repeated calls have no effect.
+    /// Closes a session in the router and cancels its checks. This is idempotent.
     pub fn close_session(&self, session: &Session) {
         self.router.close(session);
         self.cancel_check(session);
     }
 
-    /// Adds a session to a room on the program's authority, which no rule or token ends. The client is not told. Fails if
-    /// the session would be in too many rooms.
+    /// Adds a session to a room on the application's authority, which no rule or token can revoke.
+    /// The client is not notified. Fails if the session would exceed its room limit.
     pub fn join_for_handler(
         &self,
         session: &Arc<Session>,
         room: &RoomName,
     ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
-        let (rooms, (answer, joined)) =
-            (vec![JoinRoom::new(room.clone(), None)], oneshot::channel());
+        let rooms = vec![JoinRoom::new(room.clone(), None)];
+        let (answer, joined) = oneshot::channel();
         let entered = self
             .router
             .enter(session, rooms, JoinAnswer::Program(answer));
         let mut joining = entered.map_err(|rejection| rejection.code)?;
-        let lease = Lease::new(Basis::Program, None);
+        let lease = Lease::new(Basis::Handler, None);
         self.set_lease(session, &Leased::Room(room.clone()), lease);
         self.router.join_next(&mut joining);
         Ok(joined)
     }
 
-    /// Converts milliseconds since the Unix epoch to an `Instant`. Returns `None` if that is too far in the future.
+    /// Converts milliseconds since the Unix epoch to an `Instant`. Returns `None` on overflow.
     pub fn instant_of(&self, unix_ms: u64) -> Option<Instant> {
-        let left = Duration::from_millis(unix_ms.saturating_sub(self.router.unix_ms()));
-        self.router.now().checked_add(left)
+        let remaining = Duration::from_millis(unix_ms.saturating_sub(self.router.unix_ms()));
+        self.router.now().checked_add(remaining)
     }
 
-    /// Closes a session whose token has expired, or plans the next check. Needed after each new token.
+    /// Closes the session if its token has expired, and otherwise schedules the next check. Must be
+    /// called after every token change.
     pub fn check_token(&self, session: &Arc<Session>) {
         let Some(expires_at) = session.expires_at() else {
             return;
         };
-        let left = Duration::from_millis(expires_at.saturating_sub(self.router.unix_ms()));
-        if !left.is_zero() {
-            self.plan_check(session, self.router.now() + left.min(TOKEN_CHECK_MAX));
+        let remaining = Duration::from_millis(expires_at.saturating_sub(self.router.unix_ms()));
+        if !remaining.is_zero() {
+            self.schedule_check(session, self.router.now() + remaining.min(TOKEN_CHECK_MAX));
         } else if session.expire() {
             self.router.counters().tokens_expired.inc();
         }
     }
 
-    /// Plans a check of the session's rights, unless an earlier one is planned.
-    fn plan_check(&self, session: &Arc<Session>, at: Instant) {
-        let mut planned = locked(&session.permissions_due_at);
-        if session.is_gone() || planned.is_some_and(|planned| planned <= at) {
+    /// Schedules a permission check, unless an earlier one is already scheduled.
+    fn schedule_check(&self, session: &Arc<Session>, at: Instant) {
+        let mut scheduled = locked(&session.permissions_due_at);
+        if session.is_gone() || scheduled.is_some_and(|scheduled| scheduled <= at) {
             return;
         }
         let mut timers = locked(&self.timers);
-        if let Some(later) = planned.replace(at) {
+        if let Some(later) = scheduled.replace(at) {
             timers.remove(&(later, session.id()));
         }
         if timers
@@ -120,7 +124,7 @@ impl Permissions {
         timers.insert((at, session.id()), Arc::downgrade(session));
     }
 
-    /// Waits until a check may be due. Only one task may do so.
+    /// Waits until a check may be due. Only one task may wait at a time.
     pub async fn wait_until_due(&self) {
         let first = locked(&self.timers)
             .first_key_value()
@@ -132,15 +136,16 @@ impl Permissions {
         }
     }
 
-    /// Removes the planned check of a session.
+    /// Cancels a session's scheduled check.
     fn cancel_check(&self, session: &Session) {
-        let mut planned = locked(&session.permissions_due_at);
-        if let Some(at) = planned.take() {
+        let mut scheduled = locked(&session.permissions_due_at);
+        if let Some(at) = scheduled.take() {
             locked(&self.timers).remove(&(at, session.id()));
         }
     }
 
-    /// Takes a session whose check was planned for `now` or earlier. The caller passes it to [`Self::check_permissions`].
+    /// Removes and returns a session whose check is due by `now`. The caller must pass it to
+    /// [`Self::check_permissions`].
     pub fn next_due(&self, now: Instant) -> Option<Arc<Session>> {
         loop {
             let mut timers = locked(&self.timers);
@@ -156,34 +161,36 @@ impl Permissions {
         }
     }
 
-    /// Ends the rights of a session whose time is over, and plans its next check. Returns the leases to ask the backend
-    /// about, the most urgent first. The caller passes each to [`Self::begin_renewal`].
+    /// Revokes a session's expired permissions and schedules its next check.
+    ///
+    /// Returns the leases that need renewing, most urgent first. The caller must pass each one to
+    /// [`Self::begin_renewal`].
     pub fn check_permissions(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
         self.check_token(session);
         let now = self.router.now();
         let (due, next) = session.leases_due(now);
         if let Some(next) = next {
-            self.plan_check(session, next);
+            self.schedule_check(session, next);
         }
-        let mut to_ask = Vec::new();
+        let mut to_renew = Vec::new();
         for leased in due {
             self.update_lease(session, &leased, |mut lease| {
                 if lease.ends_at.is_some_and(|at| at <= now) {
-                    return Err(self.expiry(&leased, &lease));
+                    return Err(self.expiry_error(&leased, &lease));
                 }
                 if lease.due_at().is_some_and(|at| at <= now) {
                     lease.is_asking = true;
-                    to_ask.push((leased.clone(), lease));
+                    to_renew.push((leased.clone(), lease));
                 }
                 Ok(lease)
             });
         }
-        to_ask.sort_by_key(|(_, lease)| lease.ends_at);
-        to_ask
+        to_renew.sort_by_key(|(_, lease)| lease.ends_at);
+        to_renew
     }
 
-    /// Returns what the client is told when the time of a lease is over.
-    fn expiry(&self, leased: &Leased, lease: &Lease) -> Rejection {
+    /// Returns the error to send to the client when a lease expires.
+    fn expiry_error(&self, leased: &Leased, lease: &Lease) -> Rejection {
         if lease.basis == Basis::SubscriptionToken {
             let message = "the token of the subscription has expired";
             return Rejection::new(ErrorCode::NotAllowed, message);
@@ -195,7 +202,7 @@ impl Permissions {
         leased.action(false).unanswered()
     }
 
-    /// Returns the question about a lease, or `None` if it is not needed any more.
+    /// Builds the callback to renew a lease, or returns `None` if it is no longer needed.
     pub fn begin_renewal(&self, session: &Arc<Session>, leased: &Leased) -> Option<Renewal> {
         let mut ask_at = None;
         self.update_lease(session, leased, |mut lease| {
@@ -203,8 +210,8 @@ impl Permissions {
             lease.is_asking = ask_at.is_some();
             Ok(lease)
         });
-        // The claims are read after the lease. A new token after this point changes `ask_at`, so `end_renewal` drops the answer to
-        // a question with the old claims.
+        // Read the claims after the lease. A token that arrives after this point changes `ask_at`,
+        // so `end_renewal` discards any response based on the old claims.
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
         ask_at.is_some().then(|| Renewal {
@@ -213,7 +220,8 @@ impl Permissions {
         })
     }
 
-    /// Applies the backend's answer to a lease: a new lease, a refusal, or `unreachable` if there is no answer.
+    /// Applies the result of a renewal: a new lease, a rejection, or `unreachable` if the backend
+    /// did not respond.
     pub fn end_renewal(
         &self,
         session: &Arc<Session>,
@@ -232,13 +240,13 @@ impl Permissions {
         });
     }
 
-    /// Replaces the lease of something that the session has just got or asked for again.
+    /// Replaces the lease on a subscription that the session has just obtained or requested again.
     pub fn set_lease(&self, session: &Arc<Session>, leased: &Leased, new: Lease) {
         let now = self.router.now();
         self.update_lease(session, leased, |old| Ok(new.replacing(old, now)));
     }
 
-    /// Checks a lease against the present token and rules.
+    /// Rechecks a lease against the current token and rules.
     pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) {
         let watched = match leased {
             Leased::Presence(StreamKey::Inbox(user)) => Some(user),
@@ -255,11 +263,12 @@ impl Permissions {
             .unwrap_or_default();
         self.update_lease(session, leased, |lease| {
             if let Some(user) = watched.filter(|_| lease.basis == Basis::Membership) {
-                // This takes effect only if the user is no longer watched in any room.
+                // This only takes effect if the user is no longer watched through any room.
                 return Err(no_shared_room(user));
             }
             let membership = match status {
-                // Assume that the membership still holds. If it turns out to be gone, the leases that rest on it end then.
+                // Assume that the membership still holds. If it turns out to be gone, the leases
+                // that depend on it are revoked then.
                 MemberStatus::Unknown | MemberStatus::Changing
                     if lease.basis == Basis::Membership =>
                 {
@@ -277,14 +286,14 @@ impl Permissions {
                     Ok(lease.of_member(change))
                 }
                 AccessVerdict::Allowed => Ok(lease.allowed()),
-                AccessVerdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
+                AccessVerdict::AskBackend => Ok(lease.pending_confirmation(change, self.router.now())),
                 AccessVerdict::Rejected => {
                     Err(Rejection::new(ErrorCode::NotAllowed, decision.to_string()))
                 }
             }
         });
-        // The membership may have ended after `status` was read. Its end did not find this lease if that rests on it only since
-        // the update above. So check again.
+        // The membership may have ended after `status` was read. If the lease only came to depend
+        // on it in the update above, that revocation missed it, so check again.
         if let Some(room) = room
             && status != MemberStatus::NoMember
             && session.member_status(room) == MemberStatus::NoMember
@@ -293,7 +302,7 @@ impl Permissions {
         }
     }
 
-    /// Stops watching a user as a member of the rooms in which a rule forbids that.
+    /// Stops watching `user` through any room in which a rule forbids it.
     fn review_watched_member(&self, session: &Session, user: &UserId) {
         let (access, claims) = (self.router.config.access.load(), session.claims());
         let subject = Subject::new(session.user(), claims.as_deref());
@@ -305,8 +314,8 @@ impl Permissions {
         session.change_subscriptions(|all| all.unwatch_member(user, is_hidden));
     }
 
-    /// Ends the subscriptions to the members of a room that have lost their right, because the session's user or the watched
-    /// one is no longer a member.
+    /// Ends the presence subscriptions to a room's members that are no longer allowed, because
+    /// either the watcher or the watched user is no longer a member.
     pub fn review_watched_members(&self, session: &Arc<Session>, room: &RoomName) {
         session.change_subscriptions(|all| {
             if all.member_status(room) == MemberStatus::NoMember {
@@ -318,13 +327,14 @@ impl Permissions {
         }
     }
 
-    /// Ends the subscription to the presence of a room that the session has left, if only members may have it.
+    /// Rechecks the presence subscription to a room that the session has left, and ends it if it
+    /// depended on being in the room.
     pub fn after_leaving(&self, session: &Arc<Session>, room: &RoomName) {
         let presence = Leased::Presence(StreamKey::Room(room.clone()));
         self.review(session, &presence, Change::Rules);
     }
 
-    /// Checks the leases of all sessions against new access rules.
+    /// Rechecks every session's leases after the access rules have changed.
     pub async fn rules_changed(&self) {
         for sessions in self.router.sessions_by_shard() {
             for (session, _) in sessions {
@@ -338,8 +348,10 @@ impl Permissions {
         }
     }
 
-    /// Changes a lease, if the session still has what it is for. If `change` refuses, the session loses that, and the
-    /// client is told why. But a room that the session needs as a conversation goes on as one.
+    /// Updates a lease, if the session still has the corresponding subscription.
+    ///
+    /// If `change` fails, the subscription is revoked and the client is told why. The exception is
+    /// a room that the session needs as a conversation, which continues on that basis.
     fn update_lease(
         &self,
         session: &Arc<Session>,
@@ -356,23 +368,23 @@ impl Permissions {
         };
         let changed = session.update_lease(leased, change);
         if let Some(room) = kept {
-            // What others see of the client in this room came from the token or the backend whose right has ended.
+            // Clear the room info, which came from the token or backend grant that just ended.
             self.router.renew_room_info(session, room, None);
             session.push(Event::KeptAsMember(room.clone()));
         }
         match changed {
             Some(Ok(lease)) => {
                 if let Some(at) = lease.due_at() {
-                    self.plan_check(session, at);
+                    self.schedule_check(session, at);
                 }
             }
-            Some(Err(rejection)) => self.withdraw(session, leased, rejection),
+            Some(Err(rejection)) => self.revoke(session, leased, rejection),
             None => {}
         }
     }
 
-    /// Stops delivering what a session has lost, and tells the client why.
-    fn withdraw(&self, session: &Arc<Session>, leased: &Leased, rejection: Rejection) {
+    /// Stops delivery for a revoked subscription, and tells the client why.
+    fn revoke(&self, session: &Arc<Session>, leased: &Leased, rejection: Rejection) {
         match leased {
             Leased::Room(room) => {
                 self.router.remove_listener(session, room);
@@ -397,7 +409,7 @@ impl Permissions {
     }
 }
 
-/// Returns what a client is told when it may no longer watch a user as a member of a room.
+/// Returns the error to send when a client may no longer watch `user` through a shared room.
 fn no_shared_room(user: &UserId) -> Rejection {
     let message = format!("no membership allows you to see whether {user:?} is online any more");
     Rejection::new(ErrorCode::NotAllowed, message)
@@ -414,22 +426,22 @@ mod tests {
     use crate::router::tests::{doubtful, session};
 
     #[tokio::test]
-    async fn only_an_earlier_check_ends_the_wait_for_the_first_one() {
+    async fn only_an_earlier_check_interrupts_the_wait() {
         let router = Arc::new(doubtful().0);
         let permissions = Permissions::new(Arc::clone(&router));
-        let plan = |user, hours| {
+        let schedule = |user, hours| {
             let session = session(&router, &UserId::new(user).unwrap());
-            permissions.plan_check(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
+            permissions.schedule_check(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
         };
         assert!(permissions.wait_until_due().now_or_never().is_none());
-        plan("alice", 2);
+        schedule("alice", 2);
         assert!(permissions.wait_until_due().now_or_never().is_some());
         let mut waiting = pin!(permissions.wait_until_due());
-        plan("bob", 3);
+        schedule("bob", 3);
         assert!(waiting.as_mut().now_or_never().is_none());
-        plan("carol", 0);
+        schedule("carol", 0);
         assert!(waiting.now_or_never().is_some());
-        // That check is due, so the next wait ends by itself.
+        // That check is due, so the next wait completes on its own.
         let due = tokio::time::timeout(Duration::from_secs(60), permissions.wait_until_due());
         due.await.unwrap();
     }

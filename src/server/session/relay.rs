@@ -1,7 +1,9 @@
-//! Commands of clients without a WebSocket. Any node takes a command and passes it on to the node of the session.
+//! Relays commands from clients that have no WebSocket. Any node accepts a command and forwards it
+//! to the node hosting the session.
 //!
-//! A client learns the name of its session when it is authenticated. The name is signed with a key that its node makes
-//! at each start and sends to the other nodes. So they refuse a made-up name without asking that node.
+//! A client receives its session's *name* when it authenticates. The name is signed with a key that
+//! the node generates at startup and shares with its peers, so they can reject a forged name
+//! without contacting that node.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -21,23 +23,25 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::router::{CommandSink, Router};
 
-/// Size of the commands that wait for one session, in bytes. A single one may be larger.
-const WAITING_BYTES_MAX: u32 = 128 * 1024;
-/// Additional size of each command in memory, in bytes.
-const COMMAND_BYTES: usize = 64;
+/// Maximum total size of the commands queued for one session. A single command may exceed it.
+const QUEUED_BYTES_MAX: u32 = 128 * 1024;
+/// Per-command memory overhead.
+const COMMAND_OVERHEAD_BYTES: usize = 64;
 
-/// Maximum number of remembered sessions that have ended at other nodes, about 32 bytes each. A full set is emptied.
+/// Maximum number of ended remote sessions to remember, at about 32 bytes each. The set is cleared
+/// when it is full.
 const ENDED_MAX: usize = 100_000;
-/// Commands may fill the queue to another node up to its size divided by this. Further ones are refused.
+/// Commands may occupy at most `1 / QUEUE_DIVISOR` of a peer's queue. Further commands are
+/// rejected.
 const QUEUE_DIVISOR: usize = 4;
 
-/// Length of the name of a session: 16 bytes of its id and 32 of the signature, in Base64.
+/// Length of a session name: a 16-byte ID and a 32-byte signature, in Base64.
 const NAME_CHARS: usize = 64;
 
-/// The secret id of a session for commands that come without its connection.
+/// The secret ID that identifies a session in commands sent outside its connection.
 type CommandKey = [u8; 16];
 
-/// The key with which a node signs the names of its sessions.
+/// The key with which a node signs its session names.
 #[derive(Clone, Copy)]
 struct SessionSigner([u8; 32]);
 
@@ -46,12 +50,12 @@ impl SessionSigner {
         hmac::Key::new(hmac::HMAC_SHA256, &self.0)
     }
 
-    /// Returns the name of a session: its id and the signature, in Base64.
+    /// Returns a session's name: its ID and signature, in Base64.
     fn sign(self, key: &CommandKey) -> String {
         URL_SAFE_NO_PAD.encode([key, hmac::sign(&self.hmac(), key).as_ref()].concat())
     }
 
-    /// Returns the id in a name, if this key has signed it.
+    /// Returns the ID in `name`, if it was signed with this key.
     fn verify(self, name: &str) -> Option<CommandKey> {
         let mut bytes = [0; NAME_CHARS / 4 * 3];
         let length = URL_SAFE_NO_PAD.decode_slice(name, &mut bytes).ok()?;
@@ -67,38 +71,39 @@ impl fmt::Debug for SessionSigner {
     }
 }
 
-/// The commands that this node passes on to other nodes.
+/// Accounting for the commands in flight to other nodes.
 #[derive(Debug, Default)]
 struct Forwarded {
-    /// Bytes of the commands without an answer, in all and for each session that has some.
+    /// Total size of the commands in flight. `by_session` breaks it down.
     bytes: usize,
     by_session: HashMap<CommandKey, usize>,
-    /// Sessions that their nodes no longer know. Their names are still validly signed.
+    /// Sessions that no longer exist on their nodes, although their names still have valid
+    /// signatures.
     ended: HashSet<CommandKey>,
 }
 
 impl Forwarded {
-    /// Counts a command, unless its session has ended (`Offline`) or too many are under way (`Busy`). A single one may
-    /// exceed the limits.
+    /// Counts a command as in flight. Fails with `Offline` if its session has ended, or `Busy` if
+    /// too many are in flight. A single command may exceed the limits.
     fn begin(&mut self, key: CommandKey, bytes: usize, bytes_max: usize) -> Result<(), Outcome> {
         let exceeds = |before: usize, max: usize| before > 0 && before + bytes > max;
-        let of_session = self.by_session.get(&key).copied().unwrap_or_default();
+        let session_bytes = self.by_session.get(&key).copied().unwrap_or_default();
         if self.ended.contains(&key) {
             return Err(Outcome::Offline);
         }
-        if exceeds(self.bytes, bytes_max) || exceeds(of_session, WAITING_BYTES_MAX as usize) {
+        if exceeds(self.bytes, bytes_max) || exceeds(session_bytes, QUEUED_BYTES_MAX as usize) {
             return Err(Outcome::Busy);
         }
         self.bytes += bytes;
-        self.by_session.insert(key, of_session + bytes);
+        self.by_session.insert(key, session_bytes + bytes);
         Ok(())
     }
 
-    /// Stops counting a command that has got its outcome.
+    /// Records a command's outcome and stops counting it.
     fn end(&mut self, key: CommandKey, bytes: usize, outcome: Outcome) {
         self.bytes -= bytes;
-        if let Some(left @ 1..) = self.by_session.remove(&key).map(|all| all - bytes) {
-            self.by_session.insert(key, left);
+        if let Some(remaining @ 1..) = self.by_session.remove(&key).map(|all| all - bytes) {
+            self.by_session.insert(key, remaining);
         }
         if outcome == Outcome::Offline {
             if self.ended.len() >= ENDED_MAX {
@@ -109,43 +114,44 @@ impl Forwarded {
     }
 }
 
-/// Why a command has not reached its session.
+/// The reason a command did not reach its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RelayError {
-    /// The name is made up, or the session has ended. The client has to connect again.
+    /// The name is invalid, or the session has ended. The client must reconnect.
     #[error("there is no such session")]
     NoSession,
-    /// The command was dropped, and may be repeated.
-    #[error("too many commands wait for the session")]
+    /// The command was dropped and can be retried.
+    #[error("too many commands are queued for the session")]
     Busy,
     /// The command may or may not have arrived.
-    #[error("the node of the session did not answer")]
+    #[error("the session's node did not respond")]
     Unanswered,
 }
 
-/// The sessions of this node whose clients have no WebSocket, and the commands on their way to other nodes.
+/// Tracks the local sessions that have no WebSocket, and the commands in flight to other nodes.
 #[derive(Debug)]
 pub(crate) struct CommandRelay {
     signer: SessionSigner,
     queues: Mutex<HashMap<CommandKey, CommandQueue>>,
     forwarded: Mutex<Forwarded>,
-    /// The bound of the commands on their way to other nodes, in bytes.
+    /// Maximum total size of the commands in flight to other nodes.
     forwarded_bytes_max: usize,
 }
 
-/// The sending side of the queue of commands for one session.
+/// The sending half of a session's command queue.
 #[derive(Debug, Clone)]
 struct CommandQueue {
     commands: mpsc::UnboundedSender<Command>,
-    /// Free bytes for waiting commands. A command that finds too few is refused.
+    /// Remaining capacity in bytes. Commands that do not fit are rejected.
     space: Arc<Semaphore>,
 }
 
-/// A command with its part of the space, which is released on drop.
+/// A command and its capacity reservation, which is released on drop.
 type Command = (Bytes, OwnedSemaphorePermit);
 
 impl CommandRelay {
-    /// Creates a relay with a new key. `peer_queue_bytes_max` is the bound of the queue to another node.
+    /// Creates a relay with a fresh signing key. `peer_queue_bytes_max` is the capacity of each
+    /// peer's queue.
     pub fn new(peer_queue_bytes_max: usize) -> Self {
         Self {
             signer: SessionSigner(rand::random()),
@@ -155,25 +161,25 @@ impl CommandRelay {
         }
     }
 
-    /// Returns the key with which other nodes verify the names of this node's sessions.
+    /// Returns the key that peers use to verify this node's session names.
     pub fn key(&self) -> [u8; 32] {
         self.signer.0
     }
 
-    /// Takes commands under a new name from now on.
+    /// Registers a session under a new name, and returns the receiver for its commands.
     pub fn register(self: &Arc<Self>) -> Commands {
-        let (commands, waiting) = mpsc::unbounded_channel();
+        let (commands, receiver) = mpsc::unbounded_channel();
         let key = rand::random();
-        let space = Arc::new(Semaphore::new(WAITING_BYTES_MAX as usize));
+        let space = Arc::new(Semaphore::new(QUEUED_BYTES_MAX as usize));
         locked(&self.queues).insert(key, CommandQueue { commands, space });
         Commands {
             relay: Arc::clone(self),
             key,
-            waiting,
+            receiver,
         }
     }
 
-    /// Gives a command to the session with this name at any node.
+    /// Delivers a command to session `name` on `node`, which may be this node.
     pub async fn pass(
         self: &Arc<Self>,
         router: &Router,
@@ -195,7 +201,7 @@ impl CommandRelay {
         }
     }
 
-    /// Returns the id in the name of a session, if `node` has signed it.
+    /// Returns the ID in a session name, if `node` signed it.
     fn verify(&self, router: &Router, node: &NodeId, name: &str) -> Result<CommandKey, RelayError> {
         let signer = match router.topology().link(node) {
             Some(link) => link.session_key.get().copied().map(SessionSigner),
@@ -217,12 +223,13 @@ impl CommandRelay {
         key: CommandKey,
         command: &[u8],
     ) -> Outcome {
-        let bytes = command.len() + COMMAND_BYTES;
+        let bytes = command.len() + COMMAND_OVERHEAD_BYTES;
         if let Err(outcome) = locked(&self.forwarded).begin(key, bytes, self.forwarded_bytes_max) {
             return outcome;
         }
-        // The command counts until its outcome, even if the client has stopped waiting.
-        let (relay, (reply, answer)) = (Arc::clone(self), oneshot::channel());
+        // The command counts until it has an outcome, even if the client stops waiting.
+        let relay = Arc::clone(self);
+        let (reply, answer) = oneshot::channel();
         let caller = Caller::new(move |Response { outcome, .. }| {
             locked(&relay.forwarded).end(key, bytes, outcome);
             let _ = reply.send(outcome);
@@ -242,10 +249,10 @@ impl CommandSink for CommandRelay {
         let Some(queue) = locked(&self.queues).get(key).cloned() else {
             return Outcome::Offline;
         };
-        let bytes = u32::try_from(command.len() + COMMAND_BYTES).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(command.len() + COMMAND_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         let space = queue
             .space
-            .try_acquire_many_owned(bytes.min(WAITING_BYTES_MAX));
+            .try_acquire_many_owned(bytes.min(QUEUED_BYTES_MAX));
         let Ok(space) = space else {
             return Outcome::Busy;
         };
@@ -256,28 +263,29 @@ impl CommandSink for CommandRelay {
     }
 }
 
-/// The commands for one session. They are refused once this value is dropped.
+/// The receiving half of a session's command queue. Once it is dropped, further commands are
+/// rejected.
 #[derive(Debug)]
 pub(crate) struct Commands {
     relay: Arc<CommandRelay>,
     key: CommandKey,
-    waiting: mpsc::UnboundedReceiver<Command>,
+    receiver: mpsc::UnboundedReceiver<Command>,
 }
 
 impl Commands {
-    /// Returns the name under which the client sends its commands.
+    /// Returns the name that the client uses to address its commands.
     pub fn name(&self) -> String {
         self.relay.signer.sign(&self.key)
     }
 
-    /// Refuses further commands. Those that wait can still be taken.
+    /// Rejects further commands. Those already queued can still be received.
     pub fn close(&mut self) {
-        self.waiting.close();
+        self.receiver.close();
     }
 
-    /// Takes the next command. Returns `None` after the last one.
+    /// Polls for the next command. Returns `None` once the queue is closed and empty.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        self.waiting
+        self.receiver
             .poll_recv(cx)
             .map(|next| next.map(|(command, _)| command))
     }
@@ -294,18 +302,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_signer_of_a_name_accepts_it() {
+    fn only_the_signing_key_verifies_a_name() {
         let (signer, other) = (SessionSigner([1; 32]), SessionSigner([2; 32]));
         let name = signer.sign(&[7; 16]);
         assert_eq!(signer.verify(&name), Some([7; 16]));
         assert_eq!(other.verify(&name), None);
-        for made_up in ["", "1", &name[..24], &name.repeat(2)] {
-            assert_eq!(signer.verify(made_up), None, "{made_up}");
+        for forged in ["", "1", &name[..24], &name.repeat(2)] {
+            assert_eq!(signer.verify(forged), None, "{forged}");
         }
     }
 
     #[test]
-    fn forwarded_commands_are_bounded_and_stop_when_their_session_has_ended() {
+    fn forwarding_is_bounded_and_stops_when_the_session_ends() {
         let (mut all, large, max) = (Forwarded::default(), 100_000, 250_000);
         assert_eq!(all.begin([1; 16], large, max), Ok(()));
         assert_eq!(all.begin([1; 16], large, max), Err(Outcome::Busy));

@@ -1,4 +1,5 @@
-//! Carries out a client's requests. Each kind of request has one function here, which checks its rights first.
+//! Executes a client's requests. Each kind of request has one function here, which starts by
+//! checking permissions.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -31,29 +32,33 @@ use super::state::{ClientSession, PendingJoin};
 use super::tokens::apply_options;
 use crate::router::{MemberStatus, TICK};
 
-/// The rest of a request that may have to wait, for the backend, the handler or its next turn. It is boxed, so that an
-/// idle session reserves no memory for it.
-type Waiting<'s> = BoxFuture<'s, ()>;
+/// The remainder of a request that has to wait for the backend, the handler or its next turn. It is
+/// boxed so that idle sessions reserve no memory for it.
+type PendingRequest<'s> = BoxFuture<'s, ()>;
 
-/// Maximum number of times that a `join` is authorized; see [`ClientSession::join`]. After that it fails temporarily.
-const JOIN_TRIES_MAX: usize = 3;
-/// For this long after its `welcome`, a session's messages wait for the owners of their rooms to confirm the membership. A client that
-/// has moved repeats its messages at once, and some owners may be failing over just then. Later such a message fails at once, so
-/// that a room which is unavailable for long does not hold up the session's other requests.
+/// Maximum number of attempts to authorize a `join` before it fails with a retryable error. See
+/// [`ClientSession::join`].
+const JOIN_ATTEMPTS_MAX: usize = 3;
+/// How long after its `welcome` a session's messages wait for room owners to confirm a membership.
+///
+/// A redirected client retries its messages immediately, when some owners may be failing over.
+/// After this period, such messages fail fast, so that a room with a long outage does not block the
+/// session's other requests.
 const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 
-/// A backend has unsubscribed the session from a room of a `join` while that was authorized. Nothing was joined or answered.
-struct UnsubscribedMeanwhile;
+/// A backend unsubscribed the session from one of a `join`'s rooms during authorization. No room
+/// was joined and no reply was sent.
+struct UnsubscribedDuringJoin;
 
 impl ClientSession<'_> {
-    /// Begins to handle what was read from the client. This may pause the session.
+    /// Starts processing one read from the client. This may pause the session.
     pub fn begin_read(&mut self) {
         self.read_clock();
         self.usage.turn_resumed_at = self.usage.now;
         self.pause_if_over_budget();
     }
 
-    /// Passes on the messages and the acknowledgement of this read.
+    /// Finishes a read by flushing its messages and acknowledgement.
     pub fn end_read(&mut self) {
         self.flush();
         if let Some(position) = self.ack.take() {
@@ -62,10 +67,12 @@ impl ClientSession<'_> {
         self.pause_after_shedding();
     }
 
-    /// Handles one input. If that may take time, returns a future that does it. The caller must
-    /// finish the future before the next input, and should write to the client meanwhile.
+    /// Handles one input, returning a future if it cannot complete immediately.
+    ///
+    /// The caller must drive the future to completion before the next input, and should keep
+    /// writing to the client in the meantime.
     #[must_use]
-    pub fn handle<'s>(&'s mut self, input: Input<'s>) -> Option<Waiting<'s>> {
+    pub fn handle<'s>(&'s mut self, input: Input<'s>) -> Option<PendingRequest<'s>> {
         match input {
             Input::Request(request) if self.admit(&request) => {
                 return self.carry_out(request);
@@ -73,8 +80,9 @@ impl ClientSession<'_> {
             Input::Raw(message) if self.admit_raw(message.payload().len()) => {
                 return Some(self.pass_raw(message).boxed());
             }
-            // These are over the rate, or refused because of overload, and have their answers. After a refused part of a streamed
-            // text the router must refuse the next parts, too, or the text would have a hole.
+            // The remaining requests were rate limited or shed, and already have their replies. If
+            // one was part of an open message, the router must also reject the later parts, or the
+            // text would have a gap.
             Input::Request(Request::Send(send)) if send.meta.kind.is_part_of_text() => {
                 self.flush();
                 self.router()
@@ -92,20 +100,20 @@ impl ClientSession<'_> {
         None
     }
 
-    /// Carries out a request that is within the limits. The result is like that of [`Self::handle`].
-    pub(super) fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<Waiting<'s>> {
+    /// Executes a request that passed the limits. Returns a future like [`Self::handle`] does.
+    pub(super) fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<PendingRequest<'s>> {
         let is_join = matches!(request, Request::Join(_) | Request::JoinWithToken { .. });
         if !self.joins.is_empty() && !is_join {
-            return Some(self.carry_out_after_joins(request));
+            return Some(self.execute_after_joins(request));
         }
         if !matches!(request, Request::Send(_)) {
-            // Requests are carried out in order.
+            // Flush buffered messages first, to keep requests in order.
             self.flush();
         }
         if let Some(used_for) = self.missing_slot(&request) {
             return Some(self.carry_out_in_slot(request, used_for));
         }
-        let waiting = match request {
+        let pending_request = match request {
             Request::Send(send) => return self.send(send),
             Request::Ack { position } => {
                 self.acknowledge(position);
@@ -172,18 +180,20 @@ impl ClientSession<'_> {
                 ));
                 return None;
             }
-            Request::Call(call) => self.answer_call(call).boxed(),
+            Request::Call(call) => self.handle_call(call).boxed(),
             Request::Auth { id, token } => {
                 async move { self.renew_token(&id, &token).await }.boxed()
             }
         };
-        Some(waiting)
+        Some(pending_request)
     }
 
-    /// Sends a message with the others of this read, unless the backend or the handler has to see it first.
-    fn send<'s>(&'s mut self, mut send: SendRequest<'s>) -> Option<Waiting<'s>> {
+    /// Batches a message with the others from this read, unless the backend or the handler must see
+    /// it first.
+    fn send<'s>(&'s mut self, mut send: SendRequest<'s>) -> Option<PendingRequest<'s>> {
         if send.meta.kind == SendKind::Prefs {
-            // Any member may have settings, which the owner checks. Nobody else sees them, so nobody has to approve them.
+            // Every member may have settings, and the owner checks the membership. They are
+            // private, so they need no approval.
             self.router()
                 .enqueue(self.session, &send, &mut self.batches);
             return None;
@@ -192,19 +202,20 @@ impl ClientSession<'_> {
             Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
             Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
                 room,
-                // A subscription that rests on a membership adds nothing to the rights of that.
+                // A subscription that derives from a membership grants nothing beyond the
+                // membership itself.
                 is_subscriber: self.session.has_own_right(room),
             },
             Recipient::Everyone => Action::SendToEveryone,
         };
-        let mut needs_right = true;
+        let mut needs_permission = true;
         if let (Some(StreamKey::Inbox(user)), SendKind::Cancel { author, .. }) =
             (send.to.key(), &send.meta.kind)
         {
-            // An inbox is private: others may stop only what they have written themselves.
+            // An inbox is private, so other users may only cancel their own messages in it.
             let me = self.session.user();
-            needs_right = user != me;
-            if needs_right && author.as_ref().is_some_and(|author| author != me) {
+            needs_permission = user != me;
+            if needs_permission && author.as_ref().is_some_and(|author| author != me) {
                 self.router().counters().not_allowed.inc();
                 let message = "in an inbox only its user and the sender may cancel a message";
                 self.session
@@ -213,10 +224,11 @@ impl ClientSession<'_> {
             }
         }
         let mut denial = None;
-        match needs_right.then(|| self.check_send(action)) {
-            Some(Ok(condition)) => send.meta.condition = condition,
-            Some(Err(why)) => denial = Some(why),
-            None => {}
+        if needs_permission {
+            match self.check_send(action) {
+                Ok(condition) => send.meta.condition = condition,
+                Err(denied) => denial = Some(denied),
+            }
         }
         if denial.is_some() && self.awaits_membership(&send) {
             self.flush();
@@ -232,7 +244,8 @@ impl ClientSession<'_> {
         Some(self.send_if_approved(send, denial, moderation).boxed())
     }
 
-    /// Returns whether a new session has yet to hear if its user is a member of the room of a message.
+    /// Returns whether the session is new and does not yet know if its user is a member of the
+    /// target room.
     fn awaits_membership(&self, send: &SendRequest<'_>) -> bool {
         let is_new = self
             .usage
@@ -243,8 +256,8 @@ impl ClientSession<'_> {
                 if self.session.member_status(room) == MemberStatus::Unknown)
     }
 
-    /// Sends a message once the membership is known, or [`MEMBERSHIP_WAIT`] is over.
-    fn send_when_known<'s>(&'s mut self, send: SendRequest<'s>) -> Waiting<'s> {
+    /// Sends a message once the membership is known or [`MEMBERSHIP_WAIT`] has elapsed.
+    fn send_when_known<'s>(&'s mut self, send: SendRequest<'s>) -> PendingRequest<'s> {
         Box::pin(async move {
             while self.awaits_membership(&send) {
                 if self
@@ -255,13 +268,14 @@ impl ClientSession<'_> {
                     return;
                 }
             }
-            if let Some(waiting) = self.send(send) {
-                waiting.await;
+            if let Some(pending_request) = self.send(send) {
+                pending_request.await;
             }
         })
     }
 
-    /// Sends a message that the backend or the handler has to see first, or answers with its `denial`.
+    /// Sends a message if the backend and the handler approve it, and otherwise replies with the
+    /// rejection.
     async fn send_if_approved(
         &mut self,
         mut send: SendRequest<'_>,
@@ -277,7 +291,7 @@ impl ClientSession<'_> {
             }
             Some(Decision::Rewrite { to, body }) => {
                 if to != send.to {
-                    // The handler needs no right.
+                    // The handler needs no permission.
                     send.meta.condition = SendCondition::Always;
                 }
                 let body = String::from(body).into();
@@ -288,8 +302,8 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Asks the backend about the right and the text, and then the handler. Returns `None` if the session has been closed
-    /// meanwhile.
+    /// Runs the authorization callback, the moderation callback and the handler, in that order.
+    /// Returns `None` if the session is closed in the meantime.
     async fn decide(
         &mut self,
         send: &mut SendRequest<'_>,
@@ -322,20 +336,20 @@ impl ClientSession<'_> {
             .query_presence(query, Some(self.session.cpu()));
     }
 
-    /// Remembers an acknowledgement until the end of this read.
+    /// Buffers an acknowledgement until the end of this read.
     fn acknowledge(&mut self, position: Option<Position>) {
         let Some(at) = position else { return };
         match self.ack.replace(at) {
-            // Acks may arrive out of order; the highest position counts.
+            // Acks may arrive out of order, so keep the highest position.
             Some(before) if before.epoch == at.epoch => self.ack = Some(before.max(at)),
             Some(before) => self.router().ack(self.session, before),
             None => {}
         }
     }
 
-    /// Adds a `join` to those of this read. Some clients send one for each room, all at once. If these are collected, the backend
-    /// can be asked about them in parallel.
-    fn add_join(&mut self, join: PendingJoin) -> Option<Waiting<'_>> {
+    /// Buffers a `join` with the others from this read. Some clients send a burst of single-room
+    /// joins, and collecting them lets their callbacks run in parallel.
+    fn add_join(&mut self, join: PendingJoin) -> Option<PendingRequest<'_>> {
         self.joins.push(join);
         let rooms: usize = self
             .joins
@@ -346,23 +360,23 @@ impl ClientSession<'_> {
         if may_wait { None } else { self.finish_joins() }
     }
 
-    /// Returns a future that carries out the joins of this read, if any still wait; see [`Self::handle`].
+    /// Returns a future that executes any buffered joins. See [`Self::handle`].
     #[must_use]
-    pub fn finish_joins(&mut self) -> Option<Waiting<'_>> {
+    pub fn finish_joins(&mut self) -> Option<PendingRequest<'_>> {
         let joins = std::mem::take(&mut self.joins);
         (!joins.is_empty()).then(|| self.join(joins).boxed())
     }
 
-    /// Carries out the collected joins and then another request, which must not overtake them.
-    fn carry_out_after_joins<'s>(&'s mut self, request: Request<'s>) -> Waiting<'s> {
+    /// Executes the buffered joins, followed by a request that must not overtake them.
+    fn execute_after_joins<'s>(&'s mut self, request: Request<'s>) -> PendingRequest<'s> {
         Box::pin(async move {
             if let Some(joins) = self.finish_joins() {
                 joins.await;
             }
             if !self.session.outbox().is_closing()
-                && let Some(waiting) = self.carry_out(request)
+                && let Some(pending_request) = self.carry_out(request)
             {
-                waiting.await;
+                pending_request.await;
             }
         })
     }
@@ -379,8 +393,8 @@ impl ClientSession<'_> {
             ..Join::list(id, vec![room])
         };
         let join = PendingJoin::new(join, Some(token.lease));
-        // The token allows the join, so the backend can only be asked about the room's presence. If the client does not want
-        // that, there is no question that could be asked together with those of other joins.
+        // The token authorizes the join, so only presence can require a callback. If the client did
+        // not ask for presence, there is nothing to gain from batching.
         if !asks_for_presence {
             self.join(vec![join]).await;
         } else if let Some(joins) = self.add_join(join) {
@@ -388,14 +402,17 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Joins the rooms that are allowed.
+    /// Authorizes `joins` and joins the allowed rooms.
     ///
-    /// This guards against a race: the backend allows a join, then revokes the right and calls `unsubscribe`, and that call
-    /// arrives before the backend's answer does. It would find the session in no room, and the old answer would let it in. So the
-    /// session registers the rooms that it waits for, and a join that an `unsubscribe` has hit is authorized again. That call also
-    /// makes the node forget the backend's cached answers.
+    /// This guards against a race. The backend allows a join, then revokes the permission and calls
+    /// `unsubscribe`, and that call overtakes the callback's response. It finds the session in no
+    /// room, and the stale response then lets the session in.
+    ///
+    /// To prevent this, the session registers the rooms that are awaiting authorization, and any
+    /// join hit by an `unsubscribe` is authorized again. The `unsubscribe` also evicts the
+    /// backend's cached responses.
     async fn join(&mut self, mut joins: Vec<PendingJoin>) {
-        for _ in 0..JOIN_TRIES_MAX {
+        for _ in 0..JOIN_ATTEMPTS_MAX {
             let rooms = joins.iter().flat_map(|pending| &pending.join.rooms);
             self.session
                 .set_awaited(rooms.map(|entry| entry.room.clone()));
@@ -416,20 +433,20 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Authorizes joins and carries them out. Returns the indexes of those that have to be authorized again.
+    /// Authorizes and executes `joins`. Returns the indexes of those that must be authorized again.
     async fn try_joins(&mut self, mut joins: Vec<PendingJoin>) -> Vec<usize> {
         let rules = self.rules();
-        let mut wanted = Vec::new();
+        let mut requested = Vec::new();
         for pending in &joins {
             for entry @ JoinRoom { room, data, .. } in &pending.join.rooms {
                 if data.is_some() {
                     self.session.set_room_data(room, data.clone());
                 }
                 let (basis, action) = (pending.basis_of(entry), Action::Join(room));
-                wanted.push(WantedAction { basis, action });
+                requested.push(WantedAction { basis, action });
             }
         }
-        let Some(mut permissions) = self.authorize(&wanted).await else {
+        let Some(mut permissions) = self.authorize(&requested).await else {
             return Vec::new();
         };
         let rooms = joins
@@ -457,22 +474,24 @@ impl ClientSession<'_> {
         outdated
     }
 
-    /// Carries out a `join` whose rooms have got these permissions under the `rules`.
+    /// Executes a `join` whose rooms were given `permissions` under `rules`.
     async fn join_authorized(
         &mut self,
         pending: PendingJoin,
         permissions: Vec<Permission>,
         rules: &Arc<Access>,
-    ) -> Result<(), UnsubscribedMeanwhile> {
+    ) -> Result<(), UnsubscribedDuringJoin> {
         let (router, session, basis) = (self.router(), self.session, pending.basis());
         let PendingJoin { mut join, granted } = pending;
         let has_rejection = permissions.iter().any(Result::is_err);
-        // The data of a join is kept only to ask the backend again when its lease is renewed.
+        // A join's data is only retained for the callbacks that renew its lease.
         let mut kept = Vec::new();
         for (entry, permission) in join.rooms.iter_mut().zip(&permissions) {
             if let Some(data) = entry.data.take() {
                 session.set_room_data(&entry.room, None);
-                kept.extend(matches!(permission, Ok(Some(_))).then(|| (entry.room.clone(), data)));
+                if matches!(permission, Ok(Some(_))) {
+                    kept.push((entry.room.clone(), data));
+                }
             }
         }
         let hooks = self.hooks.clone().filter(|_| granted.is_none());
@@ -493,7 +512,7 @@ impl ClientSession<'_> {
                 }
             };
             match permission.map(|given| given.map(on_basis).or(granted)) {
-                // The router gives these their lease.
+                // The router sets the lease for conversations.
                 Ok(_) if entry.is_conversation => {}
                 Ok(Some(lease)) => leases.push((Leased::Room(entry.room.clone()), lease)),
                 Ok(None) => {}
@@ -504,8 +523,10 @@ impl ClientSession<'_> {
         let begin = || router.begin_join(session, join, basis == Basis::ChannelClaim);
         let joining = session
             .unless_unsubscribed(&rooms, begin)
-            .ok_or(UnsubscribedMeanwhile)?;
-        router.counters().not_allowed.inc_by(has_rejection.into());
+            .ok_or(UnsubscribedDuringJoin)?;
+        if has_rejection {
+            router.counters().not_allowed.inc();
+        }
         let Some(mut joining) = joining else {
             return Ok(());
         };
@@ -536,11 +557,12 @@ impl ClientSession<'_> {
         self.recheck_if_changed(&rules).await;
     }
 
-    /// Answers like [`Self::presence`] for the members of a room. The membership is the right, which the room's owner checks.
+    /// Like [`Self::presence`], for a room's members. It requires a membership, which the room's
+    /// owner checks.
     async fn members_presence(&mut self, id: &str, room: RoomName, subscribe: Option<bool>) {
         let (router, session, rules) = (self.router(), self.session, self.rules());
         if subscribe == Some(false) {
-            // With no members this cannot fail.
+            // This cannot fail for an empty list.
             _ = self.watch_members(&room, &[]);
         }
         let (done, members) = oneshot::channel();
@@ -563,7 +585,8 @@ impl ClientSession<'_> {
             users.retain(|user| !rules.hides_user(&subject, user));
         }
         if subscribe == Some(true) {
-            // The owner may know of a new membership before this node does, which would then miss its end.
+            // The owner may learn of a new membership before this node does. Wait for it here, or
+            // this node would miss its end.
             let deadline = router.now() + MEMBERSHIP_WAIT;
             while session.member_status(&room).grant().is_none() {
                 if router.now() >= deadline {
@@ -580,7 +603,7 @@ impl ClientSession<'_> {
             if let Err(rejection) = self.watch_members(&room, &users) {
                 return session.fail(id, rejection);
             }
-            // A membership that has ended meanwhile has found no subscription to end.
+            // If a membership ended in the meantime, there was no subscription to revoke yet.
             self.context
                 .permissions
                 .review_watched_members(session, &room);
@@ -589,7 +612,8 @@ impl ClientSession<'_> {
         self.recheck_if_changed(&rules).await;
     }
 
-    /// Replaces the users whose presence the session watches as members of a room. After a refusal there are none.
+    /// Replaces the set of users whose presence the session watches through `room`. On failure, the
+    /// set is left empty.
     fn watch_members(&self, room: &RoomName, users: &[UserId]) -> Result<(), Rejection> {
         let (router, session) = (self.router(), self.session);
         let (fits, former) = session.change_subscriptions(|all| {
@@ -600,7 +624,7 @@ impl ClientSession<'_> {
             let message = format!("at most {WATCHED_MEMBERS_MAX} members in all watched rooms");
             return Err(Rejection::new(ErrorCode::NotAllowed, message));
         }
-        // A subscription that the client has made by name keeps its lease, so it outlasts the membership.
+        // An explicit subscription keeps its own lease, so it outlives the membership.
         let mut new: Vec<_> = users.iter().map(StreamKey::from).collect();
         session.subscriptions(|all| new.retain(|key| !all.is_watching(key)));
         if new.is_empty() {
@@ -639,8 +663,8 @@ impl ClientSession<'_> {
         if self.watch(id, vec![StreamKey::Room(room.clone())], leases, subscribe) {
             self.query_presence(Query::users(self.session, id, room.clone(), after));
         }
-        // The right to watch may rest on being in the room. If the session has lost the room or the membership during the
-        // check, that loss found no presence subscription to end. So it is checked now.
+        // The permission may depend on being in the room. If the session lost the room or the
+        // membership during the check, there was no subscription to revoke yet, so recheck now.
         if is_subscriber && !self.session.is_in(&room)
             || status != self.session.member_status(&room)
         {
@@ -662,8 +686,8 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Subscribes to changes of presence, or unsubscribes, if the request says so. Each key that the session follows gets
-    /// its lease. Returns false if the request was refused.
+    /// Subscribes to or unsubscribes from presence changes as `subscribe` specifies, and sets the
+    /// lease for each watched key. Returns `false` if the request was rejected.
     fn watch(
         &self,
         id: &str,
@@ -672,7 +696,8 @@ impl ClientSession<'_> {
         subscribe: Option<bool>,
     ) -> bool {
         let (router, session) = (self.router(), self.session);
-        // A user who is watched as a member of a room stays so, whatever becomes of the subscription by name.
+        // A user who is watched through a room stays watched, regardless of the explicit
+        // subscription.
         let (members, others): (Vec<_>, Vec<_>) = session.subscriptions(|all| {
             keys.iter()
                 .cloned()
@@ -681,7 +706,7 @@ impl ClientSession<'_> {
         if subscribe.is_some() {
             session.charge(work::of_rooms(others.len()));
         }
-        let watched = subscribe.map_or(Ok(()), |wanted| router.watch(session, &others, wanted));
+        let watched = subscribe.map_or(Ok(()), |requested| router.watch(session, &others, requested));
         for (key, lease) in keys.into_iter().zip(leases) {
             let lease = match subscribe.filter(|_| watched.is_ok()) {
                 _ if !members.contains(&key) => lease,
@@ -696,7 +721,7 @@ impl ClientSession<'_> {
             }
         }
         if !members.is_empty() {
-            // The last room of such a user may have gone before the new lease was there.
+            // Such a user's last shared room may have gone away before the new lease was set.
             let former = session.subscriptions(Subscriptions::former_members);
             _ = router.watch(session, &former, false);
         }
@@ -705,7 +730,8 @@ impl ClientSession<'_> {
             .is_ok()
     }
 
-    /// Sends a message that the program's handler has changed. The program may send to everyone, even if its clients may not.
+    /// Sends a message that the handler rewrote. The application may broadcast even if its clients
+    /// may not.
     fn send_rewritten(&self, mut send: SendRequest<'_>) {
         if let Err(reason) = send.prepare() {
             return self
@@ -716,7 +742,7 @@ impl ClientSession<'_> {
         self.router().send(self.session, &send);
     }
 
-    /// Lists the user's conversations, once the user's CPU budget allows that.
+    /// Lists the user's conversations, once the user's CPU budget allows it.
     async fn rooms(&mut self, id: &str, selection: RoomSelection) {
         let wait = conversations::book_rooms(&**self.session, &selection);
         if wait >= PAUSE_MIN {
@@ -729,31 +755,31 @@ impl ClientSession<'_> {
         self.call_conversations(conversations::rooms(self.session, id, selection));
     }
 
-    /// Reads a page of a room's history, or of the user's inbox. The user's own inbox needs no right.
+    /// Reads a page of history from a room or from the user's own inbox, which needs no permission.
     async fn history(&mut self, id: &str, room: Option<RoomName>, page: Page) {
         let action = room.as_ref().map(|room| Action::History {
             room,
             is_subscriber: self.session.is_in(room),
         });
-        // The room's owner hides from a member what was sent before the membership began, and needs the grant for that. The
-        // membership may change during the check, so the grant is also read before it.
+        // The room's owner needs the grant to hide messages sent before the membership began. The
+        // membership may change during the check, so read the grant beforehand too.
         let before = room
             .as_ref()
             .and_then(|room| self.session.member_status(room).grant());
         let Some(leases) = self.authorize_all(id, action.as_slice()).await else {
             return;
         };
-        let is_of_member = |room: &&RoomName| {
+        let is_via_membership = |room: &&RoomName| {
             leases
                 .iter()
                 .flatten()
                 .any(|lease| lease.basis == Basis::Membership)
                 || self.session.has_joined_as_member(room)
         };
-        let as_member = room.as_ref().filter(is_of_member);
+        let as_member = room.as_ref().filter(is_via_membership);
         let grant = as_member.and_then(|room| self.session.member_status(room).grant().or(before));
         if as_member.is_some() && grant.is_none() {
-            // Without the grant, the owner would show the whole history.
+            // Without the grant, the owner would return the entire history.
             let message = "the user's membership is changing";
             return self
                 .session
@@ -762,8 +788,8 @@ impl ClientSession<'_> {
         self.router().history(self.session, id, room, page, grant);
     }
 
-    async fn answer_call(&mut self, call: Call<'_>) {
-        let Some(result) = self.result_of(&call).await else {
+    async fn handle_call(&mut self, call: Call<'_>) {
+        let Some(result) = self.call_method(&call).await else {
             return;
         };
         let id = call.id.into();
@@ -778,9 +804,10 @@ impl ClientSession<'_> {
         });
     }
 
-    /// Returns the handler's result for a call, or else the backend's. `None` if the session has been closed meanwhile.
-    async fn result_of(&mut self, call: &Call<'_>) -> Option<Result<Box<str>, Rejection>> {
-        // No rule can give a method to `public`, and the methods were written for users.
+    /// Returns the handler's result for a call, falling back to the backend. Returns `None` if the
+    /// session is closed in the meantime.
+    async fn call_method(&mut self, call: &Call<'_>) -> Option<Result<Box<str>, Rejection>> {
+        // No rule can open a method to `public`, and methods expect an authenticated user.
         if self.session.user().is_anonymous()
             && (self.hooks.is_some() || self.context.backend.is_some())
         {

@@ -1,4 +1,4 @@
-//! The state of a client's session, from its start to its end.
+//! The state and lifecycle of a client session.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -23,23 +23,24 @@ use super::hooks::Hooks;
 use super::permissions::TOKEN_CHECK_MAX;
 use crate::router::{Batches, Router, Session, Slot};
 
-/// A `join` that is not authorized yet.
+/// A `join` that has not been authorized yet.
 #[derive(Debug, Clone)]
 pub(super) struct PendingJoin {
     pub join: Join<'static>,
-    /// Set if a token names the rooms. They get this lease, unless the backend gives one, and the handler is not asked.
+    /// Set if a token grants the rooms. They receive this lease unless the backend provides one,
+    /// and the handler is skipped.
     pub granted: Option<Lease>,
 }
 
 impl PendingJoin {
-    /// Takes a `join` out of the buffer that it was read from.
+    /// Copies a `join` out of the read buffer.
     pub fn new(join: Join<'_>, granted: Option<Lease>) -> Self {
         let id = join.id.into_owned().into();
         let join = Join { id, ..join };
         Self { join, granted }
     }
 
-    /// Returns the basis on which the session asks for one of the rooms.
+    /// Returns the basis on which the session requests `room`.
     pub fn basis_of(&self, room: &JoinRoom) -> Basis {
         if room.is_conversation {
             Basis::Conversation
@@ -48,80 +49,85 @@ impl PendingJoin {
         }
     }
 
-    /// Returns the basis on which the session asks for the rooms, other than conversations.
+    /// Returns the basis on which the session requests rooms other than conversations.
     pub fn basis(&self) -> Basis {
         self.granted.map_or(Basis::Request, |lease| lease.basis)
     }
 }
 
-/// The part of a session that only its own task uses. Dropping it closes the session at the router.
+/// The part of a session that is private to its task. Dropping it closes the session in the router.
 ///
-/// The task calls [`Self::begin_read`], then [`Self::handle`] for each request that it has read, then [`Self::finish_joins`]
-/// and [`Self::end_read`].
+/// For each read, the task calls [`Self::begin_read`], then [`Self::handle`] for each request, then
+/// [`Self::finish_joins`] and [`Self::end_read`].
 pub(crate) struct ClientSession<'a> {
     pub(super) context: &'a SessionContext,
-    /// The part that the router and other tasks share.
+    /// The part that is shared with the router and other tasks.
     pub(super) session: &'a Arc<Session>,
-    /// `None` without a handler, and before the session is open.
+    /// `None` if there is no handler, or until the session is open.
     pub(super) hooks: Option<Arc<dyn Hooks>>,
-    /// Messages that were read and are not sent yet.
+    /// Messages that have been read but not sent yet.
     pub(super) batches: Batches,
-    /// Joins that were read and wait for more, so that the backend is asked about their rooms at the same time.
+    /// Joins that are buffered so that their callbacks can run in parallel.
     pub(super) joins: Vec<PendingJoin>,
-    /// The latest acknowledgement of this read. Acks are cumulative, so only the last one is passed on.
+    /// The latest acknowledgement in this read. Acks are cumulative, so only the last one is
+    /// forwarded.
     pub(super) ack: Option<Position>,
-    /// When to see whether the client needs a warning about its token; `None` if it does not.
+    /// When to next check whether the client needs a token expiry warning, if ever.
     pub(super) warn_at: Option<Instant>,
-    /// Held while the login, or lists and pages, are under way.
+    /// Held while a login, list or page is in progress.
     pub(super) slot: Option<Slot>,
     pub(super) usage: Usage,
 }
 
-/// The first stored message of a session that was refused because of overload, and has not come again.
+/// The first stored message that was shed and has not been retried yet.
 #[derive(Debug)]
 pub(super) struct AwaitedRepeat {
     pub id: RequestId,
-    /// The end of the wait; `None` once it has passed. What the client has sent until then is still refused, however late it is read.
+    /// The end of the retry window, or `None` once it has passed. Messages sent before then are
+    /// rejected no matter how late they are read.
     pub until: Option<Instant>,
-    /// Number of messages that were refused after the end of the wait.
+    /// Number of messages rejected after the window ended.
     pub rejected_late: u32,
 }
 
-/// What a session has used of its limits.
+/// A session's usage of its limits.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// The present time on the clock of the rates. It is updated once for each read, not for each message.
+    /// The current time on the rate limiters' clock. Updated once per read rather than per message.
     pub now: Duration,
-    /// The value of `now` when the client got its `welcome`.
+    /// The value of `now` when the client received its `welcome`.
     pub opened_at: Option<Duration>,
-    /// When the current turn began, or resumed with another read, on the same clock.
+    /// When the current turn started or last resumed, on the same clock.
     pub turn_resumed_at: Duration,
-    /// The time that earlier reads of the current turn took.
+    /// Time consumed by earlier reads in the current turn.
     pub turn_used: Duration,
-    /// Estimated work that is not charged to the user yet, in microseconds.
+    /// Estimated work that has not been charged to the user yet.
     pub uncharged_us: u32,
-    /// How much of the message rate is used.
+    /// The message rate limiter's state.
     pub messages: Bucket,
-    /// Messages over the rate minus accepted ones, at least 0.
+    /// Rate-limited messages minus accepted ones, saturating at zero.
     pub rejected: u32,
-    /// Malformed messages in a row.
+    /// Number of consecutive malformed messages.
     pub malformed: u8,
-    /// Reading is paused, because too many sends or requests for pages have no answer yet.
+    /// Whether reading is paused because too many sends or page requests are pending.
     pub has_too_many_unanswered: bool,
-    /// Nothing is read before this time, because the user is over the CPU budget or the node is overloaded.
+    /// Reading is paused until this time, because the user is over the CPU budget or the node is
+    /// overloaded.
     pub paused_until: Option<Instant>,
-    /// While the session waits for its user's debt: when it gets a turn at the latest.
+    /// While the user is in debt, the time by which the session is guaranteed a turn.
     pub turn_due_at: Option<Instant>,
-    /// Until this time, rejections that a room's owner would have to confirm are retryable.
+    /// Until this time, rejections that need confirmation from a room's owner are reported as
+    /// retryable instead.
     pub skips_owners_until: Duration,
-    /// A message of this read was refused because of overload.
+    /// Whether a message in this read was shed.
     pub has_shed: bool,
-    /// Boxed, because an idle session must stay small.
+    /// Boxed to keep idle sessions small.
     pub awaited_repeat: Option<Box<AwaitedRepeat>>,
 }
 
 impl<'a> ClientSession<'a> {
-    /// Begins to serve a session that the router has opened, in the slot of its login.
+    /// Starts serving a session that the router has opened. `slot` is the slot acquired for its
+    /// login.
     pub fn new(context: &'a SessionContext, session: &'a Arc<Session>, slot: Option<Slot>) -> Self {
         Self {
             context,
@@ -140,20 +146,21 @@ impl<'a> ClientSession<'a> {
         &self.context.router
     }
 
-    /// Begins to watch the token, after the node has accepted or refused the session.
+    /// Starts tracking the token's expiry. Call this once the node has accepted or rejected the
+    /// session.
     pub fn open(&mut self) {
         self.read_clock();
         self.usage.opened_at = Some(self.usage.now);
         self.warn_at = Some(Instant::now());
     }
 
-    /// Tells the program's handler of the session, and lets it take part from now on.
+    /// Attaches the application's handler and calls its `on_open` hook.
     pub async fn attach(&mut self, hooks: Arc<dyn Hooks>) {
         self.hooks = Some(Arc::clone(&hooks));
         self.call_handler(hooks.on_open()).await;
     }
 
-    /// Closes the session for all others, and then tells the handler, which may take long.
+    /// Closes the session, and only then notifies the handler, which may be slow.
     pub async fn close(&mut self) {
         let (router, outbox) = (self.router(), self.session.outbox());
         self.slot = None;
@@ -162,14 +169,16 @@ impl<'a> ClientSession<'a> {
             router.counters().slow_readers.inc();
         }
         outbox.answer_close(None);
-        // All sessions of a user may end at once, each with thousands of rooms, so each yields to other tasks between rooms.
+        // All of a user's sessions may close at the same time, each with thousands of rooms, so
+        // yield between rooms.
         for room in self.session.all_rooms() {
             router.vacate(self.session, &room);
             if self.ends_turn() {
                 self.yield_turn().await;
             }
         }
-        // The budget is dropped with the user's last session, unless it shows a debt by then.
+        // Charge now, because the budget is dropped with the user's last session unless it is in
+        // debt.
         self.charge_user();
         self.context.permissions.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {
@@ -180,41 +189,44 @@ impl<'a> ClientSession<'a> {
         }
     }
 
-    /// Sends the messages that wait in batches. Needed before anything that must not overtake them.
+    /// Sends the batched messages. Call this before anything that must not overtake them.
     pub fn flush(&mut self) {
         self.router().flush(self.session, &mut self.batches);
     }
 
-    /// Returns when the session wants [`Self::on_deadline`] to be called, or may be read again.
+    /// Returns the next time at which [`Self::on_deadline`] must be called or reading may resume.
     pub fn deadline(&self) -> Option<Instant> {
-        let repeat_by = self
+        let retry_deadline = self
             .usage
             .awaited_repeat
             .as_deref()
-            .and_then(|awaited| awaited.until);
-        let times = [self.warn_at, self.usage.paused_until, repeat_by];
+            .and_then(|retry| retry.until);
+        let times = [self.warn_at, self.usage.paused_until, retry_deadline];
         times.into_iter().flatten().min()
     }
 
-    /// Stops waiting for the repeat of a refused message, and warns the client once before its token expires.
+    /// Ends an expired retry window, and warns the client once before its token expires.
     pub fn on_deadline(&mut self, now: Instant) {
-        if let Some(awaited) = &mut self.usage.awaited_repeat {
-            awaited.until.take_if(|until| now >= *until);
+        if let Some(retry) = &mut self.usage.awaited_repeat {
+            retry.until.take_if(|until| now >= *until);
         }
-        let is_due = self.warn_at.take_if(|at| now >= *at).is_some();
-        let Some(expires_at) = is_due.then(|| self.session.renews_at()).flatten() else {
+        if self.warn_at.take_if(|at| now >= *at).is_none() {
+            return;
+        }
+        let Some(expires_at) = self.session.renews_at() else {
             return;
         };
-        let left = expires_at.saturating_sub(self.router().unix_ms());
-        let warning = millis(self.context.config.users.expiry_warning);
-        if left > warning {
-            self.warn_at = Some(now + Duration::from_millis(left - warning).min(TOKEN_CHECK_MAX));
-        } else if left > 0 {
-            self.session.push(Event::TokenExpiring { in_ms: left });
+        let remaining_ms = expires_at.saturating_sub(self.router().unix_ms());
+        let warning_ms = millis(self.context.config.users.expiry_warning);
+        if remaining_ms > warning_ms {
+            self.warn_at = Some(now + Duration::from_millis(remaining_ms - warning_ms).min(TOKEN_CHECK_MAX));
+        } else if remaining_ms > 0 {
+            self.session.push(Event::TokenExpiring { in_ms: remaining_ms });
         }
     }
 
-    /// Returns whether a body that a handler or the backend has made is larger than a message may be.
+    /// Returns whether a body produced by the handler or the backend exceeds the message size
+    /// limit.
     pub(super) fn is_too_large(&self, body: &str) -> bool {
         body.len() > self.context.config.limits.message_bytes_max
     }
@@ -223,19 +235,21 @@ impl<'a> ClientSession<'a> {
         self.usage.now = self.context.started.elapsed();
     }
 
-    /// Updates the clock after a wait for a handler or the backend, and does what has become due meanwhile.
+    /// Updates the clock after waiting for the handler or the backend, and handles any deadline
+    /// that passed.
     pub(super) fn after_wait(&mut self) {
         self.read_clock();
         self.on_deadline(Instant::now());
     }
 
-    /// Returns a new span for a log line about this session. It is not stored, because an idle session must stay small.
+    /// Creates a tracing span for a log line about this session. Unlike links, sessions are too
+    /// numerous to keep a span for their whole lifetime.
     pub fn span(&self) -> Span {
         let user = Quoted::new(self.session.user().as_str());
         span::session(self.router().me(), user, self.session.id())
     }
 
-    /// Waits for a call of the handler. Returns `None` if the call has panicked, which closes the session.
+    /// Awaits a call to the handler. If it panics, closes the session and returns `None`.
     pub(super) async fn call_handler<T>(&mut self, call: BoxFuture<'_, T>) -> Option<T> {
         self.slot = None;
         let answer = AssertUnwindSafe(call).catch_unwind().await;
@@ -244,7 +258,7 @@ impl<'a> ClientSession<'a> {
             self.span()
                 .in_scope(|| tracing::error!("a handler panicked; its session is closed"));
             self.router().counters().handler_panics.inc();
-            let reason = "the program that serves this session failed";
+            let reason = "the application serving this session failed";
             self.session.outbox().finish(CloseCode::Internal, reason);
         }
         answer.ok()

@@ -1,6 +1,8 @@
-//! The limits of a session. Requests over the message rate are rejected. The other limits only
-//! pause reading: while the user is over the [CPU budget](ringpost_messaging::limits::user_work), while too many
-//! requests have no reply, and while the client does not read.
+//! Per-session limits.
+//!
+//! Requests that exceed the message rate are rejected. The other limits only pause reading: while
+//! the user is over the [CPU budget](ringpost_messaging::limits::user_work), while too many
+//! requests are pending, and while the client is not reading its replies.
 
 use std::time::Duration;
 
@@ -16,22 +18,26 @@ use super::context::SessionContext;
 use super::state::ClientSession;
 use crate::router::Session;
 
-/// While more than this many bytes of replies and stored messages wait to be written to a client, nothing is read from it.
+/// Reading from a client pauses while its outbox holds more than this many bytes of replies and
+/// stored messages.
 pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
-/// A session with this many bytes of sends without a receipt, or 16 requests for pages without an answer, is not read. An
-/// estimate: more than a client needs for full throughput.
+/// Reading pauses once a session has this many bytes of sends awaiting receipts, or the equivalent
+/// of 16 page requests. This is estimated to be more than a client needs for full throughput.
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
 /// How long a session's task may run before it yields to other tasks.
 const TURN: Duration = Duration::from_micros(200);
-/// A session is closed after this many malformed messages in a row.
+/// Number of consecutive malformed messages after which a session is closed.
 const MALFORMED_MAX: u8 = 10;
-/// A session with this many failed appends and opening sends that it has not repeated is closed at its next one. The node
-/// remembers them so that texts have no holes, each in up to 200 bytes. It is twice the default of `--max-pending-sends`.
+/// A session with this many failed appends and opening sends that it has not retried is closed on
+/// its next one. The node tracks them, at up to 200 bytes each, to prevent gaps in open messages.
+/// This is twice the default `--max-pending-sends`.
 const FAILED_PARTS_MAX: u32 = 2048;
 
-/// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
-/// much work. Otherwise a user could escape the limit by connecting again, which replays the inbox and allows another
-/// request.
+/// Charges a new session to its user, and returns how long to delay its `welcome` if the user is
+/// over budget.
+///
+/// Without the delay, a user could evade the limit by reconnecting, which replays the inbox and
+/// allows another request.
 pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Duration> {
     let router = &context.router;
     let pause = session.charge(work::SESSION_US);
@@ -46,8 +52,10 @@ pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Opti
 }
 
 impl ClientSession<'_> {
-    /// Returns whether reading is paused, for too much work or too many unanswered requests. [`Self::deadline`] has the end of
-    /// the first pause. The second ends with an answer, which wakes the task through the outbox.
+    /// Returns whether reading is paused by the CPU budget or by too many pending requests.
+    ///
+    /// The first kind of pause ends at [`Self::deadline`]. The second ends with a reply, which
+    /// wakes the task through the outbox.
     pub fn is_paused(&mut self) -> bool {
         let has_too_many_unanswered = self.has_too_many_unanswered();
         if has_too_many_unanswered && !self.usage.has_too_many_unanswered {
@@ -58,27 +66,28 @@ impl ClientSession<'_> {
         has_too_many_unanswered || self.usage.paused_until.is_some()
     }
 
-    /// Returns whether the next request has to wait: for the limit of work, for answers, or until the client has read. This
-    /// is checked before each request, because one read may bring a thousand requests for pages.
+    /// Returns whether the next request must wait for the CPU budget, for pending replies, or for
+    /// the client to read. This is checked before every request, because a single read can contain
+    /// a thousand page requests.
     pub fn has_to_wait(&self) -> bool {
         self.usage.paused_until.is_some()
             || self.has_too_many_unanswered()
             || self.session.outbox().bytes() > BACKPRESSURE_BYTES
     }
 
-    /// Returns whether the session has as many sends and requests for pages without an answer as it may have.
+    /// Returns whether the session has reached its limit of pending sends and page requests.
     fn has_too_many_unanswered(&self) -> bool {
         let (pending, bytes) = self.session.pending();
         pending >= self.context.config.limits.pending_sends_max || bytes >= PENDING_BYTES_MAX
     }
 
-    /// Charges a read from the socket, including the decoding of its frames, and counts it in the turn.
+    /// Charges a socket read, including frame decoding, to the user and to the current turn.
     pub fn charge_read(&mut self, cpu_time: Duration) {
         self.session.cpu().add(cpu_time);
         self.usage.turn_used += cpu_time;
     }
 
-    /// Yields to other tasks if this session has used up its turn, and then checks the budget.
+    /// Yields to other tasks if this session has used up its turn, then checks the budget.
     pub async fn yield_if_due(&mut self) {
         if self.ends_turn() {
             self.yield_turn().await;
@@ -86,8 +95,8 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Returns whether the session has used up its turn. This goes by elapsed time, since that is
-    /// what other tasks wait for.
+    /// Returns whether the session has used up its turn. This measures elapsed time rather than CPU
+    /// time, because that is what other tasks wait for.
     pub(super) fn ends_turn(&mut self) -> bool {
         let (now, usage) = (self.context.started.elapsed(), &mut self.usage);
         usage.turn_used += now.saturating_sub(usage.turn_resumed_at);
@@ -95,14 +104,15 @@ impl ClientSession<'_> {
         usage.turn_used >= TURN
     }
 
-    /// Tokio runs all ready tasks and polls all sockets before it returns to a task that yields.
+    /// Yields and starts a new turn. Tokio runs all ready tasks and polls all sockets before it
+    /// resumes this task.
     pub(super) async fn yield_turn(&mut self) {
         tokio::task::yield_now().await;
         self.usage.turn_used = Duration::ZERO;
         self.usage.turn_resumed_at = self.context.started.elapsed();
     }
 
-    /// Charges the work so far to the user. Returns the user's debt.
+    /// Charges the accumulated work to the user. Returns the user's debt.
     pub(super) fn charge_user(&mut self) -> Duration {
         let estimate_us = std::mem::take(&mut self.usage.uncharged_us);
         self.session.charge(estimate_us)
@@ -134,7 +144,8 @@ impl ClientSession<'_> {
         self.usage.uncharged_us = self.usage.uncharged_us.saturating_add(estimate_us);
     }
 
-    /// Counts a request. Returns false if it is rejected; then the client has its reply.
+    /// Counts a request against the limits. Returns `false`, after replying to the client, if it is
+    /// rejected.
     pub(super) fn admit(&mut self, request: &Request<'_>) -> bool {
         self.usage.malformed = 0;
         if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text())
@@ -162,7 +173,7 @@ impl ClientSession<'_> {
         true
     }
 
-    /// Counts an invalid request, and replies to it.
+    /// Counts an invalid request and replies with an error.
     pub(super) fn reject_invalid(&mut self, invalid: InvalidRequest) {
         let rejection = if self.take_from_rate() {
             invalid.rejection
@@ -187,19 +198,20 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Counts a message of `bytes` bytes in the program's own protocol. That protocol has no answer for a refused message,
-    /// so a client over the rate is closed at once. Returns false then.
+    /// Counts a raw message of `bytes` bytes. The application's protocol has no way to reject a
+    /// message, so a client that exceeds the rate is disconnected immediately, and this returns
+    /// `false`.
     pub(super) fn admit_raw(&mut self, bytes: usize) -> bool {
         self.add_estimate(work::of_message(bytes));
-        let passes = self.take_from_rate();
-        if !passes {
+        let is_admitted = self.take_from_rate();
+        if !is_admitted {
             self.close_over_rate();
         }
-        passes
+        is_admitted
     }
 
-    /// Counts a message. Returns false if it exceeds the rate. A client that keeps sending more than twice its rate is
-    /// closed, once it is two bursts over.
+    /// Counts a message against the rate limit, and returns `false` if it exceeds it. A client that
+    /// keeps sending at more than twice its rate is disconnected once it is two bursts over.
     fn take_from_rate(&mut self) -> bool {
         let (context, usage) = (self.context, &mut self.usage);
         if context.message_rate.take(&mut usage.messages, usage.now) {
@@ -230,8 +242,8 @@ impl ClientSession<'_> {
     }
 }
 
-/// Returns whether the target of a request may have to be looked up in the archive. Only the owner
-/// knows for sure.
+/// Returns whether a request's target may need to be looked up in the archive. Only the owner knows
+/// for sure.
 fn may_look_up(request: &Request<'_>) -> bool {
     let Request::Send(send) = request else {
         return false;

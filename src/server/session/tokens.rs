@@ -1,4 +1,5 @@
-//! Tokens that a client sends during its session: a fresh one for the session, or one for a single room.
+//! Handles the tokens that a client sends mid-session, either to renew the session or to access one
+//! room.
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::RoomName;
@@ -16,19 +17,19 @@ use ringpost_protocol::client::{JoinRoom, Reply};
 use super::context::KeySource;
 use super::state::ClientSession;
 
-const NO_TOKENS: &str = "this node takes no tokens: it runs with --insecure-users";
+const NO_TOKENS: &str = "this node does not accept tokens: it runs with --insecure-users";
 
-/// The contents of a valid token for a room.
+/// The contents of a valid room token.
 pub(super) struct RoomToken {
     pub lease: Lease,
-    /// When it expires, in milliseconds since the Unix epoch, if ever.
+    /// The expiry in milliseconds since the Unix epoch, if any.
     pub expires_at: Option<u64>,
-    /// Its claims `info`, `data` and `override`.
+    /// The `info`, `data` and `override` claims.
     pub options: SubscriptionOptions,
 }
 
 impl ClientSession<'_> {
-    /// Checks the signature of a token. Returns `None` if the session ends while it waits for the key.
+    /// Verifies a token's signature. Returns `None` if the session ends while waiting for the key.
     async fn check_signature(
         &mut self,
         keys: &dyn KeySource,
@@ -43,8 +44,8 @@ impl ClientSession<'_> {
         Some(claims)
     }
 
-    /// Replaces the session's token, and applies its claims to what the session has. If the new token is invalid, the
-    /// session keeps the old one.
+    /// Replaces the session's token and rechecks its subscriptions against the new claims. If the
+    /// new token is invalid, the session keeps the old one.
     pub(super) async fn renew_token(&mut self, id: &str, token: &Hidden) {
         let (router, session) = (self.router(), self.session);
         let Some(keys) = self.context.keys.as_deref() else {
@@ -57,7 +58,9 @@ impl ClientSession<'_> {
         let is_deferred = matches!(claims, Err(TokenError::KeysUnavailable));
         let (info, before) = (session.info(), session.claims());
         if let Err(rejected) = self.replace_token(id, claims) {
-            router.counters().unauthorized.inc_by((!is_deferred).into());
+            if !is_deferred {
+                router.counters().unauthorized.inc();
+            }
             return session.send_reply(*rejected);
         }
         if session.info() != info {
@@ -65,7 +68,7 @@ impl ClientSession<'_> {
         }
         self.warn_at = Some(tokio::time::Instant::now());
         self.context.permissions.check_token(session);
-        // A session without a token is like one whose token has no claims.
+        // Treat a missing token like a token with no claims.
         let [before, after] = [before, session.claims()]
             .map(|claims| claims.unwrap_or_else(|| SessionClaims::new(&Claims::new()).into()));
         session.send_reply(Reply::Renewed {
@@ -79,27 +82,27 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Gives the session the token with these `claims`, if it is valid and for the same user. An error is the reply to the
-    /// request `id`.
+    /// Installs the token with these `claims`, if it is valid and belongs to the same user. On
+    /// failure, returns the reply for request `id`.
     fn replace_token(
         &self,
         id: &str,
         claims: Result<SignedClaims, TokenError>,
     ) -> Result<(), Box<Reply>> {
-        let (wanted, now) = (&self.context.config.users, self.router().unix_ms());
-        let verified = claims.and_then(|claims| claims.of_connection(wanted, now));
+        let (trust, now) = (&self.context.config.users, self.router().unix_ms());
+        let verified = claims.and_then(|claims| claims.of_connection(trust, now));
         // A token without a user renews an anonymous session.
         let anonymous = Some(self.session.user()).filter(|user| user.is_anonymous());
         let verified = verified.and_then(|token| {
             let user = token.user.or_else(|| anonymous.cloned());
             ConnectionToken { user, ..token }.into_principal()
         });
-        let principal = verified.map_err(|error| rejection_of(id, &error))?;
-        let of_another = || failed(id, ErrorCode::NotAllowed, "the token is another user's").into();
-        self.session.renew(principal).ok_or_else(of_another)
+        let principal = verified.map_err(|error| rejection_reply(id, &error))?;
+        let wrong_user = || failed(id, ErrorCode::NotAllowed, "the token belongs to another user").into();
+        self.session.renew(principal).ok_or_else(wrong_user)
     }
 
-    /// Replaces the token on which the session is in a room.
+    /// Replaces the token that authorizes the session in a room.
     pub(super) async fn renew_room_token(&mut self, id: &str, room: RoomName, token: &Hidden) {
         if let Some(RoomToken {
             lease,
@@ -121,7 +124,7 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Applies what the claim `subs` of the session's token says about these rooms.
+    /// Applies the options in the session token's `subs` claim to `rooms`.
     pub(super) fn apply_subs(&self, rooms: &mut [JoinRoom]) {
         let subs = self.session.claims().map(|claims| claims.subs());
         let subs: Map<_, _> = subs.into_iter().flatten().collect();
@@ -132,8 +135,8 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Checks a token that names the user and the room. If it is invalid, answers the request `id` and returns `None`.
-    /// Also `None` if the session ends meanwhile.
+    /// Verifies a token for this user and `room`. Returns `None` if the session ends in the
+    /// meantime, or if the token is invalid, in which case request `id` is rejected.
     pub(super) async fn accept_room_token(
         &mut self,
         id: &str,
@@ -143,12 +146,9 @@ impl ClientSession<'_> {
         let (router, session) = (self.router(), self.session);
         let context = self.context;
         let verify = |claims: SignedClaims| {
-            let (wanted, now) = (&context.config.users, router.unix_ms());
-            let whose = (
-                Some(session.user()).filter(|user| !user.is_anonymous()),
-                room.as_str(),
-            );
-            let token = claims.of_subscription(whose, wanted, now)?;
+            let (trust, now) = (&context.config.users, router.unix_ms());
+            let user = Some(session.user()).filter(|user| !user.is_anonymous());
+            let token = claims.of_subscription(user, room.as_str(), trust, now)?;
             let is_for_another = |client: &str| client != session.id().to_string();
             if token.client.as_deref().is_some_and(is_for_another) {
                 return Err(TokenError::Channel);
@@ -162,10 +162,10 @@ impl ClientSession<'_> {
                 session.fail_join(room, failed(id, ErrorCode::NotAllowed, NO_TOKENS));
                 return None;
             }
-            // On a node that takes no tokens, a user may join any room anyway.
+            // With authentication disabled, users may join any room anyway.
             None => Ok(SubscriptionToken::default()),
         };
-        let reject = |error| session.fail_join(room, rejection_of(id, &error));
+        let reject = |error| session.fail_join(room, rejection_reply(id, &error));
         let SubscriptionToken {
             expires_at,
             options,
@@ -181,7 +181,7 @@ impl ClientSession<'_> {
     }
 }
 
-/// Applies what a token says about a subscription to the session's presence in that room.
+/// Applies a token's subscription options to the session's presence in the room.
 pub(super) fn apply_options(options: &SubscriptionOptions, presence: &mut JoinPresence) {
     presence.room_info.clone_from(&options.info);
     presence.is_hidden = options.overrides.presence == Some(false);
@@ -194,15 +194,15 @@ fn failed(id: &str, code: ErrorCode, message: &'static str) -> Reply {
     Reply::Failed { id, rejection }
 }
 
-/// Returns the answer to a request whose token is not accepted.
-fn rejection_of(id: &str, error: &TokenError) -> Reply {
+/// Returns the reply to a request whose token was rejected.
+fn rejection_reply(id: &str, error: &TokenError) -> Reply {
     let code = match error {
         TokenError::KeysUnavailable => ErrorCode::Unreachable,
         _ => ErrorCode::NotAllowed,
     };
     let (id, rejection) = (id.into(), Rejection::new(code, error.to_string()));
     match error {
-        // Centrifugo's libraries get another token then. After other errors they give up.
+        // Centrifugo SDKs fetch a new token after this error, but treat other errors as final.
         TokenError::Expired | TokenError::NotYet => Reply::TokenExpired { id, rejection },
         _ => Reply::Failed { id, rejection },
     }
