@@ -1,4 +1,5 @@
-//! The requests of owners that need the archive. Another task reads that, and no lock is held meanwhile.
+//! Requests from partition owners to the archive. A separate task queries the database, so no lock
+//! is held while they run.
 
 use ringpost_base::id::UserId;
 use ringpost_chat::{ArchivePage, Coverage};
@@ -6,23 +7,25 @@ use ringpost_replication::Lookup;
 
 use super::continuation::Continuation;
 
-/// Maximum number of requests that the archive has not begun. Beyond it pages do without the archive, and changes wait.
+/// Capacity of the archive request queue. When it is full, pages are served from memory alone, and
+/// changes to archived messages wait.
 pub(super) const REQUESTS_MAX: usize = 1024;
 
-/// Work of an owner that needs the archive.
+/// A request from a partition owner to the archive.
 #[derive(Debug)]
 pub enum ArchiveRequest {
-    /// Completes a page.
+    /// Completes a history page with archived messages.
     Page {
-        /// Has the messages of its stream.
+        /// The page, prefilled with the messages that the stream holds in memory.
         page: Box<ArchivePage>,
-        /// How much of the page these are.
+        /// How much of the page those messages cover.
         coverage: Coverage,
-        /// The user whose turn it takes. `None` for a backend.
+        /// The requesting user, for fair scheduling. `None` for a backend request.
         user: Option<UserId>,
-        /// Has to be [resumed](super::Router::resume) with the page.
+        /// Must be [resumed](super::Router::resume) with the completed page.
         reply_to: Continuation,
     },
-    /// Finds the target of a change, for [`Router::take_target`](super::Router::take_target).
+    /// Looks up the message that a change targets. The result goes to
+    /// [`Router::take_target`](super::Router::take_target).
     Lookup(Box<Lookup>),
 }

@@ -1,33 +1,36 @@
-//! The bytes that wait in a session's outbox, by their kind.
+//! Per-kind accounting of the bytes queued in a session's outbox.
 //!
-//! Entries are written in the order in which they were queued. But each kind has a limit of its own, so a flood of one
-//! kind never takes the space of another.
+//! Entries are written in FIFO order, but each kind has its own limit, so a flood of one kind
+//! cannot crowd out the others.
 
 use std::collections::VecDeque;
 
-/// The kind of an entry, which decides what happens when too many bytes of that kind wait.
+/// The kind of an outbox entry, which determines what happens on overflow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// An answer to the client, or a message of the program. At the limit the session is closed.
+    /// A reply to the client, or a message from the application. Overflow closes the session.
     Reply,
-    /// Stored messages, or a page. Always queued: their sources wait while the outbox is full.
+    /// Stored messages or a page. These are always queued, because their producers pause while the
+    /// outbox is full.
     Paced,
-    /// A message with `qos` 0. Dropped at the limit.
+    /// A transient message. Dropped on overflow.
     Transient,
-    /// `joined`, `left`, `presence_change` or `delivered`. Dropped at the limit, and the client is told.
+    /// A `joined`, `left`, `presence_change` or `delivered` event. Dropped on overflow, and the
+    /// client is notified.
     Event,
-    /// Tells the client that events were dropped. At most one waits.
+    /// The notification that events were dropped. At most one is queued at a time.
     EventGap,
 }
 
-/// The kinds of the bytes in an outbox. It exists only while a client lags behind.
+/// A breakdown of an outbox's bytes by kind. Only allocated while the client is lagging.
 #[derive(Debug, Default)]
 pub struct Backlog {
-    /// Consecutive bytes of one kind, the oldest first. There is at most one run for each entry.
+    /// Runs of consecutive bytes of the same kind, oldest first. There are never more runs than
+    /// entries.
     runs: VecDeque<(Kind, usize)>,
-    /// The sum of the runs of each kind.
+    /// Total bytes per kind.
     bytes: [usize; Kind::EventGap as usize + 1],
-    /// Entries were dropped or held back, because there was no space.
+    /// Whether any entry was dropped or held back for lack of space.
     pub is_overrun: bool,
 }
 
@@ -49,7 +52,7 @@ impl Backlog {
         self.runs.push_front((kind, bytes));
     }
 
-    /// Removes the oldest bytes.
+    /// Removes the oldest `bytes` bytes, after they have been written to the client.
     pub fn written(&mut self, mut bytes: usize) {
         while let Some((kind, run)) = self.runs.front_mut() {
             let part = bytes.min(*run);

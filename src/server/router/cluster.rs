@@ -1,4 +1,5 @@
-//! This node's place in its cluster: the members and the links to them, its majority, and how far it has joined or left.
+//! This node's view of the cluster: its members, the links to them, quorum status, and progress in
+//! joining or leaving.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -31,7 +32,8 @@ use super::takeover::Takeover;
 use super::topology::Topology;
 use crate::runtime::clock::NodeClock;
 
-/// What this node knows of its cluster. No method takes the lock of a shard, so each may be called under one.
+/// Cluster state shared by all shards. No method locks a shard, so all of them are safe to call
+/// while holding a shard lock.
 #[derive(Debug)]
 pub struct Cluster {
     me: NodeId,
@@ -39,16 +41,17 @@ pub struct Cluster {
     counters: Arc<Counters>,
     settings: ClusterSettings,
     topology: ArcSwap<Topology>,
-    /// Number of changes of the members, the ring or the map that not all shards have applied yet.
+    /// Number of topology changes that some shard has yet to apply.
     changes_in_progress: AtomicUsize,
     majority: Majority,
     takeover: Takeover,
     proposals: Proposals,
     reports: ReplicationReports,
     is_draining: AtomicBool,
-    /// A node that counts as down has sent requests. What it has registered has to go, although no new view may come.
-    has_heard_down_node: AtomicBool,
-    /// Orders to repeat to lost members when they return.
+    /// Set when a node that is considered down sends requests. Its registrations must be cleaned up
+    /// even if no new view arrives.
+    saw_down_node: AtomicBool,
+    /// Session commands to replay to lost members when they return.
     missed: Mutex<Missed>,
     lost_nodes: Mutex<LostNodes>,
     peer_filter: Mutex<PeerFilter>,
@@ -62,16 +65,16 @@ struct ClusterSettings {
     peer_queue_bytes_max: usize,
 }
 
-/// A request that no link has taken.
+/// A request that could not be queued on a link.
 #[derive(Debug)]
 pub(super) struct NotSent {
-    /// Boxed, so that this rare error does not enlarge the result of every request.
+    /// Boxed so that this rare error does not enlarge every request's `Result`.
     pub then: Option<Box<Continuation>>,
     pub outcome: Outcome,
 }
 
 impl Cluster {
-    /// Begins without links and without a map.
+    /// Creates the initial state, which has no links and no partition map.
     pub(super) fn new(
         view: Arc<View>,
         config: &RouterConfig,
@@ -88,14 +91,14 @@ impl Cluster {
                 peer_window: limits.peer_window,
                 peer_queue_bytes_max: limits.peer_queue_bytes_max,
             },
-            topology: ArcSwap::from_pointee(Topology::alone(view, Standing::default(), &owners)),
+            topology: ArcSwap::from_pointee(Topology::without_links(view, Standing::default(), &owners)),
             changes_in_progress: AtomicUsize::new(0),
             majority: Majority::new(clock.since_start()),
             takeover: Takeover::default(),
             proposals: Proposals::default(),
             reports: ReplicationReports::default(),
             is_draining: AtomicBool::new(false),
-            has_heard_down_node: AtomicBool::new(false),
+            saw_down_node: AtomicBool::new(false),
             missed: Mutex::default(),
             lost_nodes: Mutex::default(),
             clock,
@@ -103,17 +106,17 @@ impl Cluster {
         }
     }
 
-    // ---- the topology ---------------------------------------------------------------------------
+    // ---- Topology -------------------------------------------------------------------------------
 
-    /// Returns the present members, ring, map and links. It never waits.
+    /// Returns the current topology without blocking.
     pub fn topology(&self) -> Guard<Arc<Topology>> {
         self.topology.load()
     }
 
-    /// Returns the topology that follows from a new view. It has a new link to each member that has come or has restarted.
+    /// Builds the topology for a new view, with fresh links to members that joined or restarted.
     pub(super) fn with_view(&self, view: Arc<View>) -> Arc<Topology> {
         let old = self.topology();
-        // A link carries the generations of both its ends, so it is replaced if either changes.
+        // A link is tied to the generations of both endpoints, so replace it if either changes.
         let generation = |view: &View| view.me().map(|me| me.generation);
         let is_same_process = generation(&old.view) == generation(&view);
         let link_to = |member: &Member| {
@@ -133,12 +136,13 @@ impl Cluster {
         };
         Arc::new(Topology {
             links: view.members.iter().map(link_to).collect(),
-            ..Topology::alone(view, old.standing.clone(), &old.owners)
+            ..Topology::without_links(view, old.standing.clone(), &old.owners)
                 .routed_by(old.placement.newer_owners.clone())
         })
     }
 
-    /// Takes the lease of a standing. Returns the topology that follows from it, unless nothing else has changed.
+    /// Records the lease in `standing` and builds the resulting topology. Returns `None` if only
+    /// the lease changed.
     pub(super) fn with_standing(&self, standing: Standing) -> Option<Arc<Topology>> {
         self.majority.set_lease(standing.lease_until);
         let old = self.topology();
@@ -147,48 +151,51 @@ impl Cluster {
         (!is_same).then(|| {
             Arc::new(Topology {
                 links: old.links.clone(),
-                ..Topology::alone(Arc::clone(&old.view), standing, &old.owners)
+                ..Topology::without_links(Arc::clone(&old.view), standing, &old.owners)
                     .routed_by(old.placement.newer_owners.clone())
             })
         })
     }
 
-    /// Returns the topology that routes by the owners from a peer, or by this node's map again.
+    /// Builds a topology that routes by a peer's owner table, or by this node's own map if `table`
+    /// is `None`.
     pub(super) fn with_owners(&self, table: Option<Arc<OwnerTable>>) -> Arc<Topology> {
         let old = self.topology();
-        let new = Topology::alone(Arc::clone(&old.view), old.standing.clone(), &old.owners);
+        let new = Topology::without_links(Arc::clone(&old.view), old.standing.clone(), &old.owners);
         Arc::new(Topology {
             links: old.links.clone(),
             ..new.routed_by(table)
         })
     }
 
-    /// Publishes a topology, and lets `apply` tell the shards of it. That gets the one before, which is also returned.
+    /// Publishes a topology and returns the previous one. `apply` receives the previous topology
+    /// too, and must propagate the change to the shards.
     pub(super) fn publish(
         &self,
         new: &Arc<Topology>,
         apply: impl FnOnce(&Topology),
     ) -> Arc<Topology> {
         self.changes_in_progress.fetch_add(1, Ordering::AcqRel);
-        let copies_before = self.min_copies();
+        let min_copies_before = self.min_copies();
         let old = self.topology.swap(Arc::clone(new));
         let min_copies = self.min_copies();
-        if min_copies != copies_before {
+        if min_copies != min_copies_before {
             let (members, absent) = (new.placement.staying, new.placement.absent);
-            tracing::info!(node = %self.me, min_copies, members, absent, "--min-copies auto has another value now");
+            tracing::info!(node = %self.me, min_copies, members, absent, "the effective value of --min-copies auto changed");
         }
         apply(&old);
         self.changes_in_progress.fetch_sub(1, Ordering::AcqRel);
         old
     }
 
-    /// Returns whether a topology is the present one, and all shards have applied it.
+    /// Returns whether `topology` is current and every shard has applied it.
     pub(super) fn is_applied(&self, topology: &Arc<Topology>) -> bool {
         Arc::ptr_eq(&self.topology(), topology)
             && self.changes_in_progress.load(Ordering::Acquire) == 0
     }
 
-    /// Takes note of the members that a new view has lost. Returns their links, which the caller has to close.
+    /// Records the membership changes in a new view. Returns the links to lost members, which the
+    /// caller must close.
     pub(super) fn note_new_view(&self, old: &Topology, new: &Topology) -> Vec<Arc<PeerLink>> {
         if new.view.accepted {
             self.takeover.join();
@@ -209,7 +216,7 @@ impl Cluster {
             }
             if current.is_none_or(|current| !Arc::ptr_eq(current, link)) {
                 self.reports.forget(link.node());
-                // A node that drains has reported the end of each session.
+                // A node that drained has already reported the end of each of its sessions.
                 if old
                     .view
                     .member(link.node())
@@ -223,10 +230,12 @@ impl Cluster {
         lost
     }
 
-    /// Takes the nodes that were lost at least a while before `now`, and have neither come back nor drained.
+    /// Removes and returns the nodes that have been lost for some time as of `now`, and have
+    /// neither returned nor drained.
     pub(super) fn take_dead_nodes(&self, now: Duration) -> Vec<PeerId> {
         let topology = self.topology();
-        // A busy node skips views, and may find a slow one down. So it may hear of a drain only with the loss, or later.
+        // A busy node skips views and may declare a slow peer down, so it may only learn of a drain
+        // together with the loss, or after it.
         let is_refuted = |peer: &PeerId| {
             let member = topology.view.member(&peer.node);
             let member = member.filter(|member| member.generation == peer.generation);
@@ -235,19 +244,19 @@ impl Cluster {
         locked(&self.lost_nodes).take_dead(now, !self.has_majority(), is_refuted)
     }
 
-    /// Records that a peer has sent requests.
+    /// Records that `peer` sent requests.
     pub(super) fn heard_from(&self, peer: &NodeId) {
         if self.topology().link(peer).is_none() {
-            self.has_heard_down_node.store(true, Ordering::Relaxed);
+            self.saw_down_node.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Returns whether a node that counts as down has sent requests since the last call.
+    /// Returns whether a node that is considered down has sent requests since the last call.
     pub(super) fn take_heard_down_node(&self) -> bool {
-        self.has_heard_down_node.swap(false, Ordering::Relaxed)
+        self.saw_down_node.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the ids of all live members, this node included, sorted.
+    /// Returns the sorted IDs of all live members, including this node.
     pub(crate) fn live_nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<_> = self
             .topology()
@@ -259,12 +268,12 @@ impl Cluster {
         nodes
     }
 
-    // ---- requests -------------------------------------------------------------------------------
+    // ---- Requests -------------------------------------------------------------------------------
 
     /// Queues a request for another node.
     ///
     /// # Errors
-    /// See [`PeerRequest`] for the outcomes.
+    /// Fails if there is no usable link or its queue is full. See [`PeerRequest`] for the outcomes.
     pub(super) fn send(
         &self,
         topology: &Topology,
@@ -289,7 +298,7 @@ impl Cluster {
         let mut link = topology
             .link(&to)
             .filter(|link| waits_for_connection || link.is_connected());
-        // While the views of nodes differ, an envelope could go in a circle.
+        // Limit hops, because an envelope could loop while nodes disagree about ownership.
         if let Request::Envelope(envelope) = &mut request {
             link = link.filter(|_| envelope.hops < HOPS_MAX);
             envelope.hops = envelope.hops.saturating_add(1);
@@ -301,35 +310,34 @@ impl Cluster {
         pushed.map_err(not_sent)
     }
 
-    /// Queues a request that needs no reply and whose loss does no harm. Returns it if the link is down or half full.
+    /// Queues a best-effort request that needs no reply. Hands the request back if the link is down
+    /// or its queue is half full.
     pub(super) fn offer(
         &self,
         topology: &Topology,
         to: &NodeId,
         request: Request,
     ) -> Option<Request> {
-        match topology.link(to).filter(|_| topology.has_room(to)) {
-            // Others would have to fill half of the queue at this moment for it to fail. The link counts that.
-            Some(link) => drop(link.push(
-                request,
-                None,
-                self.clock.now() + self.settings.request_timeout,
-            )),
-            None => return Some(request),
-        }
+        let Some(link) = topology.link(to).filter(|_| topology.has_room(to)) else {
+            return Some(request);
+        };
+        // This only fails if other threads fill half the queue in the meantime, and the link counts
+        // such failures.
+        let deadline = self.clock.now() + self.settings.request_timeout;
+        let _ = link.push(request, None, deadline);
         None
     }
 
-    /// Queues a request that needs no reply for each peer that has a connection.
+    /// Sends a request that needs no reply to every connected peer.
     pub(super) fn tell_all(&self, request: &Request) {
         for link in self.topology().links() {
-            self.tell(link, request.clone());
+            self.notify_peer(link, request.clone());
         }
     }
 
-    fn tell(&self, link: &PeerLink, request: Request) {
+    fn notify_peer(&self, link: &PeerLink, request: Request) {
         if link.is_connected() {
-            // The link counts a failure.
+            // The link counts failures.
             let _ = link.push(
                 request,
                 None,
@@ -338,24 +346,25 @@ impl Cluster {
         }
     }
 
-    // ---- joining and leaving --------------------------------------------------------------------
+    // ---- Joining and leaving --------------------------------------------------------------------
 
-    /// Starts a cluster with this node as its first member. A node joins an existing one by a view that has accepted it.
-    pub fn found(&self) {
+    /// Starts a new cluster with this node as its first member. Joining an existing cluster happens
+    /// instead when a view accepts this node.
+    pub fn bootstrap(&self) {
         self.takeover.join();
     }
 
-    /// Returns whether the node has joined or started a cluster.
+    /// Returns whether this node has joined or started a cluster.
     pub fn has_joined(&self) -> bool {
         self.takeover.has_joined()
     }
 
-    /// Returns whether there was a moment, since the node joined, with all its partitions taken over.
+    /// Returns whether this node has, at any point since joining, taken over all of its partitions.
     pub(crate) fn has_taken_over(&self) -> bool {
         self.takeover.is_complete()
     }
 
-    /// Returns whether the node is shutting down and accepts no new sessions.
+    /// Returns whether this node is shutting down and no longer accepts sessions.
     pub fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Relaxed)
     }
@@ -369,20 +378,20 @@ impl Cluster {
         locked(&self.peer_filter)
     }
 
-    /// Returns the number of copies that a message needs now.
+    /// Returns the number of replicas currently required to accept a message.
     pub(crate) fn min_copies(&self) -> usize {
         self.topology()
             .placement
             .min_copies(self.settings.min_copies)
     }
 
-    /// Returns whether enough members live for `--min-copies`.
+    /// Returns whether enough members are up to satisfy `--min-copies`.
     pub(crate) fn has_min_copies(&self) -> bool {
         let placement = &self.topology().placement;
         placement.absent == 0 || placement.live() >= self.min_copies()
     }
 
-    /// Returns whether enough members that stay could store a message without this node.
+    /// Returns whether the remaining members could satisfy `--min-copies` without this node.
     pub(crate) fn others_can_store(&self) -> bool {
         let topology = self.topology();
         let others = topology
@@ -393,36 +402,39 @@ impl Cluster {
         others.filter(|member| member.takes_copies()).count() >= self.min_copies()
     }
 
-    // ---- the majority and the map ---------------------------------------------------------------
+    // ---- Quorum and the partition map -----------------------------------------------------------
 
-    /// Returns whether this node has joined the map, has a lease, and sees a majority of the voters.
+    /// Returns whether this node has a quorum: it has joined the map, holds a lease, and sees a
+    /// majority of the voters.
     pub(crate) fn has_majority(&self) -> bool {
         self.has_majority_in(&self.topology(), self.clock.since_start())
     }
 
-    /// Like [`Self::has_majority`], for a caller that has the topology and the time.
+    /// Like [`Self::has_majority`], for callers that already have the topology and the time.
     pub(super) fn has_majority_in(&self, topology: &Topology, now: Duration) -> bool {
         topology.standing.incarnation.is_some()
             && topology.placement.sees_majority
             && self.majority.has_lease(now)
     }
 
-    /// Returns whether this node has been without a majority for a while.
+    /// Returns whether this node has been without a quorum for several seconds.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.majority.is_cut_off()
     }
 
-    /// Returns whether a node that had a majority is cut off. One that drains gives up its vote on purpose.
+    /// Returns whether this node once had a quorum and is now cut off. A draining node does not
+    /// count, because it resigns as a voter deliberately.
     pub(super) fn has_lost_majority(&self) -> bool {
         self.is_cut_off() && self.majority.has_had_one() && !self.is_draining()
     }
 
-    /// Returns whether the node has been cut off for so long that its clients should try other nodes.
+    /// Returns whether this node has been cut off long enough that its clients should try other
+    /// nodes.
     pub(super) fn should_clients_leave(&self) -> bool {
         self.majority.is_lost(self.clock.since_start())
     }
 
-    /// Notes whether this node has a majority. Returns true if that has changed.
+    /// Samples the quorum status and logs transitions. Returns `true` if it changed.
     pub(super) fn observe_majority(&self) -> bool {
         let was_cut_off = self.is_cut_off();
         let has_changed = self
@@ -431,9 +443,9 @@ impl Cluster {
         let voters = &self.topology().standing.voters;
         match (was_cut_off, self.is_cut_off()) {
             (false, true) => tracing::warn!(node = %self.me, ?voters,
-                "this node has no majority of the voters: it stores nothing until enough of them are back"),
+                "lost quorum: this node cannot store messages until a majority of the voters is reachable"),
             (true, false) => {
-                tracing::info!(node = %self.me, "this node has a majority of the voters again");
+                tracing::info!(node = %self.me, "regained quorum");
             }
             _ => {}
         }
@@ -444,21 +456,21 @@ impl Cluster {
         self.proposals.push(change);
     }
 
-    /// Takes the record that this node has to submit to the map, if its partitions have proposed something.
+    /// Takes all pending proposals as a single record to submit to the partition map.
     pub fn take_proposals(&self) -> Option<Record> {
         let (unix_us, all) = (self.clock.unix_us(), self.proposals.take());
         (!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all }))
     }
 
-    /// Waits until [`Self::take_proposals`] may have a record.
+    /// Waits until [`Self::take_proposals`] may return a record.
     pub async fn wait_for_proposals(&self) {
         self.proposals.wait().await;
     }
 
-    // ---- what nodes report to each other --------------------------------------------------------
+    // ---- Reports between nodes ------------------------------------------------------------------
 
-    /// Returns the live peers that route by newer owners, the newest first. With a majority there
-    /// are none to catch up with, because Raft delivers the map.
+    /// Returns the live peers that route by a newer owner table, newest first. The list is empty
+    /// while this node has a quorum, because Raft then delivers the map.
     pub(super) fn peers_ahead(&self, topology: &Topology) -> Vec<NodeId> {
         if self.has_majority() {
             return Vec::new();
@@ -468,9 +480,10 @@ impl Cluster {
         peers
     }
 
-    /// Returns how far all other nodes have registered their readers at the owners of this topology.
+    /// Returns how far the other nodes have progressed in registering their readers with the owners
+    /// in `topology`.
     pub(super) fn readers_registered(&self, topology: &Topology) -> Registered {
-        // A starting node has no links yet. That does not mean that no other node has readers.
+        // A starting node has no links yet, but other nodes may still have readers.
         if !self.has_joined() || !self.peers_ahead(topology).is_empty() {
             return Registered::default();
         }
@@ -478,17 +491,19 @@ impl Cluster {
             .registered_at(topology.links().map(|link| link.node()), topology.routing())
     }
 
-    /// Records that this node has sent the registrations of its readers for a routing, and tells all nodes if that is new.
+    /// Records that this node has sent its reader registrations for `routing`, and notifies all
+    /// peers if the routing is new.
     pub(super) fn note_own_readers(&self, routing: Routing) {
         if self.reports.note_own(routing) {
             self.tell_all(&Request::Registered(routing));
         }
     }
 
-    /// Tells a node of that routing once more. If this is lost, the node waits for some seconds, or until the next connection.
+    /// Resends that notification to `node`. If it is lost, the peer waits a few seconds, or until
+    /// the next connection.
     pub(super) fn repeat_own_readers(&self, node: &NodeId) {
         if let (Some(routing), Some(link)) = (self.reports.own(), self.topology().link(node)) {
-            self.tell(link, Request::Registered(routing));
+            self.notify_peer(link, Request::Registered(routing));
         }
     }
 
@@ -496,7 +511,8 @@ impl Cluster {
         self.reports.registered(node, routing);
     }
 
-    /// Reports this node's under-replicated streams on a ring to the other nodes, if that is due.
+    /// Reports this node's under-replicated stream count for `ring` to its peers, if a report is
+    /// due.
     pub(super) fn report_shortfall(&self, ring: Digest, shortfall: Shortfall) {
         if shortfall.has_taken_over && self.has_joined() {
             self.takeover.complete();
@@ -515,8 +531,10 @@ impl Cluster {
             .receive(node, UnderReplicated { streams, ring });
     }
 
-    /// Returns the number of under-replicated streams that another member has reported. After a ring change it is 1 until the
-    /// member has counted again. It is 0 for one that is down, because other nodes have taken over its streams.
+    /// Returns the under-replicated stream count that another member last reported.
+    ///
+    /// After a ring change, this is 1 until the member reports again. It is 0 for a member that is
+    /// down, because other nodes have taken over its streams.
     pub(super) fn under_replicated_at(&self, node: &NodeId) -> u64 {
         let topology = self.topology();
         let reported = |_| {
@@ -527,13 +545,16 @@ impl Cluster {
         topology.link(node).map_or(0, reported)
     }
 
-    // ---- orders for members that are down -------------------------------------------------------
+    // ---- Session commands for members that are down ---------------------------------------------
 
-    /// Keeps an order for members that are down. Every member keeps it, because the one that the backend has called may be
-    /// down when a lost member returns. Returns false if this is such a repeat, and must not be carried out once more.
+    /// Retains a session command for members that are down. Every member retains it, because the
+    /// node that the backend called may itself be down when a lost member returns.
+    ///
+    /// Returns `false` if the command is a replay that was already applied here and must be skipped.
     pub(crate) fn remember_order(&self, order: &SessionOrder) -> bool {
         let mut missed = locked(&self.missed);
-        // Sessions that were closed stay closed, but those that were removed from a room may have joined again.
+        // Closing a session twice is harmless, but an unsubscribed session may have rejoined its
+        // room since.
         let is_new = match order.action {
             SessionAction::Unsubscribe { nonce, .. } => missed.note_nonce(nonce),
             _ => true,
@@ -541,42 +562,42 @@ impl Cluster {
         if order.sessions.begun_by_ms.is_some() {
             return is_new;
         }
-        let mut repeat = order.clone();
-        repeat.sessions.begun_by_ms = Some(self.clock.unix_ms());
-        let evicted = missed.keep(self.clock.since_start(), repeat);
+        let mut replay = order.clone();
+        replay.sessions.begun_by_ms = Some(self.clock.unix_ms());
+        let evicted = missed.keep(self.clock.since_start(), replay);
         self.counters.missed_orders_evicted.inc_by(evicted);
         true
     }
 
-    /// Returns the orders that a member has missed.
+    /// Returns the session commands that `member` missed.
     pub(super) fn missed_by(&self, member: &PeerId) -> Vec<SessionOrder> {
         locked(&self.missed).by(member)
     }
 
-    /// Sends a returning member the orders that it has missed.
+    /// Replays missed session commands to a returning member.
     pub(super) fn repeat_missed(&self, link: &PeerLink) {
         let (member, missed) = (&link.member, self.missed_by(&link.member));
         let Some(last) = missed.len().checked_sub(1) else {
             return;
         };
         tracing::info!(node = %self.me, peer = %member.node, requests = missed.len(),
-            "a node that was considered dead has returned; sending it the requests that it missed");
+            "a node that was considered dead has returned; replaying the requests it missed");
         let deadline = self.clock.now() + self.settings.request_timeout;
         for (index, order) in missed.into_iter().enumerate() {
-            // Requests are handled in order, so the last answer is enough.
+            // Requests are handled in order, so only the last one needs a reply.
             let then =
                 (index == last).then(|| Continuation::new(Waiter::MissedOrders(member.clone())));
             if link
                 .push(Request::Order(Box::new(order)), then, deadline)
                 .is_err()
             {
-                // The queue is full. The next connection sends all of them again.
+                // The queue is full. The next connection replays all of the commands again.
                 return;
             }
         }
     }
 
-    /// Takes the outcome of the last of these orders.
+    /// Handles the outcome of the last replayed session command.
     pub(super) fn missed_orders_answered(&self, member: &PeerId, outcome: Outcome) {
         if outcome == Outcome::Done {
             locked(&self.missed).caught_up(member);

@@ -1,4 +1,4 @@
-//! Settings of the router.
+//! Router configuration.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -11,27 +11,30 @@ use ringpost_messaging::auth::login::TicketKey;
 use ringpost_messaging::delivery::FAN_OUT_WORK;
 use ringpost_replication::{FeedConfig, PartitionConfig};
 
-/// The settings of a router. Simulations change some that a node's configuration does not have.
+/// Router settings. Some of them are not exposed in the node configuration, and exist so that
+/// simulations can vary them.
 #[derive(Debug, Clone)]
 pub struct RouterConfig {
     pub node: Config,
-    /// Settings for storage and replication of inboxes and rooms, made from those of the node.
+    /// Storage and replication settings for inboxes and rooms, derived from `node`.
     pub streams: PartitionConfig,
-    /// Maximum work of one turn in which a room's messages go to its listeners.
+    /// Maximum amount of work in one fan-out turn, which delivers a room's messages to its
+    /// listeners.
     pub fan_out_work: usize,
-    /// Access rules and options of single rooms. They can change while the node runs.
+    /// Access rules and per-room options. These can be reloaded at runtime.
     pub access: Arc<ArcSwap<Access>>,
-    /// The random key of tickets for this node. `None` if users need no authentication.
+    /// This node's random ticket key, or `None` if authentication is disabled.
     pub ticket_key: Option<TicketKey>,
 }
 
-/// Maximum number of a room's messages that a node with listeners has not received, a guess. At this limit senders wait.
+/// Maximum number of a room's messages awaiting delivery to a node with listeners. Senders wait at
+/// this limit. The value is a guess.
 const ROOM_UNDELIVERED_MAX: usize = 8192;
-/// Maximum size of these messages.
+/// Maximum total size of those messages.
 const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 impl RouterConfig {
-    /// Takes the settings of a node. `access` has its rules.
+    /// Derives the router settings from a node's configuration and access rules.
     pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
         let (inbox, room, webhook) = (&config.inbox, &config.room, &config.webhook);
         let events = webhook.url.as_ref().map_or(&[][..], |_| &webhook.events);

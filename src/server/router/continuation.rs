@@ -1,7 +1,8 @@
-//! The one way in which work goes on after a response.
+//! Continuations, the single mechanism for resuming work after a response.
 //!
-//! Whoever makes a request, or waits for the commit of an operation, leaves a [`Continuation`] with it. That is plain data. It waits
-//! in a link, in a partition or in a subject, and comes back to [`Router::resume`](super::Router::resume) with the response.
+//! Code that sends a request or waits for a commit attaches a [`Continuation`] to it. A
+//! continuation is plain data. It is stored in a link, partition or subsystem until the response
+//! arrives, and is then passed to [`Router::resume`](super::Router::resume).
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::Skipped;
@@ -15,30 +16,31 @@ use super::replies::ReplyTo;
 use super::senders::{Path, TransientSender};
 use super::session::Session;
 
-/// Who waits for a response.
+/// Identifies the work to resume when a response arrives.
 #[derive(Debug)]
 pub struct Continuation {
     pub(super) waiter: Waiter,
-    /// Pays for the CPU time of handling the request, on any node, and of resuming the waiter.
-    /// `None` for work that no single user has requested.
+    /// The account charged for the CPU time of handling the request (on any node) and of resuming
+    /// the waiter. `None` if the work is not attributable to a single user.
     pub(super) account: Option<CpuCounter>,
 }
 
 #[derive(Debug)]
 pub(super) enum Waiter {
-    // These take no lock, so they are resumed at once, and keep the order of their responses.
+    // These waiters need no lock, so they are resumed immediately, which preserves response order.
     Outside(ReplyTo),
     Receipt(TransientSender),
-    // These are resumed under the lock of their state. If another one is held, that happens when it is released.
-    /// A subject of the shard with this index.
+    // The remaining waiters are resumed under the lock that protects their state. If another lock
+    // is held, they are deferred until it is released.
+    /// A subsystem in the shard with this index.
     Shard(usize, InShard),
     Conversations(conversations::Awaited),
     Query(presence::QueryAwaited),
-    /// The orders that were repeated to a returning member.
+    /// The replay of missed session commands to a returning member.
     MissedOrders(PeerId),
 }
 
-/// Who waits in a shard.
+/// A waiter whose state lives in a shard.
 #[derive(Debug)]
 pub(super) enum InShard {
     Sending(Box<sending::Awaited>),
@@ -47,23 +49,23 @@ pub(super) enum InShard {
     Rooms(rooms::Awaited<Session>),
     MemberSessions(member_sessions::Awaited<Session>),
     Transients(transients::Awaited),
-    /// The transient messages of a room, until the replicas have confirmed its owner.
+    /// A room's transient messages, held until the replicas confirm its owner.
     Unconfirmed(StreamKey),
     Presence(presence::Awaited),
     Steps(Box<conversations::owner::Awaited<Continuation>>),
-    /// A question about stored data, until the replicas have confirmed that this node is still the owner.
+    /// A query for stored data, held until the replicas confirm that this node is still the owner.
     Question(Box<(Question, Continuation)>),
-    /// Messages whose refusal causes an event, and their sender.
+    /// An append that emits an `inbox_full` event if it is rejected, and its sender.
     Append(Box<(InboxWatch, Continuation)>),
-    /// A restore, and the numbers of messages that it has left out.
+    /// A restore, with counts of the messages it skipped.
     Restore(Box<(Skipped, Continuation)>),
 }
 
 impl Continuation {
-    /// Ignores the response.
+    /// A continuation that discards the response.
     pub(super) const NOBODY: Self = Self::new(Waiter::Outside(ReplyTo::Nobody));
 
-    /// Creates a continuation that nobody pays for.
+    /// Creates a continuation that is not charged to any account.
     pub(super) const fn new(waiter: Waiter) -> Self {
         Self {
             waiter,
@@ -71,22 +73,22 @@ impl Continuation {
         }
     }
 
-    /// Returns who pays.
+    /// Returns the account charged for this work.
     pub fn account(&self) -> Option<&CpuCounter> {
         self.account.as_ref()
     }
 
-    /// Sets who pays.
+    /// Sets the account to charge.
     pub(super) fn paid_by(self, account: Option<CpuCounter>) -> Self {
         Self { account, ..self }
     }
 
-    /// Returns `None` if nobody waits.
+    /// Returns `None` if the response would be discarded.
     pub(super) fn if_awaited(self) -> Option<Self> {
         (!matches!(self.waiter, Waiter::Outside(ReplyTo::Nobody))).then_some(self)
     }
 
-    /// Notes for the metrics which node has decided the outcome of transient messages.
+    /// Records which node decided the outcome of transient messages, for the latency metrics.
     pub(super) fn via(mut self, path: Path) -> Self {
         if let Waiter::Receipt(sender) = &mut self.waiter {
             sender.path = path;

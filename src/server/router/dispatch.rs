@@ -1,4 +1,5 @@
-//! [`Router`]: it finds the shard, locks it, calls the subject, and carries out the effects.
+//! The [`Router`], which handles every input in the same four steps: find the shard, lock it, call
+//! a subsystem, and execute the resulting effects.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -82,17 +83,18 @@ use crate::runtime::clock::{Clock, NodeClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::random;
 
-/// Interval between calls of [`Router::tick`].
+/// Interval between calls to [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(50);
-/// Number of ticks between two counts of under-replicated streams. A count takes longer than the rest while partitions move.
+/// Number of ticks between counts of under-replicated streams. While partitions are moving,
+/// counting takes longer than the rest of the tick.
 const REPORT_TICKS: u32 = 4;
-/// Number of ticks after which the readers and listeners are removed that a node has registered while it counts as down. If it
-/// turns out to live, the new connection makes it register them again.
+/// Number of ticks between cleanups of the readers and listeners that a node registered while it
+/// was considered down. If the node is in fact up, it registers them again when it reconnects.
 const DOWN_NODE_TICKS: u32 = 40;
 
-/// Connects the sessions of this node with streams, rooms and the other nodes. All threads of a node share it.
+/// Connects this node's sessions to streams, rooms and other nodes. Shared by all threads.
 ///
-/// The caller of a method holds none of the router's locks.
+/// Callers must not hold any of the router's locks.
 #[derive(Debug)]
 pub struct Router {
     me: PeerId,
@@ -103,25 +105,26 @@ pub struct Router {
     ticks: AtomicU32,
     owner_sync: OwnerSync,
 
-    // The subjects. Those that are not in a shard may be locked under a shard's lock, never the other way round.
+    // Subsystems. Those outside the shards may be locked while holding a shard lock, but never the
+    // other way around.
     pub(super) shards: Shards,
     conversations: Mutex<Conversations<Continuation>>,
     queries: Mutex<Queries>,
     held: Mutex<HeldMessages<Continuation>>,
 
-    // What the shards share.
+    // State shared by the shards.
     member_listeners: Arc<MemberListeners>,
     catch_up_budget: Arc<CatchUpBudget>,
     catch_up_queue: Mutex<CatchUpQueue<Session>>,
     fan_out_queue: FanOutQueue,
-    /// The chunks of copies that this node wants from others.
+    /// Replica chunks that this node needs to fetch from peers.
     transfers: Mutex<Transfers>,
 
-    // The other parts of a node that have no socket.
-    /// The members, the links, and whether this node has a majority.
+    // Other node components that perform no I/O.
+    /// Membership, links and quorum status.
     pub cluster: Cluster,
     pub(crate) sessions: Sessions,
-    /// Refuses messages under overload.
+    /// Rejects messages under overload.
     pub load_shedder: LoadShedder,
     pub(crate) slots: Slots,
     pub(crate) pause_detector: PauseDetector,
@@ -131,23 +134,24 @@ pub struct Router {
     memory: Memory,
     receipts: ReceiptSender,
 
-    // The ways out.
+    // Outputs to the rest of the node.
     hooks: Hooks,
     session_control: OnceLock<Weak<dyn SessionControl>>,
     /// `None` without `--data-dir`.
     journal: Option<JournalHandle>,
     /// `None` without `--archive`.
     archive: Option<mpsc::Sender<ArchiveRequest>>,
-    /// Wakes the consumers of the feed on each tick at which it has events.
+    /// Wakes the event feed's consumers on every tick while events are pending.
     pub(super) feed_has_events: Notify,
     gap_warnings: Mutex<LogThrottle>,
     feed_warnings: Mutex<LogThrottle>,
 }
 
 impl Router {
-    // ---- creating a router ----------------------------------------------------------------------
+    // ---- Construction ---------------------------------------------------------------------------
 
-    /// Creates the router of a node without peers. `first_session` is random, so that session ids reveal nothing.
+    /// Creates a router with no peers. `first_session` should be random, so that session IDs reveal
+    /// nothing.
     pub fn new(
         view: Arc<View>,
         config: RouterConfig,
@@ -183,7 +187,7 @@ impl Router {
                 partitions,
             );
             Shard::new(
-                (index, me.clone()),
+                index, me.clone(),
                 clock.clone(),
                 streams,
                 config.fan_out_work,
@@ -197,7 +201,7 @@ impl Router {
             user_work: UserWork::new(node, clock.clone()),
             access: Arc::clone(&config.access),
         };
-        // A client that waits for its handshake should get the refusal before it gives up.
+        // Reject a client that is waiting for a slot before its handshake times out.
         let slot_wait_max =
             (!node.limits.overload_delay.is_zero()).then_some(node.limits.handshake_timeout / 2);
         Self {
@@ -251,26 +255,28 @@ impl Router {
         }
     }
 
-    /// Returns this router with its listeners.
+    /// Installs the hooks through which the router reports to higher layers.
     pub(crate) fn with_hooks(self, hooks: Hooks) -> Self {
         Self { hooks, ..self }
     }
 
-    /// Returns this router with an archive, which has to answer the requests in the returned queue.
+    /// Enables the archive. The caller must serve the requests that arrive on the returned channel.
     pub fn with_archive(mut self) -> (Self, mpsc::Receiver<ArchiveRequest>) {
         let (sender, requests) = mpsc::channel(archive::REQUESTS_MAX);
         self.archive = Some(sender);
         (self, requests)
     }
 
-    /// Records all changes in a journal from now on. `copies` are those of an earlier process.
+    /// Enables journaling of all changes. `copies` holds the replicas recovered from the previous
+    /// run.
     #[must_use]
     pub fn with_journal(
         mut self,
         handle: JournalHandle,
         mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
     ) -> Self {
-        // Other nodes get these marks before this one serves any copy.
+        // Index the tombstones first, so that peers receive them before this node serves any
+        // replica.
         for copy in copies.values().flatten() {
             self.removals
                 .sent
@@ -283,22 +289,23 @@ impl Router {
         self
     }
 
-    /// Names the part of the node that takes orders for sessions. It owns the router, so the router does not own it.
+    /// Installs the component that executes session commands. The reference is weak because that
+    /// component owns the router.
     pub(crate) fn set_session_control(&self, control: Weak<dyn SessionControl>) {
         assert!(
             self.session_control.set(control).is_ok(),
-            "a node has one of these"
+            "the session control can only be set once"
         );
     }
 
-    // ---- what others may read -------------------------------------------------------------------
+    // ---- Accessors ------------------------------------------------------------------------------
 
-    /// Returns the id of this node.
+    /// Returns this node's ID.
     pub fn me(&self) -> &NodeId {
         &self.me.node
     }
 
-    /// Returns the generation of this node: its start, in milliseconds since the Unix epoch.
+    /// Returns this node's generation: its start time in milliseconds since the Unix epoch.
     pub fn generation(&self) -> Generation {
         self.topology()
             .view
@@ -306,7 +313,7 @@ impl Router {
             .map_or_else(Generation::default, |me| me.generation)
     }
 
-    /// Returns the present members, ring, map and links. It never waits.
+    /// Returns the current topology without blocking.
     pub fn topology(&self) -> Guard<Arc<Topology>> {
         self.cluster.topology()
     }
@@ -329,17 +336,17 @@ impl Router {
         self.clock.now()
     }
 
-    /// Returns the time that the pure modules get.
+    /// Returns the time since the node started, which is the clock that the state machines use.
     pub(crate) fn since_start(&self) -> Duration {
         self.clock.since_start()
     }
 
-    /// Returns the deadline of a request that begins now.
+    /// Returns the deadline for a request that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         self.clock.now() + self.config.node.limits.request_timeout
     }
 
-    /// Returns what counts the sessions, streams and memory of this node.
+    /// Returns a handle for reading this node's session, stream and memory statistics.
     pub fn stats(&self) -> Stats<'_> {
         Stats {
             shards: &self.shards,
@@ -349,39 +356,42 @@ impl Router {
         }
     }
 
-    /// Returns how long the first event of a consumer has waited, in the stream of this node that is furthest behind. `None`
-    /// if no event waits, or the node lacks that consumer.
+    /// Returns the age of the oldest event pending for `consumer` on this node. Returns `None` if
+    /// there is none, or if the consumer is not configured.
     pub fn feed_lag(&self, consumer: Consumer) -> Option<Duration> {
-        let has_consumer = self.config.streams.feed.filter.serves(consumer);
-        has_consumer.then(|| self.stats().feed_lag(consumer, self.unix_ms()))?
+        if !self.config.streams.feed.filter.serves(consumer) {
+            return None;
+        }
+        self.stats().feed_lag(consumer, self.unix_ms())
     }
 
-    /// Returns the time for which this node's index keeps a new mark about a sender.
+    /// Returns how long this node's index retains a new sender tombstone.
     pub fn sent_marks_ms(&self) -> Millis {
         self.config
             .streams
             .sent_marks_ms(&self.config.access.load().rules)
     }
 
-    /// Returns the open sessions of this node, each with its start in milliseconds since the Unix epoch. A shard is locked only
-    /// while its sessions are taken.
+    /// Returns the open sessions, grouped by shard, each with its start time in milliseconds since
+    /// the Unix epoch. Each shard is locked only while its sessions are collected.
     pub fn sessions_by_shard(&self) -> impl Iterator<Item = Vec<(Arc<Session>, u64)>> {
         self.shards
             .each()
             .map(|shard| shard.inboxes.all().map(owned).collect())
     }
 
-    /// Like [`Self::sessions_by_shard`], for one user.
+    /// Returns one user's open sessions and their start times. See [`Self::sessions_by_shard`].
     pub(crate) fn sessions_of(&self, user: &UserId) -> Vec<(Arc<Session>, u64)> {
         let inbox = StreamKey::from(user);
         self.lock(&inbox).inboxes.of(&inbox).map(owned).collect()
     }
 
-    // ---- sessions open and close ----------------------------------------------------------------
+    // ---- Session lifecycle ----------------------------------------------------------------------
 
-    /// Opens a session. This node accepts it once the owner of its user has registered it.
+    /// Opens a session. It is accepted once the user's owner has registered it.
     ///
-    /// The router does not watch tokens. So a node opens and closes its sessions through `session::Permissions`.
+    /// The router does not track token expiry, so nodes must open and close sessions through
+    /// `session::Permissions`.
     pub fn open(&self, config: SessionConfig) -> Arc<Session> {
         let resume = config.has_inbox().then_some(config.resume);
         let account = &config.principal.user.account();
@@ -400,7 +410,8 @@ impl Router {
         }
     }
 
-    /// Removes an ended session. Repeated calls have no effect. See [`Self::open`] for who calls it.
+    /// Removes a session that has ended. This is idempotent. See [`Self::open`] for who should call
+    /// it.
     pub fn close(&self, session: &Session) {
         let Some(subscriptions) = session.end() else {
             return;
@@ -421,7 +432,7 @@ impl Router {
         }
     }
 
-    /// Takes an ending session out of one room, whether it has joined or listens as that of a member.
+    /// Removes a closing session from a room, whether it joined the room or listens as a member.
     pub(crate) fn vacate(&self, session: &Session, room: &RoomName) {
         session.leave(room);
         self.with_room(room, |shard, ctx| {
@@ -430,7 +441,7 @@ impl Router {
         });
     }
 
-    /// Continues to deliver to a session after its client has read more.
+    /// Resumes delivery to a session after its client has drained some of the outbox.
     pub fn resume_delivery(&self, session: &Session) {
         self.catch_up(session);
         self.with_shard(session.inbox(), |shard, ctx| {
@@ -440,7 +451,8 @@ impl Router {
         });
     }
 
-    /// Handles a client's acknowledgement of everything up to a position. The next one makes up for one that is lost.
+    /// Handles a client's acknowledgement of everything up to `position`. Acks are cumulative, so
+    /// the next one covers for a lost one.
     pub fn ack(&self, session: &Session, position: Position) {
         if !session.user().is_anonymous() {
             session.note_acknowledged(session.inbox(), Some(position));
@@ -451,33 +463,37 @@ impl Router {
         }
     }
 
-    /// Prepares for leaving the ring. From now on no session is told to move, except by [`Self::move_session`].
+    /// Prepares to leave the ring. From now on, only [`Self::move_session`] redirects sessions.
     pub fn start_draining(&self) {
         self.cluster.start_draining();
         self.sessions.guests.clear();
     }
 
-    /// Tells a client to move to its proper node, or returns `false` if it has to stay. The user's owner is told first:
-    /// the client may arrive there before its old session ends, and must not count twice.
+    /// Redirects a client to its user's owner. Returns `false` if the session has to stay.
+    ///
+    /// The owner is notified first, because the client may arrive there before its old session ends
+    /// and must not be counted twice.
     pub fn move_session(&self, session: &Session) -> bool {
-        self.sessions.can_move(&self.topology(), session) && {
-            self.with_shard(session.inbox(), |shard, ctx| {
-                shard.inboxes.plan_move(ctx, session);
-            });
-            self.lock(session.inbox()).inboxes.is_moving(session)
+        if !self.sessions.can_move(&self.topology(), session) {
+            return false;
         }
+        self.with_shard(session.inbox(), |shard, ctx| {
+            shard.inboxes.plan_move(ctx, session);
+        });
+        self.lock(session.inbox()).inboxes.is_moving(session)
     }
 
-    // ---- sending --------------------------------------------------------------------------------
+    // ---- Sending --------------------------------------------------------------------------------
 
-    /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
+    /// Sends a client's message, which the caller must have authorized. The receipt may be
+    /// delivered asynchronously.
     pub fn send(&self, session: &Arc<Session>, send: &SendRequest<'_>) {
         let mut batches = Batches::default();
         self.enqueue(session, send, &mut batches);
         self.flush(session, &mut batches);
     }
 
-    /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush`].
+    /// Like [`Self::send`], but may buffer the message in `batches` until the next [`Self::flush`].
     pub(crate) fn enqueue(
         &self,
         session: &Arc<Session>,
@@ -511,7 +527,7 @@ impl Router {
         };
         if send.qos == Qos::AtLeastOnce {
             self.count_received(1, send.body.len());
-            if let Err(rejection) = check_exists(to).and_then(|()| session.begin_stored(to, send)) {
+            if let Err(rejection) = check_not_anonymous_inbox(to).and_then(|()| session.begin_stored(to, send)) {
                 return session.fail_send(send, rejection);
             }
         }
@@ -531,12 +547,12 @@ impl Router {
             unix_ms: self.unix_ms(),
             first_id: random_id(),
         };
-        if batches.add_transient((session.user(), to), (send, meta), start) {
+        if batches.add_transient(session.user(), to, send, meta, start) {
             self.flush(session, batches);
         }
     }
 
-    /// Sends the messages that wait.
+    /// Sends the messages buffered in `batches`.
     pub(crate) fn flush(&self, session: &Arc<Session>, batches: &mut Batches) {
         let (stored, transient) = batches.take();
         for batch in stored {
@@ -556,7 +572,8 @@ impl Router {
         }
     }
 
-    /// Sends a backend's message in the name of a user. `pending` gets the receipt, now or later.
+    /// Sends a backend's message on behalf of a user. The receipt goes to `pending`, possibly
+    /// asynchronously.
     pub fn send_for_backend(
         &self,
         from: &UserId,
@@ -591,10 +608,10 @@ impl Router {
                 None,
             );
         }
-        if let Err(rejection) = check_exists(to) {
-            let seen = Observation::default().with_send(from, send);
+        if let Err(rejection) = check_not_anonymous_inbox(to) {
+            let observation = Observation::default().with_send(from, send);
             self.observer
-                .rejected(&seen, rejection.code, &rejection.message);
+                .rejected(&observation, rejection.code, &rejection.message);
             return pending.settle(rejection.into());
         }
         let mut message = self.stored_message(from, send, meta);
@@ -608,8 +625,8 @@ impl Router {
         );
     }
 
-    /// Notes that a message of a session, or else of a backend, was refused because its sender is too fast; see
-    /// [`Sending::note_over_rate`](ringpost_messaging::sending::Sending::note_over_rate).
+    /// Records that a message was rejected by the rate limit. `session` is `None` for a backend.
+    /// See [`Sending::note_over_rate`](ringpost_messaging::sending::Sending::note_over_rate).
     pub(crate) fn note_over_rate(
         &self,
         from: &UserId,
@@ -632,13 +649,14 @@ impl Router {
         });
     }
 
-    /// Queues a message of the program for one session, without storing it. Returns whether the session took it.
+    /// Queues a transient message from the application for a single session. Returns whether it was
+    /// queued.
     pub(crate) fn say(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
         let message =
             self.transient_message(from, session.user().into(), id, Meta::default(), body);
-        let is_taken = session.offer(&Contents::Messages(message)) == Queued::Yes;
-        self.counters.handed(u64::from(is_taken), 1, body.len());
-        is_taken
+        let is_queued = session.offer(&Contents::Messages(message)) == Queued::Yes;
+        self.counters.handed(u64::from(is_queued), 1, body.len());
+        is_queued
     }
 
     fn send_stored(
@@ -678,7 +696,10 @@ impl Router {
         self.route(batch.into_envelope(session.id()), sender, None);
     }
 
-    /// Forwards an envelope to the owner of its stream, or delivers it here. If it has been held before, it may be `held_until` then.
+    /// Forwards an envelope to its stream's owner, or delivers it locally.
+    ///
+    /// A new owner holds envelopes until it knows the stream's readers. `held_until` is the
+    /// deadline from an earlier attempt, if there was one.
     pub(super) fn route(
         &self,
         envelope: Envelope,
@@ -686,10 +707,8 @@ impl Router {
         held_until: Option<Duration>,
     ) {
         let topology = self.topology();
-        let (partition, is_copy) = (
-            topology.view.partition(envelope.to.as_str()),
-            envelope.to_guests,
-        );
+        let partition = topology.view.partition(envelope.to.as_str());
+        let is_copy = envelope.to_guests;
         if let Some(owner) = topology.link_to_owner(partition).filter(|_| !is_copy) {
             return self.forward(&topology, owner.node(), envelope, sender);
         }
@@ -698,7 +717,8 @@ impl Router {
             sender,
             until: Duration::ZERO,
         };
-        // A user who is online may get the message at once, but a room may have listeners everywhere.
+        // A user with a known session can be served right away, but a room may have listeners on
+        // any node.
         let has_reader = |to: &StreamKey| {
             let shard = self.shards.lock_partition(partition);
             !to.is_room()
@@ -706,17 +726,15 @@ impl Router {
         };
         if !is_copy && !topology.owners.is_ready(partition) && !has_reader(&waiting.envelope.to) {
             let now = self.since_start();
-            // The sender's node waits for the whole timeout.
+            // Use half the timeout, because the sender's node waits for all of it.
             waiting.until = held_until.unwrap_or(now + self.config.node.limits.request_timeout / 2);
             let Some(rejected) = locked(&self.held).push(waiting, now) else {
                 return;
             };
             waiting = rejected;
         }
-        let (request, then) = (
-            Request::Envelope(waiting.envelope),
-            waiting.sender.unwrap_or(Continuation::NOBODY),
-        );
+        let request = Request::Envelope(waiting.envelope);
+        let then = waiting.sender.unwrap_or(Continuation::NOBODY);
         self.with_partition(partition, |shard, ctx| {
             shard.handle(ctx, &self.me, request, then);
         });
@@ -755,7 +773,8 @@ impl Router {
         }
     }
 
-    /// Sends a message to every session in the cluster. Deliveries are not confirmed, and a node without a connection misses it.
+    /// Sends a message to every session in the cluster. Delivery is best effort, and disconnected
+    /// nodes miss it.
     pub(super) fn broadcast(&self, from: &UserId, id: &str, meta: Meta<'_>, body: &str) {
         let request =
             Request::Broadcast(self.transient_message(from, Recipient::Everyone, id, meta, body));
@@ -774,7 +793,7 @@ impl Router {
         )
     }
 
-    /// Returns a single transient message, and shows it to operators.
+    /// Builds a batch containing one transient message, and reports it to the observer.
     fn transient_message(
         &self,
         from: &UserId,
@@ -798,11 +817,13 @@ impl Router {
         self.counters.received_bytes.inc_by(body_bytes as u64);
     }
 
-    // ---- rooms ----------------------------------------------------------------------------------
+    // ---- Rooms ----------------------------------------------------------------------------------
 
-    /// Starts a `join` of a client, whose answer has an error for each refused room. The caller joins the others with
-    /// [`Self::join_next`]. Returns `None` if the session would be in too many rooms; the client has been told. `is_claimed` if
-    /// these are the rooms of the connection's token.
+    /// Starts a client's `join`. The reply carries an error for each rejected room, and the caller
+    /// joins the others with [`Self::join_next`]. `is_claimed` means that the rooms come from the
+    /// connection's token.
+    ///
+    /// Returns `None`, after replying to the client, if the join would exceed the room limit.
     pub fn begin_join(
         &self,
         session: &Arc<Session>,
@@ -815,21 +836,21 @@ impl Router {
         self.enter(session, rooms, answer).map_err(too_many).ok()
     }
 
-    /// Like [`Self::begin_join`], for anyone who may want the answer.
+    /// Like [`Self::begin_join`], but with an arbitrary recipient for the result.
     ///
     /// # Errors
-    /// The session or its user would be in too many rooms. Nothing has changed.
+    /// Fails without side effects if the session or its user would exceed the room limit.
     pub(crate) fn enter(
         &self,
         session: &Arc<Session>,
         mut joins: Vec<JoinRoom>,
         answer: JoinAnswer,
     ) -> Result<Joining, Rejection> {
-        // This lock prevents other sessions of the user from subscribing meanwhile.
+        // Hold the lock so that the user's other sessions cannot subscribe concurrently.
         let shard = self.lock(session.inbox());
         self.sessions.enter(
             &self.config,
-            (session, shard.subscriptions_of_others(session)),
+            session, shard.subscriptions_of_others(session),
             &mut joins,
         )?;
         drop(shard);
@@ -837,7 +858,8 @@ impl Router {
         Ok(Joining::new(Arc::clone(session), joins, answer, deadline))
     }
 
-    /// Joins the next room, and returns whether there was one. If the caller stops early, the client gets no answer.
+    /// Joins the next room. Returns `false` if none are left. If the caller stops early, the client
+    /// receives no reply.
     pub fn join_next(&self, joining: &mut Joining) -> bool {
         let Some((join, ticket)) = joining.next_room() else {
             return false;
@@ -848,7 +870,7 @@ impl Router {
         true
     }
 
-    /// Returns whether a session is in a room, and its `join` is answered.
+    /// Returns whether a session is in a room and its `join` has completed.
     pub(crate) fn has_joined(&self, session: &Session, room: &RoomName) -> bool {
         let shard = self.lock(&StreamKey::Room(room.clone()));
         shard
@@ -858,7 +880,8 @@ impl Router {
             && session.is_in(room)
     }
 
-    /// Removes a session from a room, and returns whether it was there. The client is not told.
+    /// Removes a session from a room without notifying the client. Returns whether it was in the
+    /// room.
     pub fn leave(&self, session: &Session, room: &RoomName) -> bool {
         let was_there = session.leave(room);
         if was_there {
@@ -867,14 +890,14 @@ impl Router {
         was_there
     }
 
-    /// Like [`Self::leave`], for a room that the session's own subscriptions no longer have.
+    /// Like [`Self::leave`], for a room that was already removed from the session's subscriptions.
     pub(crate) fn remove_listener(&self, session: &Session, room: &RoomName) {
         self.with_room(room, |shard, ctx| {
             shard.rooms.leave(ctx, session, room, PresenceState::Left);
         });
     }
 
-    /// Applies new rules or claims to the memberships of a session.
+    /// Reevaluates a session's memberships after the rules or its claims changed.
     pub(crate) fn review_memberships(&self, session: &Session) {
         let rooms = session.subscriptions(Subscriptions::member_rooms);
         for room in &rooms {
@@ -884,8 +907,10 @@ impl Router {
         }
     }
 
-    /// Answers a client's question for stored messages of a room or of its user's inbox, now or later. If the right to ask rests
-    /// on a membership, `grant` names it, and the owner checks it.
+    /// Serves a page of history from a room, or from the user's inbox if `room` is `None`. The
+    /// reply may be asynchronous.
+    ///
+    /// If the permission derives from a membership, `grant` identifies it for the owner to verify.
     pub fn history(
         &self,
         session: &Arc<Session>,
@@ -895,12 +920,12 @@ impl Router {
         grant: Option<MemberGrant>,
     ) {
         let key = room.map_or_else(|| session.inbox().clone(), StreamKey::Room);
-        if let Err(rejection) = check_exists(&key) {
+        if let Err(rejection) = check_not_anonymous_inbox(&key) {
             return session.fail(id, rejection);
         }
         let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
         let question = Question::page(key.clone(), &page, Some(PageReader { user, grant }));
-        let caller = ReplyTo::Caller(pages::request_of(session, id, (key, page)));
+        let caller = ReplyTo::Caller(pages::request_of(session, id, key, page));
         self.send_request(PeerRequest {
             to: owner,
             request: Request::Ask(question),
@@ -910,7 +935,8 @@ impl Router {
         });
     }
 
-    /// Runs the next turn of the room that has waited longest. Returns whether there was one.
+    /// Runs one fan-out turn for the room that has waited longest. Returns `false` if no room is
+    /// waiting.
     pub fn fan_out_next(&self) -> bool {
         let Some(room) = self.fan_out_queue.pop() else {
             return false;
@@ -919,7 +945,7 @@ impl Router {
         true
     }
 
-    /// Runs the turns of all rooms, and yields to other tasks in between. Never returns.
+    /// Runs fan-out turns forever, yielding to other tasks between them.
     pub async fn keep_fanning_out(&self) {
         loop {
             self.fan_out_queue.wait().await;
@@ -929,7 +955,8 @@ impl Router {
         }
     }
 
-    /// Fetches pages for the rooms of a session that wait for one, in turn, until one has to go on waiting.
+    /// Fetches catch-up pages for a session's rooms in round-robin order, until one of them has to
+    /// wait.
     fn catch_up(&self, session: &Session) {
         while let Some(room) = session.subscriptions(Subscriptions::next_turn)
             && self.with_room(&room, |shard, ctx| {
@@ -938,27 +965,29 @@ impl Router {
         {}
     }
 
-    /// Gives at most `count` sessions that wait for the node's budget a turn, while that lasts.
+    /// Gives a turn to up to `count` sessions that are waiting for the node's catch-up budget,
+    /// while the budget lasts.
     fn catch_up_waiting(&self, count: usize) {
-        // A session that has to go on waiting comes back at the end of the queue.
+        // A session that still has to wait is requeued, so visit each one at most once.
         let count = count.min(locked(&self.catch_up_queue).len());
-        let next = || {
-            self.catch_up_budget
-                .lasts()
-                .then(|| locked(&self.catch_up_queue).pop())?
-        };
-        std::iter::from_fn(next)
-            .take(count)
-            .for_each(|session| self.catch_up(&session));
+        for _ in 0..count {
+            if !self.catch_up_budget.lasts() {
+                break;
+            }
+            let Some(session) = locked(&self.catch_up_queue).pop() else {
+                break;
+            };
+            self.catch_up(&session);
+        }
     }
 
-    fn give_hints(&self, of_shard: usize, hints: Hints<Session>) {
-        let waiter = |part| in_shard(of_shard, InShard::MemberSessions(part));
+    fn deliver_hints(&self, shard_index: usize, hints: Hints<Session>) {
+        let waiter = |part| in_shard(shard_index, InShard::MemberSessions(part));
         for room in &hints.rooms {
             self.with_room(room, |shard, ctx| {
                 shard.rooms.take_hint(
                     ctx,
-                    (&hints.session, room),
+                    &hints.session, room,
                     hints.hint,
                     hints.part().map(waiter),
                 );
@@ -969,7 +998,8 @@ impl Router {
         }
     }
 
-    /// Joins a conversation and tells the client, unless the session is in the room.
+    /// Subscribes a session to a conversation and notifies the client, unless the session is
+    /// already in the room.
     fn join_conversation(
         &self,
         NewConversation {
@@ -981,12 +1011,13 @@ impl Router {
     ) {
         let (position, is_new) = session
             .change_subscriptions(|all| (all.take_position(&room), all.enter_conversation(&room)));
-        // The rules are read after entering: new ones that come later find the lease.
+        // Check the rules after entering, so that a concurrent rule change sees the lease.
         if is_new && !session.may_have_conversation(&room) {
             self.leave(&session, &room);
         } else if is_new {
             session.charge(work::ROOM_US);
-            // A position from before the addition would bring messages that a new member has to ask for.
+            // A position from before the user was added would replay messages that a new member
+            // must request explicitly.
             let since = position.filter(|_| !has_begun).or(start.map(Resume::After));
             let deadline = self.since_start() + self.config.node.limits.request_timeout;
             let joins = vec![JoinRoom::conversation(room, since)];
@@ -999,35 +1030,37 @@ impl Router {
         }
     }
 
-    // ---- presence -------------------------------------------------------------------------------
+    // ---- Presence -------------------------------------------------------------------------------
 
-    /// Answers a question about presence, now or later. `payer` is charged for it on all nodes.
+    /// Runs a presence query, which may complete asynchronously. `account` is charged for the work
+    /// on all nodes.
     pub fn query_presence(&self, query: Query, account: Option<&CpuCounter>) {
         self.with_queries(account, |queries, ctx| queries.begin(ctx, query));
     }
 
-    /// Subscribes a client to changes of presence, or unsubscribes it.
+    /// Subscribes a session to presence changes, or unsubscribes it.
     ///
     /// # Errors
-    /// The session or its user would have too many subscriptions. Nothing has changed.
+    /// Fails without side effects if the session or its user would exceed the subscription limit.
     pub fn watch(
         &self,
         session: &Arc<Session>,
         keys: &[StreamKey],
-        is_wanted: bool,
+        subscribe: bool,
     ) -> Result<(), Rejection> {
-        if !is_wanted {
-            let ended = keys
-                .iter()
-                .filter(|key| session.change_subscriptions(|all| all.unwatch(key)));
-            ended.for_each(|key| self.unwatch(session, key));
+        if !subscribe {
+            for key in keys {
+                if session.change_subscriptions(|all| all.unwatch(key)) {
+                    self.unwatch(session, key);
+                }
+            }
             return Ok(());
         }
-        // This lock prevents other sessions of the user from subscribing meanwhile.
+        // Hold the lock so that the user's other sessions cannot subscribe concurrently.
         let shard = self.lock(session.inbox());
         let added = self.sessions.watch(
             &self.config,
-            (session, shard.subscriptions_of_others(session)),
+            session, shard.subscriptions_of_others(session),
             keys,
         );
         drop(shard);
@@ -1038,12 +1071,12 @@ impl Router {
         Ok(())
     }
 
-    /// Ends a presence subscription that the session's own subscriptions no longer have.
+    /// Ends a presence subscription that was already removed from the session's subscriptions.
     pub(crate) fn unwatch(&self, session: &Session, key: &StreamKey) {
         self.with_shard(key, |shard, ctx| shard.presence.unwatch(ctx, session, key));
     }
 
-    /// Applies the info of a session's new token to all of its rooms.
+    /// Propagates the `info` from a session's new token to all of its rooms.
     pub(crate) fn renew_session_info(&self, session: &Arc<Session>) {
         let rooms = session.subscriptions(Subscriptions::rooms);
         for room in &rooms {
@@ -1054,7 +1087,7 @@ impl Router {
         }
     }
 
-    /// Applies the info of a session's new token for a room.
+    /// Applies the `info` from a session's new room token.
     pub(crate) fn renew_room_info(
         &self,
         session: &Arc<Session>,
@@ -1068,15 +1101,15 @@ impl Router {
         });
     }
 
-    // ---- conversations --------------------------------------------------------------------------
+    // ---- Conversations --------------------------------------------------------------------------
 
-    /// Begins a call about conversations. Its caller gets exactly one result, within twice `--request-timeout`.
-    /// `payer` is charged for it on all nodes.
+    /// Starts a conversation operation. The caller receives exactly one result, within twice
+    /// `--request-timeout`. `account` is charged for the work on all nodes.
     pub fn call_conversations(&self, call: Call, account: Option<&CpuCounter>) {
         self.advance_call(account, |ctx| call.begin(ctx));
     }
 
-    /// Works out the next round of a call without any lock, and begins it.
+    /// Computes the next round of a conversation operation without holding a lock, then starts it.
     fn advance_call(
         &self,
         account: Option<&CpuCounter>,
@@ -1089,7 +1122,8 @@ impl Router {
         }
     }
 
-    /// Shows the shards to the repair of the users' indexes. Its steps go out only afterwards, which bounds the work of one tick.
+    /// Advances the repair of users' room indexes by scanning the shards. Its effects run only
+    /// after the scan, which bounds the work per tick.
     fn repair_indexes(&self) {
         let (count, mut effects) = (self.shards.count(), Vec::new());
         if self.shards.each().any(|shard| shard.streams.needs_repair()) {
@@ -1103,22 +1137,23 @@ impl Router {
                 }
             }
         }
-        let (mut seen, next) = (0, || locked(&self.conversations).partition_to_walk());
-        while seen < WALK_STEP
+        let next = || locked(&self.conversations).partition_to_walk();
+        let mut visited = 0;
+        while visited < WALK_STEP
             && let Some(partition) = next()
         {
             let shard = self.shards.lock_partition(partition);
             self.lock_conversations(&mut effects, |conversations, ctx| {
-                seen += conversations.walk(ctx, &shard.streams, partition);
+                visited += conversations.walk(ctx, &shard.streams, partition);
             });
         }
-        self.carry_out_for_conversations(None, effects);
+        self.execute_conversation_effects(None, effects);
     }
 
-    // ---- requests between nodes -----------------------------------------------------------------
+    // ---- Requests between nodes -----------------------------------------------------------------
 
-    /// Sends a request to a node, which may be this one, also while there is no connection. Without an answer of the node, the
-    /// outcome is `Unreachable` or `Unknown`.
+    /// Sends a request to a node, which may be this one. The request is queued even while the link
+    /// is disconnected. If the node does not respond, the outcome is `Unreachable` or `Unknown`.
     pub(crate) fn request(
         &self,
         node: &NodeId,
@@ -1142,7 +1177,7 @@ impl Router {
         }
     }
 
-    /// Like [`Self::request`], for a task, which awaits the outcome and the answer.
+    /// Like [`Self::request`], but returns a channel on which a task can await the response.
     pub fn request_and_wait(
         &self,
         node: &NodeId,
@@ -1156,7 +1191,7 @@ impl Router {
         response
     }
 
-    /// Sends a request of a subject that is in no shard.
+    /// Sends a request on behalf of a subsystem that lives outside the shards.
     fn send_request(&self, request: PeerRequest<Continuation>) {
         if request.to == self.me.node {
             return self.handle(
@@ -1174,7 +1209,7 @@ impl Router {
         }
     }
 
-    /// Sends a request whose loss does no harm to the owner of a partition, unless the link to that is busy.
+    /// Sends a best-effort request to a partition's owner, dropping it if the link is busy.
     fn offer_to_owner(&self, partition: PartitionId, request: Request) {
         let topology = self.topology();
         match topology.link_to_owner(partition) {
@@ -1183,14 +1218,16 @@ impl Router {
         }
     }
 
-    /// Handles a batch of requests from a peer. The replies go to `replies`, now or later.
+    /// Handles a batch of requests from a peer. Replies are pushed to `replies`, possibly
+    /// asynchronously.
     pub fn peer_requests(
         &self,
         peer: &PeerId,
         batch: impl IntoIterator<Item = (u64, Request)>,
         replies: &Arc<ReplyQueue>,
     ) {
-        // Each partition gets its consecutive messages at once, so it answers many operations with one acknowledgement.
+        // Group consecutive replication messages by partition, so that one acknowledgement covers
+        // many operations.
         let mut by_partition: BTreeMap<PartitionId, Vec<ReplicaMessage>> = BTreeMap::new();
         let replicate = |by_partition: &mut BTreeMap<_, _>| {
             while let Some((partition, messages)) = by_partition.pop_first() {
@@ -1219,7 +1256,7 @@ impl Router {
         self.request_chunks();
     }
 
-    /// Handles a request of a peer or of a caller on this node.
+    /// Handles a request from a peer or from a local caller.
     fn serve(&self, from: &PeerId, request: Request, reply_to: ReplyTo) {
         let mut response = Response::from(Outcome::Done);
         match request {
@@ -1228,28 +1265,25 @@ impl Router {
             }
             Request::Replica(partition, message) => self.replicate(from, partition, vec![*message]),
             Request::Broadcast(messages) => {
-                let (count, body_bytes, contents) = (
-                    messages.count(),
-                    messages.body_bytes(),
-                    Contents::Messages(messages),
-                );
+                let (count, body_bytes) = (messages.count(), messages.body_bytes());
+                let contents = Contents::Messages(messages);
                 for shard in self.shards.each() {
-                    let takers = shard
+                    let recipients = shard
                         .inboxes
                         .all()
                         .filter(|(session, _)| session.offer(&contents) == Queued::Yes);
                     self.counters
-                        .handed(takers.count() as u64, count, body_bytes);
+                        .handed(recipients.count() as u64, count, body_bytes);
                 }
             }
             Request::Remove {
                 remove,
                 not_after_ms,
             } => {
-                let place = (&self.shards, &**self.topology());
+                let topology = self.topology();
                 return self
                     .removals
-                    .remove(place, (remove, not_after_ms), reply_to, |removal| {
+                    .remove(&self.shards, &topology, remove, not_after_ms, reply_to, |removal| {
                         self.with_shard(removal.stream, |shard, ctx| {
                             removal.apply(ctx, &mut shard.streams)
                         })
@@ -1291,7 +1325,7 @@ impl Router {
         reply_to.answer(response);
     }
 
-    /// Handles a request that a subject of this node may make, too.
+    /// Handles the requests that can also originate from a local subsystem.
     fn handle(&self, from: &PeerId, request: Request, then: Continuation) {
         let result = match request {
             Request::Steps(steps) => {
@@ -1335,7 +1369,7 @@ impl Router {
             other => {
                 let partition = other.partition(&self.topology().view);
                 let partition =
-                    partition.expect("the router handles each request that is about no partition");
+                    partition.expect("requests without a partition are handled above");
                 return self
                     .with_partition(partition, |shard, ctx| shard.handle(ctx, from, other, then));
             }
@@ -1343,7 +1377,7 @@ impl Router {
         self.resume(then, result.into());
     }
 
-    /// Lets someone who has waited for a response go on.
+    /// Resumes a continuation with its response.
     pub fn resume(&self, then: Continuation, response: Response) {
         let (waiter, account) = (then.waiter, then.account.as_ref());
         self.clock.charge(account, || match waiter {
@@ -1353,7 +1387,7 @@ impl Router {
                     .transient(&self.timings, sender, response.outcome);
             }
             Waiter::Shard(index, awaited) => {
-                self.with_locked(self.woken(index), |shard, ctx| {
+                self.with_locked(self.lock_and_wake(index), |shard, ctx| {
                     shard.resume(ctx, awaited, response);
                 });
             }
@@ -1373,9 +1407,9 @@ impl Router {
         });
     }
 
-    // ---- links ----------------------------------------------------------------------------------
+    // ---- Links ----------------------------------------------------------------------------------
 
-    /// Handles a peer's reply to a request of this node.
+    /// Handles a peer's reply to one of this node's requests.
     pub fn link_reply(
         &self,
         link: &Arc<PeerLink>,
@@ -1394,15 +1428,16 @@ impl Router {
         }
     }
 
-    /// Handles a new connection from a peer. Each side may have forgotten what the other has registered.
+    /// Handles a new inbound connection from a peer. Either side may have lost the other's
+    /// registrations.
     pub fn peer_opened(&self, peer: &NodeId) {
         self.with_each_shard(|shard, ctx| shard.peer_starts_over(ctx, peer));
         self.start_over_at(peer);
     }
 
-    /// Handles a new connection to a peer.
+    /// Handles a new outbound connection to a peer.
     pub fn link_connected(&self, link: &Arc<PeerLink>) {
-        // The registrations below replace these requests.
+        // The registrations sent below supersede these requests.
         let outdated = link.lock().connected();
         drop(outdated);
         self.cluster.repeat_missed(link);
@@ -1410,7 +1445,7 @@ impl Router {
         self.start_over_at(link.node());
     }
 
-    /// Handles a broken connection to a peer. The requests in flight get the outcome `Unknown`.
+    /// Handles a broken connection to a peer. In-flight requests fail with `Unknown`.
     pub fn link_disconnected(&self, link: &Arc<PeerLink>) {
         let sent = link.lock().disconnected();
         for then in sent {
@@ -1418,7 +1453,7 @@ impl Router {
         }
     }
 
-    /// Gives every pending request an outcome, so that its sender is told before the node stops.
+    /// Fails all pending requests, so that their senders are notified before the node stops.
     pub fn abandon(&self) {
         let held = locked(&self.held).take();
         let mut unsent: Vec<_> = held.into_iter().filter_map(|held| held.sender).collect();
@@ -1445,7 +1480,8 @@ impl Router {
         }
     }
 
-    /// Closes the link to a lost peer. Requests in flight get the outcome `Unknown`, and unsent messages a new route.
+    /// Closes the link to a lost peer. In-flight requests fail with `Unknown`, and unsent messages
+    /// are rerouted.
     fn retire(&self, link: &Arc<PeerLink>) {
         link.gone.cancel();
         self.link_disconnected(link);
@@ -1458,7 +1494,7 @@ impl Router {
                     continue;
                 }
                 Request::Envelope(_) => Outcome::Offline,
-                // The send queue sends the message again.
+                // The send queue will retry the message.
                 Request::Append(_) => Outcome::Busy,
                 _ => Outcome::Unreachable,
             };
@@ -1466,10 +1502,12 @@ impl Router {
         }
     }
 
-    // ---- the members, the map and the time ------------------------------------------------------
+    // ---- Topology changes and ticks -------------------------------------------------------------
 
-    /// Applies a new view: opens and closes links, sets the owner of every session, and routes requests again that
-    /// waited for lost members. Calls must not overlap with each other, nor with [`Self::apply_standing`] and [`Self::tick`].
+    /// Applies a new view: opens and closes links, updates each session's owner, and reroutes the
+    /// requests queued for lost members.
+    ///
+    /// Must not run concurrently with itself, [`Self::apply_standing`] or [`Self::tick`].
     pub fn apply_view(&self, view: Arc<View>) -> Arc<Topology> {
         let new = self.cluster.with_view(view);
         let old = self.change_topology(&new);
@@ -1480,7 +1518,7 @@ impl Router {
         new
     }
 
-    /// Applies what this node knows of the partition map now, and of its own place in it.
+    /// Applies the latest partition map and this node's status in it.
     pub fn apply_standing(&self, standing: map::Standing) {
         if let Some(new) = self.cluster.with_standing(standing) {
             self.change_topology(&new);
@@ -1489,22 +1527,25 @@ impl Router {
         }
     }
 
-    /// Publishes a topology, and tells the shards what is new in it. Returns the one before.
+    /// Publishes a topology and propagates the changes to the shards. Returns the previous
+    /// topology.
     fn change_topology(&self, new: &Arc<Topology>) -> Arc<Topology> {
         self.cluster.publish(new, |old| {
-            // Most views only have other suspicions, which matter to no shard.
+            // Most views differ only in which members are suspected, which does not affect shards.
             let is_same =
                 new.placement == old.placement && new.view.ring.digest == old.view.ring.digest;
             if self.observe_majority() || !is_same {
                 self.update_shards(true);
             } else if !Arc::ptr_eq(&new.standing.map, &old.standing.map) {
-                // Readers follow their owners with the next tick. That searches all sessions, and records may come much more often.
+                // Leave re-registering readers to the next tick. It scans all sessions, and map
+                // updates can arrive much more often than ticks.
                 self.with_each_shard(|shard, ctx| shard.streams.update(ctx, false));
             }
         })
     }
 
-    /// Notes whether this node has a majority. Returns true if that has changed.
+    /// Samples the quorum status, and closes sessions if it has been lost for too long. Returns
+    /// `true` if the status changed.
     fn observe_majority(&self) -> bool {
         let has_changed = self.cluster.observe_majority();
         let open = || {
@@ -1517,7 +1558,8 @@ impl Router {
         has_changed
     }
 
-    /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
+    /// Runs periodic work: expires timeouts, retries failed operations and redirects the next few
+    /// guest sessions.
     pub fn tick(&self) {
         for link in Arc::clone(&self.topology()).links() {
             for (then, outcome) in link.with_window(|link| link.expire(self.now())) {
@@ -1525,9 +1567,9 @@ impl Router {
             }
         }
         let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
-        let has_heard_down_node =
+        let saw_down_node =
             ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_heard_down_node();
-        if self.observe_majority() || has_heard_down_node {
+        if self.observe_majority() || saw_down_node {
             self.update_shards(true);
         }
         self.sync_owners();
@@ -1537,7 +1579,7 @@ impl Router {
         self.load_shedder.adjust(&topology, now);
         self.slots.expire(now, || topology.reaches_all_owners());
         self.observer.tick();
-        self.tick_copies(&topology, millis(now));
+        self.tick_replicas(&topology, millis(now));
         if ticks.is_multiple_of(REPORT_TICKS) {
             self.cluster
                 .report_shortfall(topology.view.ring.digest, self.shortfall());
@@ -1564,7 +1606,7 @@ impl Router {
         self.with_conversations(None, Conversations::tick);
     }
 
-    /// Catches up with the routing of the other nodes; see [`OwnerSync`].
+    /// Catches up with the other nodes' routing. See [`OwnerSync`].
     fn sync_owners(&self) {
         match self.owner_sync.poll(&self.cluster) {
             Some(SyncStep::Fetch(peer)) => {
@@ -1580,7 +1622,7 @@ impl Router {
         }
     }
 
-    /// Ticks the shards that do not rest, or all if there `is_new_view`; see [`Shard::tick`].
+    /// Ticks the shards that are due, or all of them if `is_new_view` is set. See [`Shard::tick`].
     fn update_shards(&self, is_new_view: bool) {
         let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
         let registered = self.cluster.readers_registered(&topology);
@@ -1595,9 +1637,9 @@ impl Router {
         self.cluster.note_own_readers(topology.routing());
     }
 
-    // ---- the copies of streams ------------------------------------------------------------------
+    // ---- Replicas -------------------------------------------------------------------------------
 
-    fn tick_copies(&self, topology: &Topology, now: Millis) {
+    fn tick_replicas(&self, topology: &Topology, now: Millis) {
         let stalled = locked(&self.transfers).take_stalled(now);
         self.counters.transfers_stalled.inc_by(stalled.len() as u64);
         for (from, partition) in stalled {
@@ -1609,7 +1651,7 @@ impl Router {
         if self.stats().feed_bytes() > 0 {
             self.feed_has_events.notify_waiters();
         }
-        // The next survey makes up for a request that is not sent.
+        // If a request is dropped, the next survey generates it again.
         for (partition, trim) in
             self.memory
                 .feed_trims(now, &self.shards, self.config.streams.feed.bytes_max)
@@ -1635,7 +1677,8 @@ impl Router {
         });
     }
 
-    /// Asks other nodes for as many chunks as the windows and the disk allow. If the disk is behind, a later tick goes on.
+    /// Requests as many chunks from peers as the transfer windows allow. If the disk is falling
+    /// behind, a later tick continues.
     fn request_chunks(&self) {
         let journal = self.journal.as_ref().map(|handle| &handle.journal);
         while !journal.is_some_and(|journal| journal.delays_transfers()) {
@@ -1654,13 +1697,14 @@ impl Router {
         }
     }
 
-    /// Returns the number of streams here with too few copies, plus one while a partition lacks an owner or a copy.
+    /// Returns the number of under-replicated streams on this node, plus one if any partition is
+    /// missing an owner or a replica.
     pub fn under_replicated(&self) -> u64 {
         self.shortfall().under_replicated()
     }
 
-    /// Returns the last known value of [`Self::under_replicated`] for any member. After a ring change it is at least 1
-    /// until the member has reported it.
+    /// Returns the last known value of [`Self::under_replicated`] for any member. After a ring
+    /// change, it is at least 1 until the member reports again.
     pub fn under_replicated_at(&self, node: &NodeId) -> u64 {
         if node == self.me() {
             return self.under_replicated();
@@ -1669,7 +1713,8 @@ impl Router {
     }
 
     fn shortfall(&self) -> Shortfall {
-        // A partition counts only once its shard has applied the last change, before the count and after it.
+        // The count is only valid if all shards have applied the latest topology, so check both
+        // before and after counting.
         let topology = Arc::clone(&self.topology());
         let mut all =
             Shortfall::new(self.cluster.has_majority() && self.cluster.is_applied(&topology));
@@ -1684,35 +1729,38 @@ impl Router {
         all
     }
 
-    /// Returns whether a partition would be without its owner, or messages would be lost, if this node stopped now.
+    /// Returns whether stopping this node now would lose messages or leave a partition without an
+    /// owner.
     pub fn is_needed(&self) -> bool {
         let mut shards = self.shards.each();
         if self.topology().view.ring.is_empty() {
-            // A node that is down may come back in time to take the messages, the members and the marks.
+            // A node that is down may return in time to take over the messages, members and
+            // tombstones.
             return self.topology().others_stay()
                 && shards.any(|shard| shard.streams.streams_with_data().next().is_some());
         }
         shards.any(|shard| self.with_context(|ctx, _| shard.streams.has_any(ctx)))
     }
 
-    /// Calls `look` with this node's part in a partition, under the lock of its shard.
+    /// Calls `f` with this node's state for a partition, while holding the shard lock.
     pub fn look_at<R>(
         &self,
         id: PartitionId,
-        look: impl FnOnce(&Partition<Continuation>) -> R,
+        f: impl FnOnce(&Partition<Continuation>) -> R,
     ) -> R {
-        look(self.shards.lock_partition(id).streams.of(id))
+        f(self.shards.lock_partition(id).streams.of(id))
     }
 
-    /// Returns the ids of all partitions of the cluster.
+    /// Returns the IDs of all partitions in the cluster.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         self.topology().view.partitions.all()
     }
 
-    /// Calls `read` with a stream and the node's marks about senders, under the lock of its shard.
+    /// Calls `read` with a stream and the node's sender tombstones, while holding the shard lock.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now.
+    /// Returns [`Outcome::NotOwner`] or [`Outcome::Busy`] if this node is not currently serving the
+    /// stream.
     pub fn read_served<R>(
         &self,
         key: &StreamKey,
@@ -1726,7 +1774,8 @@ impl Router {
         })
     }
 
-    /// Takes the archived message that a change is about, or the outcome of that change.
+    /// Completes an archive lookup with the message that `change` targets, or with the outcome to
+    /// report for the change.
     pub fn take_target(
         &self,
         key: &StreamKey,
@@ -1736,19 +1785,20 @@ impl Router {
         self.lock(key).streams.targets.answer(change, target);
     }
 
-    // ---- the disk -------------------------------------------------------------------------------
+    // ---- Persistence ----------------------------------------------------------------------------
 
-    /// Begins to repeat the changes that an earlier process of this node has written.
+    /// Starts replaying the changes that a previous run wrote to disk.
     pub fn replay(&self, journal: &Arc<Journal>) -> Replay {
         Replay::new(journal, &self.memory.budget, self.wall_clock_at_zero())
     }
 
-    /// Returns the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
+    /// Returns the wall-clock time at which this node's monotonic clock read zero, in milliseconds
+    /// since the Unix epoch.
     pub fn wall_clock_at_zero(&self) -> u64 {
         self.unix_ms().saturating_sub(millis(self.since_start()))
     }
 
-    /// Continues with what has waited for the disk.
+    /// Resumes the operations that were waiting for a disk write.
     pub fn changes_written(&self) {
         for mut shard in self
             .shards
@@ -1760,7 +1810,7 @@ impl Router {
         }
     }
 
-    /// Returns the copies of a partition as records for the disk; see [`Journal::checkpoint`].
+    /// Serializes a partition's replicas as journal records. See [`Journal::checkpoint`].
     pub fn checkpoint_of(&self, id: PartitionId) -> Vec<JournalRecord> {
         let (now, clock) = (millis(self.since_start()), self.wall_clock_at_zero());
         self.look_at(id, |partition| partition.checkpoint(now, clock, PART_BYTES))
@@ -1771,25 +1821,25 @@ impl Router {
         self.journal.as_ref().map(JournalHandle::disk_state)
     }
 
-    // ---- locks and effects ----------------------------------------------------------------------
+    // ---- Locks and effects ----------------------------------------------------------------------
 
     fn partition_of(&self, key: &StreamKey) -> PartitionId {
         self.topology().view.partition(key.as_str())
     }
 
-    /// Locks the shard of a key, for work that has no effects.
+    /// Locks the shard for `key`. Only use this for work that produces no effects.
     pub(super) fn lock(&self, key: &StreamKey) -> LockedShard<'_> {
         self.shards.lock_partition(self.partition_of(key))
     }
 
-    /// Locks a shard, and lets it get each tick for a while.
-    fn woken(&self, index: usize) -> LockedShard<'_> {
+    /// Locks a shard and wakes it, so that it receives every tick for a while.
+    fn lock_and_wake(&self, index: usize) -> LockedShard<'_> {
         let mut shard = self.shards.lock(index);
         shard.wake();
         shard
     }
 
-    /// Calls `work` with the shard of a user or room, and then carries out the effects.
+    /// Calls `work` with the shard for a user or room, then executes the resulting effects.
     pub(super) fn with_shard<R>(
         &self,
         key: &StreamKey,
@@ -1808,12 +1858,12 @@ impl Router {
         partition: PartitionId,
         work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
     ) -> R {
-        self.with_locked(self.woken(self.shards.index_of(partition)), work)
+        self.with_locked(self.lock_and_wake(self.shards.index_of(partition)), work)
     }
 
     fn with_each_shard(&self, mut work: impl FnMut(&mut Shard, &Context<'_>)) {
         for index in 0..self.shards.count() {
-            self.with_locked(self.woken(index), &mut work);
+            self.with_locked(self.lock_and_wake(index), &mut work);
         }
     }
 
@@ -1823,10 +1873,11 @@ impl Router {
         work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
     ) -> R {
         let mut jobs = Vec::new();
-        // The topology is loaded under the shard's lock: a newer one is applied to this shard after the lock is released.
+        // Load the topology while holding the shard lock. That way, any newer topology is applied
+        // to this shard after the lock is released.
         let result = self.with_context(|ctx, topology| {
             let result = work(shard.without_waking(), ctx);
-            self.carry_out(shard.without_waking(), ctx, topology, &mut jobs);
+            self.execute_outputs(shard.without_waking(), ctx, topology, &mut jobs);
             result
         });
         drop(shard);
@@ -1840,11 +1891,9 @@ impl Router {
     }
 
     fn with_context<R>(&self, work: impl FnOnce(&Context<'_>, &Topology) -> R) -> R {
-        let (topology, access, now) = (
-            self.topology(),
-            self.config.access.load(),
-            self.since_start(),
-        );
+        let topology = self.topology();
+        let access = self.config.access.load();
+        let now = self.since_start();
         let has_majority = self.cluster.has_majority_in(&topology, now);
         let ctx = Context {
             cluster: ringpost_replication::Context {
@@ -1875,8 +1924,8 @@ impl Router {
         work(&ctx, &topology)
     }
 
-    /// Carries out what a shard wants, until nothing is left but `jobs`.
-    fn carry_out(
+    /// Executes a shard's outputs. Work that needs a different lock is deferred to `jobs`.
+    fn execute_outputs(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -1915,10 +1964,11 @@ impl Router {
                     self.observer.dropped(
                         &Observation::default(),
                         &messages,
-                        "too many messages wait in the room",
+                        "too many messages are queued in the room",
                     );
                 }
-                // Strangers could fill the queue of events, and the ids of anonymous clients mean nothing to a backend.
+                // Unauthenticated clients could flood the event queue, and anonymous IDs mean
+                // nothing to a backend.
                 Output::Connected(session)
                     if session.is_gone() || session.user().is_anonymous() => {}
                 Output::Connected(session) => {
@@ -1946,7 +1996,7 @@ impl Router {
                     self.counters.feed_dropped.inc_by(count as u64);
                     if locked(&self.feed_warnings).allow().is_some() {
                         tracing::warn!(node = %self.me(), ?consumer, ?stream, count, dropped = self.counters.feed_dropped.get(),
-                            "events of the feed are given up: they exceed --max-feed-share, or their consumer does not take them");
+                            "dropping feed events: they exceed --max-feed-share, or their consumer is not accepting them");
                     }
                 }
                 Output::Archive(request) => match (
@@ -1955,7 +2005,7 @@ impl Router {
                         .and_then(|queue| queue.try_reserve().ok()),
                     request,
                 ) {
-                    (Some(place), request) => place.send(request),
+                    (Some(permit), request) => permit.send(request),
                     (None, ArchiveRequest::Lookup(lookup)) => shard
                         .streams
                         .targets
@@ -1985,7 +2035,7 @@ impl Router {
         match job {
             Job::Resume(then, response) => self.resume(then, response),
             Job::Route(envelope, sender) => self.route(envelope, sender, None),
-            Job::Hints(of_shard, hints) => self.give_hints(of_shard, hints),
+            Job::Hints(shard_index, hints) => self.deliver_hints(shard_index, hints),
             Job::Subscribe(conversation) => self.join_conversation(conversation),
             Job::MembershipEnded(session, room) => {
                 if let Some(control) = self.session_control() {
@@ -1993,7 +2043,8 @@ impl Router {
                 }
             }
             Job::PageArrived(session) => {
-                // The estimate for the page is free again: for this session's other rooms, and for other sessions.
+                // The budget reserved for the page is available again, both to this session's other
+                // rooms and to other sessions.
                 self.catch_up(&session);
                 self.clock.exempt(|| self.catch_up_waiting(2));
             }
@@ -2010,7 +2061,8 @@ impl Router {
         }
     }
 
-    /// Calls `work`, and carries out its effects. They belong to the same call, so they inherit its `payer`.
+    /// Calls `work`, then executes its effects. They belong to the same operation, so they are
+    /// charged to the same `account`.
     fn with_conversations(
         &self,
         account: Option<&CpuCounter>,
@@ -2018,10 +2070,11 @@ impl Router {
     ) {
         let mut effects = Vec::new();
         self.lock_conversations(&mut effects, work);
-        self.carry_out_for_conversations(account, effects);
+        self.execute_conversation_effects(account, effects);
     }
 
-    /// Calls `work`, and takes its effects under the same lock. So each thread carries out only what it has caused.
+    /// Calls `work` and collects its effects under the same lock, so that each thread executes only
+    /// the effects it caused.
     fn lock_conversations(
         &self,
         effects: &mut Vec<conversations::Effect<Continuation>>,
@@ -2034,7 +2087,7 @@ impl Router {
         });
     }
 
-    fn carry_out_for_conversations(
+    fn execute_conversation_effects(
         &self,
         account: Option<&CpuCounter>,
         effects: Vec<conversations::Effect<Continuation>>,
@@ -2052,7 +2105,7 @@ impl Router {
                     then,
                 } => {
                     self.with_shard(&step.stream(), |shard, ctx| {
-                        shard.take_step(ctx, (step, not_after_ms), waiter(then));
+                        shard.take_step(ctx, step, not_after_ms, waiter(then));
                     });
                 }
                 Effect::WriteIndexes(partition, writes) => {
@@ -2061,7 +2114,7 @@ impl Router {
                         .map(|(write, then)| (write, waiter(then)))
                         .collect();
                     self.with_partition(partition, |shard, ctx| {
-                        shard.write_indexes(ctx, (partition, writes));
+                        shard.write_indexes(ctx, partition, writes);
                     });
                 }
                 Effect::Advance(stage, results) => {
@@ -2093,7 +2146,7 @@ impl Router {
         }
     }
 
-    /// Returns `None` for a router without clients, as in unit tests, and while the node stops.
+    /// Returns `None` during shutdown, and for a router that serves no clients, as in unit tests.
     fn session_control(&self) -> Option<Arc<dyn SessionControl>> {
         self.session_control.get()?.upgrade()
     }
@@ -2103,8 +2156,8 @@ fn owned((session, since_ms): (&Arc<Session>, u64)) -> (Arc<Session>, u64) {
     (Arc::clone(session), since_ms)
 }
 
-/// Refuses to store or to read messages in the inbox of an anonymous client.
-fn check_exists(stream: &StreamKey) -> Result<(), Rejection> {
+/// Rejects attempts to store or read messages in an anonymous client's inbox.
+fn check_not_anonymous_inbox(stream: &StreamKey) -> Result<(), Rejection> {
     match stream {
         StreamKey::Inbox(user) if user.is_anonymous() => Err(Rejection::new(
             ErrorCode::NotAllowed,
@@ -2114,8 +2167,8 @@ fn check_exists(stream: &StreamKey) -> Result<(), Rejection> {
     }
 }
 
-/// Returns an id for a message that came without one. Recipients recognise repeats by the sender and the id. 48 bits are
-/// enough for that.
+/// Generates an ID for a message that was sent without one. Recipients deduplicate by sender and
+/// ID, so 48 bits are enough.
 fn random_id() -> u64 {
     random::bits() >> 16
 }

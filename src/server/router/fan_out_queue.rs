@@ -1,4 +1,4 @@
-//! Rooms that wait for their next turn of fan-out.
+//! The queue of rooms waiting for a fan-out turn.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -7,7 +7,8 @@ use ringpost_base::id::RoomName;
 use ringpost_base::util::lock::locked;
 use tokio::sync::Notify;
 
-/// Rooms whose listeners have not got all messages yet. Each room is here at most once, which bounds the queue.
+/// Rooms with messages still to deliver to their listeners. Each room appears at most once, which
+/// bounds the queue.
 #[derive(Debug, Default)]
 pub struct FanOutQueue {
     rooms: Mutex<VecDeque<RoomName>>,
@@ -15,18 +16,18 @@ pub struct FanOutQueue {
 }
 
 impl FanOutQueue {
-    /// Adds a room that is not in the queue, and wakes the task that runs the turns.
+    /// Enqueues a room, which must not already be queued, and wakes the fan-out task.
     pub fn push(&self, room: RoomName) {
         locked(&self.rooms).push_back(room);
         self.pushed.notify_one();
     }
 
-    /// Takes the room that has waited longest.
+    /// Dequeues the room that has waited longest.
     pub fn pop(&self) -> Option<RoomName> {
         locked(&self.rooms).pop_front()
     }
 
-    /// Waits until a room was pushed since the last wait.
+    /// Waits until a room has been pushed since the last call.
     pub async fn wait(&self) {
         self.pushed.notified().await;
     }

@@ -1,4 +1,5 @@
-//! Lets a consumer of the feed read some shards of a router. [`Reader`] has the rules.
+//! Gives an event feed consumer access to a subset of the router's shards. The batching logic is in
+//! [`Reader`].
 
 use std::sync::Arc;
 
@@ -11,22 +12,22 @@ use ringpost_replication::{Context, PartitionSet};
 use super::continuation::Continuation;
 use super::dispatch::Router;
 
-/// Reads a part of a node's feed for one consumer, with one batch at a time.
+/// Reads part of this node's event feed for one consumer, one batch at a time.
 #[derive(Debug)]
 pub struct FeedReader {
-    shards: SomeShards,
+    shards: ShardSubset,
     reader: Reader,
 }
 
 /// The shards `first`, `first + step`, and so on.
 #[derive(Debug)]
-struct SomeShards {
+struct ShardSubset {
     router: Arc<Router>,
     first: usize,
     step: usize,
 }
 
-impl Shards for SomeShards {
+impl Shards for ShardSubset {
     type Waiter = Continuation;
 
     fn with_stream<R>(
@@ -47,29 +48,30 @@ impl Shards for SomeShards {
 }
 
 impl FeedReader {
-    /// Creates the reader with this `number`, from 0, of so many `readers`. `config` must have no limit that drops events.
+    /// Creates reader number `index` (zero-based) out of `readers`. `config` must not set any limit
+    /// that drops events.
     pub fn new(
         router: Arc<Router>,
         consumer: Consumer,
-        (number, readers): (usize, usize),
+        index: usize, readers: usize,
         config: QueueConfig,
     ) -> Self {
         Self {
-            shards: SomeShards {
+            shards: ShardSubset {
                 router,
-                first: number,
+                first: index,
                 step: readers,
             },
             reader: Reader::new(consumer, config),
         }
     }
 
-    /// Returns true if the reader has had all events that it knew of.
+    /// Returns `true` if the reader has processed all the events it knows about.
     pub fn is_idle(&self) -> bool {
         self.reader.is_idle()
     }
 
-    /// Waits for the next batch. [`Self::settle`] has to follow.
+    /// Waits for the next batch. The caller must then call [`Self::settle`].
     pub async fn batch(&mut self) -> Vec<Arc<FeedEvent>> {
         loop {
             if let Some(events) = self.try_batch() {
@@ -79,14 +81,14 @@ impl FeedReader {
         }
     }
 
-    /// Returns the next batch, if one is due. [`Self::settle`] has to follow.
+    /// Returns the next batch if one is due. The caller must then call [`Self::settle`].
     pub fn try_batch(&mut self) -> Option<Vec<Arc<FeedEvent>>> {
         self.reader
             .next_batch(self.shards.router.now(), &self.shards)
     }
 
-    /// Handles the consumer's answer to the last batch. The readers of one consumer share `health`. `random` is uniform
-    /// over all `u32`.
+    /// Handles the consumer's response to the last batch. `health` is shared by all of a consumer's
+    /// readers, and `random` must be uniformly distributed over `u32`.
     pub fn settle(&mut self, response: Response, health: &mut Health, random: u32) -> Settled {
         let now = self.shards.router.now();
         self.reader

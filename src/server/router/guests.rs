@@ -1,4 +1,5 @@
-//! Guests that wait until they are told to move. A guest is a session whose user another node owns.
+//! The queue of guest sessions waiting to be redirected. A *guest* is a session whose user is owned
+//! by another node.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
@@ -9,20 +10,22 @@ use ringpost_messaging::limits::rate::{Bucket, Rate};
 
 use super::session::Session;
 
-/// Minimum time that a guest stays where it is. Until then some nodes may not know the user's current owner yet.
+/// Minimum time before a guest is redirected, so that all nodes can learn of the user's current
+/// owner first.
 pub const GUEST_TIME: Duration = Duration::from_secs(2);
 
-/// The guests of this node, and the limit for their moves.
+/// This node's guest sessions, with a rate limit on their redirects.
 #[derive(Debug)]
 pub struct GuestQueue {
-    /// Guests, and when each is told to move, in this order. Ticks empty it at `rate`, and skip ended sessions.
+    /// Guests in order of their due time. Ticks drain the queue at `rate`, skipping sessions that
+    /// have ended.
     waiting: Mutex<VecDeque<(Instant, Weak<Session>)>>,
     rate: Rate,
     moves: Mutex<Bucket>,
 }
 
 impl GuestQueue {
-    /// Creates an empty queue. After a pause, the moves of one second may happen at once.
+    /// Creates an empty queue that allows bursts of up to one second's worth of redirects.
     pub fn new(moves_per_second: u32) -> Self {
         Self {
             waiting: Mutex::default(),
@@ -31,12 +34,12 @@ impl GuestQueue {
         }
     }
 
-    /// Adds a guest, which is due after [`GUEST_TIME`].
+    /// Adds a guest, which becomes due after [`GUEST_TIME`].
     pub fn push(&self, session: &Arc<Session>, now: Instant) {
         locked(&self.waiting).push_back((now + GUEST_TIME, Arc::downgrade(session)));
     }
 
-    /// Takes the next guest that is due and has not ended.
+    /// Removes and returns the next guest that is due and still open.
     pub fn pop_due(&self, now: Instant) -> Option<Arc<Session>> {
         loop {
             let mut waiting = locked(&self.waiting);
@@ -49,17 +52,17 @@ impl GuestQueue {
         }
     }
 
-    /// Returns a guest to the front, where it is due at once.
+    /// Puts a guest back at the front of the queue, due immediately.
     pub fn put_back(&self, session: &Arc<Session>, now: Instant) {
         locked(&self.waiting).push_front((now, Arc::downgrade(session)));
     }
 
-    /// Counts a move, unless that would exceed the rate. Returns whether it has.
+    /// Counts a redirect against the rate limit. Returns `false` if it would exceed the limit.
     pub fn take_move(&self, since_start: Duration) -> bool {
         self.rate.take(&mut locked(&self.moves), since_start)
     }
 
-    /// Forgets all guests.
+    /// Removes all guests from the queue.
     pub fn clear(&self) {
         locked(&self.waiting).clear();
     }

@@ -1,4 +1,4 @@
-//! What the router reports to the parts of a node above it. A simulation has none of them.
+//! Interfaces through which the router calls into higher layers. Simulations leave them unset.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use ringpost_protocol::api::sessions::SessionOrder;
 use super::replies::ReplyTo;
 use super::session::Session;
 
-/// The listeners of a router. Their methods must neither block nor call the router, which may hold a shard's lock.
+/// The router's callbacks. They may run under a shard lock, so they must not block or call back
+/// into the router.
 #[derive(Debug, Default)]
 pub(crate) struct Hooks {
     /// `None` without `--webhook-url`.
@@ -23,7 +24,7 @@ pub(crate) struct Hooks {
 }
 
 impl Hooks {
-    /// Emits an event that is not in the feed, if the backend wants it.
+    /// Emits a webhook event that bypasses the event feed, if the backend subscribes to its kind.
     pub(super) fn emit(&self, user: &UserId, payload: Payload) {
         if let Some(sink) = &self.events
             && sink.wants(payload.kind())
@@ -33,41 +34,43 @@ impl Hooks {
     }
 }
 
-/// Takes events about users.
+/// Receives events about users.
 pub(crate) trait EventSink: Debug + Send + Sync {
-    /// Returns whether events of this kind are of any use. Only those are emitted.
+    /// Returns whether events of this kind should be emitted.
     fn wants(&self, kind: WebhookEvent) -> bool;
 
-    /// Takes an event. The events of one user arrive in their order.
+    /// Receives an event. Events for the same user arrive in order.
     fn emit(&self, user: &UserId, payload: Payload);
 }
 
-/// Takes the commands that other nodes pass on for clients without a WebSocket.
+/// Receives client commands that other nodes relay for sessions without a WebSocket.
 pub(crate) trait CommandSink: Debug + Send + Sync {
-    /// Gives a command to the session with this secret id. Returns `Offline` without one, and `Busy` if too many commands
-    /// wait.
+    /// Delivers a command to the session with this secret ID. Returns `Offline` if there is no such
+    /// session, or `Busy` if its queue is full.
     fn deliver(&self, key: &[u8; 16], command: Bytes) -> Outcome;
 }
 
-/// Gives and takes the rights of this node's sessions. It is none of the [`Hooks`]: the router holds no lock when it calls these
-/// methods, and they may call the router.
+/// Grants and revokes the permissions of this node's sessions.
+///
+/// Unlike [`Hooks`], these methods are called with no lock held, and may call back into the router.
 pub(crate) trait SessionControl: Debug + Send + Sync {
-    /// Carries out a backend's order, and answers when it has taken effect.
+    /// Executes a backend's session command, and replies once it has taken effect.
     fn take_order(&self, order: SessionOrder, reply_to: ReplyTo);
 
-    /// Ends the rights that a session had because its user was a member of a room.
+    /// Revokes the permissions that a session derived from its user's membership in `room`.
     fn membership_ended(&self, session: &Arc<Session>, room: &RoomName);
 }
 
-/// What operators may ask of the program that runs a node. It has read the settings, and it owns the log.
+/// Operator controls implemented by the binary, which loads the configuration and owns the logger.
 pub trait ProgramControls: Debug + Send + Sync {
-    /// Returns the running settings without secrets, by their keys in a file, and the present `log_filter`.
+    /// Returns the effective settings without secrets, keyed as in the configuration file, plus the
+    /// current `log_filter`.
     fn settings(&self) -> serde_json::Map<String, serde_json::Value>;
 
-    /// Returns whether [`Self::set_log_filter`] would take this text.
+    /// Returns whether `filter` is valid for [`Self::set_log_filter`].
     fn is_log_filter(&self, filter: &str) -> bool;
 
-    /// Replaces the filter of the log; an empty one brings back the first. Returns the new filter, or `None` if the text is
-    /// none. Then nothing has changed.
+    /// Replaces the log filter. An empty string restores the initial filter. Returns the new
+    /// filter, or `None` if `filter` is invalid, in which case nothing changes.
     fn set_log_filter(&self, filter: &str) -> Option<String>;
 }

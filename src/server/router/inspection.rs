@@ -1,4 +1,4 @@
-//! This node's part in the answers to operators.
+//! Serves this node's part of an operator's inspection request.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -22,22 +22,23 @@ use super::shard::Shard;
 use super::shards::Shards;
 use crate::runtime::clock::NodeClock;
 
-/// Maximum number of a user's sessions that a node describes.
+/// Maximum number of sessions reported per user.
 const SESSIONS_MAX: usize = 100;
-/// Maximum number of a session's rooms that are named.
+/// Maximum number of rooms listed per session.
 const SESSION_ROOMS_MAX: usize = 100;
 const MINUTE_MS: u64 = 60_000;
 
-/// What operators may ask of this node.
+/// The state behind the inspection API.
 #[derive(Debug)]
 pub(crate) struct Inspections {
     clock: NodeClock,
     observer: Arc<Observer>,
-    /// The metrics of the last minutes, for the dashboard.
+    /// Metrics from the last few minutes, for the dashboard.
     pub samples: Mutex<History>,
-    /// Empty unless the program is `ringpost serve`.
+    /// Only set when running under `ringpost serve`.
     pub controls: OnceLock<Box<dyn ProgramControls>>,
-    /// True once an operator has removed this node. It has a receiver only while the program waits for that.
+    /// Set to `true` when an operator removes this node. It only has a receiver while the
+    /// application is waiting for that.
     pub is_dismissed: watch::Sender<bool>,
 }
 
@@ -52,7 +53,7 @@ impl Inspections {
         }
     }
 
-    /// Returns the answer to an operator's request, in JSON.
+    /// Handles an inspection request and returns the response as JSON.
     pub(super) fn answer(&self, shards: &Shards, view: &View, inspection: Inspection) -> Bytes {
         let controls = self.controls.get();
         let json = match inspection {
@@ -73,8 +74,8 @@ impl Inspections {
                 to_vec(&controls.and_then(|controls| controls.set_log_filter(&filter)))
             }
             Inspection::Leave => {
-                let is_repeat = *self.is_dismissed.borrow();
-                to_vec(&(is_repeat || self.is_dismissed.send(true).is_ok()))
+                let is_retry = *self.is_dismissed.borrow();
+                to_vec(&(is_retry || self.is_dismissed.send(true).is_ok()))
             }
         };
         json.into()
@@ -101,7 +102,8 @@ impl Inspections {
         report
     }
 
-    /// Lists the rooms of one shard that this node owns, and that have messages, members or users.
+    /// Lists the rooms in shard `part` that this node owns and that have messages, members or
+    /// present users.
     fn owned_rooms(&self, shards: &Shards, view: &View, prefix: &str, part: usize) -> RoomRanking {
         if part >= shards.count() {
             return RoomRanking::default();
@@ -153,7 +155,7 @@ fn session_details(view: &View, session: &Session, since: u64) -> Option<Session
     })
 }
 
-/// Returns `None` unless this node serves the room.
+/// Summarizes a room, or returns `None` if this node does not serve it.
 fn room_summary(shard: &Shard, view: &View, room: &RoomName, unix_ms: u64) -> Option<RoomSummary> {
     let (copy, _) = shard.streams.of(view.partition(room.as_str())).served()?;
     let key = StreamKey::Room(room.clone());

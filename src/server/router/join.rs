@@ -1,4 +1,4 @@
-//! A `join` in progress, which collects the outcomes of its rooms for one answer.
+//! Tracks a `join` in progress, collecting the per-room outcomes into a single reply.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use super::order_answer::OrderAnswer;
 use super::session::Session;
 
-/// The rooms of a `join` that are still to be joined. See [`Router::join_next`](super::Router::join_next).
+/// The remaining rooms of a `join`. See [`Router::join_next`](super::Router::join_next).
 #[derive(Debug)]
 pub struct Joining {
     request: Arc<JoinRequest>,
@@ -28,7 +28,8 @@ pub struct Joining {
 }
 
 impl Joining {
-    /// Begins the `join` of rooms that the session has entered, or that are refused.
+    /// Starts a `join`. Each room must already be in the session's subscriptions or marked as
+    /// rejected.
     pub(super) fn new(
         session: Arc<Session>,
         joins: Vec<JoinRoom>,
@@ -48,21 +49,21 @@ impl Joining {
             deadline,
             outcomes: Mutex::new(Outcomes {
                 by_room,
-                left: joins.len(),
+                remaining: joins.len(),
                 answer: Some(answer),
                 missed: Vec::new(),
                 own_joins: Vec::new(),
             }),
         };
-        // All rooms may be refused.
-        request.answer_if_done(&mut locked(&request.outcomes));
+        // If every room was rejected, the reply is already complete.
+        request.reply_if_done(&mut locked(&request.outcomes));
         Self {
             request: Arc::new(request),
             rooms: joins.into_iter(),
         }
     }
 
-    /// Takes the next room, with the ticket for its outcome.
+    /// Returns the next room, along with a ticket for reporting its outcome.
     pub(super) fn next_room(&mut self) -> Option<(JoinRoom, JoinTicket)> {
         let (index, join) = self.rooms.next()?;
         let ticket = JoinTicket {
@@ -74,7 +75,7 @@ impl Joining {
     }
 }
 
-/// A `join`, shared by the tickets of its rooms.
+/// The state of a `join`, shared by its rooms' tickets.
 #[derive(Debug)]
 struct JoinRequest {
     session: Arc<Session>,
@@ -84,9 +85,9 @@ struct JoinRequest {
 }
 
 impl JoinRequest {
-    /// Sends the answer once all rooms have an outcome.
-    fn answer_if_done(&self, outcomes: &mut Outcomes) {
-        let Some(answer) = outcomes.answer.take_if(|_| outcomes.left == 0) else {
+    /// Sends the reply if every room has an outcome.
+    fn reply_if_done(&self, outcomes: &mut Outcomes) {
+        let Some(answer) = outcomes.answer.take_if(|_| outcomes.remaining == 0) else {
             return;
         };
         if answer.is_claimed() {
@@ -101,12 +102,12 @@ impl JoinRequest {
         }
     }
 
-    /// Gives a temporary error to the rooms that the session has lost while others had no outcome. The client has no
-    /// subscription yet that the news of the loss could end.
+    /// Reports a retryable error for each room that the session lost while other rooms were still
+    /// pending. The client has no subscription yet, so it would not act on a separate notification.
     fn fail_lost_rooms(&self, outcomes: &mut Outcomes) {
         for (room, outcome) in self.rooms.iter().zip(&mut outcomes.by_room) {
             if matches!(outcome, Some(Ok(_))) && !self.session.is_in(room) {
-                let message = "the session was removed from the room meanwhile";
+                let message = "the session was removed from the room during the join";
                 *outcome = Some(Err(Rejection::new(ErrorCode::Unreachable, message)));
             }
         }
@@ -124,17 +125,17 @@ impl JoinRequest {
             } => (id.into(), single, expires_at, token_data),
             JoinAnswer::Program(answer) => {
                 let failed = done.find_map(|outcome| outcome.as_ref().err());
-                // The program may have stopped waiting.
+                // The application may have stopped waiting.
                 let _ = answer.send(failed.map_or(Ok(()), |rejection| Err(rejection.code)));
                 return;
             }
             JoinAnswer::Backend { terms, answer } => {
                 let outcome = done.next();
                 let Some(&Ok(start)) = outcome else {
-                    // This join may have stood in for that of a conversation.
+                    // This join may have taken the place of a conversation's automatic join.
                     let status = self.session.member_status(&terms.room);
                     if self.session.needs().needs_subscriptions && status.grant().is_some() {
-                        self.answer_member(outcome);
+                        self.notify_member(outcome);
                     }
                     return answer.fail(Outcome::Unreachable);
                 };
@@ -146,7 +147,7 @@ impl JoinRequest {
                 self.session.push(Event::Subscribed(subscribed));
                 return;
             }
-            JoinAnswer::Member => return self.answer_member(done.next()),
+            JoinAnswer::Member => return self.notify_member(done.next()),
         };
         let rooms = self.rooms.iter().cloned().zip(done.cloned());
         let rooms: Vec<_> = rooms
@@ -180,9 +181,11 @@ impl JoinRequest {
         }
     }
 
-    /// Tells the client of a new conversation. Only its next session would join that again after a timeout. Any other failure
-    /// means that the session has left the room, or has joined it anew.
-    fn answer_member(&self, outcome: Option<&Joined>) {
+    /// Notifies the client of a new conversation.
+    ///
+    /// On a timeout the session is closed, because only a new session would retry the join. Any
+    /// other failure means that the session has left or rejoined the room.
+    fn notify_member(&self, outcome: Option<&Joined>) {
         match outcome {
             Some(&Ok(start)) => {
                 let terms = Arc::new(Subscription {
@@ -210,45 +213,47 @@ impl JoinRequest {
     }
 }
 
-/// The outcomes of a request's rooms so far.
+/// The outcomes collected so far for a `join`.
 #[derive(Debug)]
 struct Outcomes {
     by_room: Vec<Option<Joined>>,
-    /// Number of rooms without an outcome. Stored, because counting 1,000 rooms 1,000 times would be slow.
-    left: usize,
-    /// `None` once the answer is sent.
+    /// Number of rooms without an outcome. Cached to avoid quadratic work for a join of 1,000
+    /// rooms.
+    remaining: usize,
+    /// `None` once the reply has been sent.
     answer: Option<JoinAnswer>,
     /// See [`Reply::JoinedAll`].
     missed: Vec<StoredMessage>,
-    /// What a follower is told of itself after the answer, each with the index of its room.
+    /// A follower's own join events, each with its room's index. They are sent after the reply.
     own_joins: Vec<(usize, ClientChanges)>,
 }
 
-/// Who gets the answer to a `join`.
+/// The recipient of a `join`'s result.
 #[derive(Debug)]
 pub enum JoinAnswer {
-    /// The client, with the id of its request. `single` if the request names one room, not a list.
+    /// The client that sent request `id`. `single` is set if it named one room rather than a list.
     Client {
         id: Box<str>,
         single: bool,
-        /// The rooms are those of the connection's token. Nothing is written to the client before this answer.
+        /// Whether the rooms come from the connection's token. If so, nothing is written to the
+        /// client before this reply.
         is_claimed: bool,
         expires_at: Option<u64>,
         token_data: Option<Arc<str>>,
     },
-    /// The program, which joins one room at a time.
+    /// The embedding application, which joins one room at a time.
     Program(oneshot::Sender<Result<(), ErrorCode>>),
-    /// A backend, which has ordered this `join` of one room. The client gets an event.
+    /// A backend that subscribed the session to one room. The client receives an event.
     Backend {
         terms: Arc<Subscription>,
         answer: Arc<OrderAnswer>,
     },
-    /// The client, by an event: the node joins one room of which its user is a member.
+    /// The node joined a room because the user is a member. The client receives an event.
     Member,
 }
 
 impl JoinAnswer {
-    /// Splits a client's `join` into its rooms and its answer.
+    /// Splits a client's `join` into its rooms and its reply target.
     pub(super) fn for_client(join: Join<'_>, is_claimed: bool) -> (Vec<JoinRoom>, Self) {
         let answer = Self::Client {
             id: Box::from(&*join.id),
@@ -273,13 +278,13 @@ impl JoinAnswer {
 
 type Joined = Result<Start, Rejection>;
 
-/// A single room of a `join`. If a ticket is dropped before it is settled, the outcome is `unknown`.
+/// A handle for reporting one room's outcome. Dropping it unsettled reports `unknown`.
 #[derive(Debug)]
 pub struct JoinTicket {
     request: Arc<JoinRequest>,
     index: usize,
-    /// Earlier joins of the session and room, the oldest first. All get one outcome, at the latest when the time of the
-    /// first one is over.
+    /// Earlier pending joins for the same session and room, oldest first. They all share one
+    /// outcome, which is due by the oldest one's deadline.
     earlier: Vec<Self>,
 }
 
@@ -290,11 +295,12 @@ impl delivery::JoinTicket for JoinTicket {
     }
 
     fn give_up(&self, now: Duration, is_hopeless: bool) -> bool {
-        // A room that has its outcome only waits for the others of its request, and stays.
-        let is_over = is_hopeless || self.earlier.first().unwrap_or(self).request.deadline <= now;
-        let late = is_over && locked(&self.request.outcomes).by_room[self.index].is_none();
+        // A room that already has an outcome stays joined. It is only waiting for the request's
+        // other rooms.
+        let is_expired = is_hopeless || self.earlier.first().unwrap_or(self).request.deadline <= now;
+        let late = is_expired && locked(&self.request.outcomes).by_room[self.index].is_none();
         if late {
-            // Before the client is told, because it may join again at once.
+            // Leave before notifying the client, which may rejoin immediately.
             self.request.session.leave(&self.request.rooms[self.index]);
             self.settle(Err(ErrorCode::Unreachable.into()));
         }
@@ -335,7 +341,7 @@ impl delivery::JoinTicket for JoinTicket {
         if let Some(joined) = outcome {
             self.settle(Ok(joined));
         }
-        locked(&self.request.outcomes).left == 0
+        locked(&self.request.outcomes).remaining == 0
             && self.earlier.iter().all(|earlier| earlier.let_in(None))
     }
 }
@@ -345,7 +351,7 @@ impl JoinTicket {
         &self.request.session
     }
 
-    /// Lets a follower hear of its own join after the answer, if it gets into the room.
+    /// Queues a follower's own join event, to be sent after the reply if the join succeeds.
     pub(super) fn tell_after_answer(&self, own_join: ClientChanges) {
         locked(&self.request.outcomes)
             .own_joins
@@ -359,8 +365,8 @@ impl JoinTicket {
         let mut outcomes = locked(&self.request.outcomes);
         if outcomes.by_room[self.index].is_none() {
             outcomes.by_room[self.index] = Some(outcome);
-            outcomes.left -= 1;
-            self.request.answer_if_done(&mut outcomes);
+            outcomes.remaining -= 1;
+            self.request.reply_if_done(&mut outcomes);
         }
     }
 }

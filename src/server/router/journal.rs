@@ -1,4 +1,4 @@
-//! The journal of a node with a data directory, as the router sees it.
+//! The router's handle to the journal, on nodes with a data directory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,26 +11,26 @@ use ringpost_protocol::link::Answer;
 use ringpost_replication::LocalDisk;
 use tokio::sync::Notify;
 
-/// The journal in which the shards record their changes, and the way to wake its writer.
+/// The journal in which shards record their changes, and the means to wake its writer.
 #[derive(Debug)]
 pub struct JournalHandle {
     pub(crate) journal: Arc<Journal>,
-    /// Notified when something must be written at once.
+    /// Notified when a change must be written immediately.
     pub(crate) urgent: Arc<Notify>,
     pub(crate) compactions: Arc<Compactions>,
 }
 
-/// The compactions that operators have asked for, by their numbers from 1.
+/// Tracks the compactions that operators have requested, numbered from 1.
 #[derive(Debug, Default)]
 pub(crate) struct Compactions {
-    /// The last request.
+    /// The most recently requested compaction.
     pub requested: AtomicU64,
-    /// The last request that the writer has carried out, with all before it.
+    /// The most recently completed compaction. All earlier ones are complete too.
     pub done: AtomicU64,
 }
 
 impl JournalHandle {
-    /// Creates the handle of a journal for which no compaction was requested yet.
+    /// Creates a handle with no compactions requested.
     pub fn new(journal: Arc<Journal>) -> Self {
         Self {
             journal,
@@ -39,11 +39,13 @@ impl JournalHandle {
         }
     }
 
-    /// Asks for a compaction of the data directory, or looks at the one with this number. Answers with the number, and with
-    /// `Busy` until the compaction is `Done`, or `Unreachable` while the disk has failed.
+    /// Requests a compaction of the data directory, or polls the one identified by `number`.
+    ///
+    /// The response carries the compaction's number. Its outcome is `Busy` while the compaction is
+    /// in progress, `Done` once it completes, and `Unreachable` if the disk has failed.
     pub(super) fn compact(&self, number: Option<u64>) -> Response {
         let Compactions { requested, done } = &*self.compactions;
-        // A higher number is one of an earlier process.
+        // A number that was never issued comes from before a restart, so start a new compaction.
         let number =
             number.filter(|number| (1..=requested.load(Ordering::Acquire)).contains(number));
         let number = number.unwrap_or_else(|| {
@@ -62,7 +64,7 @@ impl JournalHandle {
         Response { outcome, answer }
     }
 
-    /// Returns what the state of the disk means for the partitions.
+    /// Returns the disk state as it affects partitions.
     pub(super) fn local_disk(&self) -> LocalDisk {
         if self.journal.rejects() {
             LocalDisk::Rejecting
@@ -71,7 +73,7 @@ impl JournalHandle {
         }
     }
 
-    /// Returns the state of the disk, as other nodes and operators see it.
+    /// Returns the disk state reported to peers and operators.
     pub(crate) fn disk_state(&self) -> DiskState {
         if self.journal.rejects() {
             DiskState::Rejecting
@@ -82,7 +84,7 @@ impl JournalHandle {
         }
     }
 
-    /// Wakes the writer if the changes that wait must be written at once.
+    /// Wakes the writer if pending changes must be written immediately.
     pub(crate) fn wake_writer(&self) {
         if self.journal.take_urgency() {
             self.urgent.notify_one();

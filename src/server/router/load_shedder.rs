@@ -1,9 +1,13 @@
-//! The place where a node refuses new messages that it could not finish in time. [`ringpost_messaging::limits::overload`] has the rule.
+//! Rejects new messages that the node could not process in time. The algorithm is in
+//! [`ringpost_messaging::limits::overload`].
 //!
-//! A stored message counts in its owner's backlog while it is in flight to that owner. So the
-//! backlog grows whether the link, the owner or a replica is the bottleneck, and senders to other
-//! owners are unaffected. A transient message may have no receipt, and waits only for the network
-//! threads. It counts in their backlog, which a probe empties in each of their rounds.
+//! A stored message counts toward its owner's backlog while it is in flight. That backlog grows
+//! whether the bottleneck is the link, the owner or a replica, and senders to other owners are
+//! unaffected.
+//!
+//! A transient message may have no receipt, and only waits for the network threads. It counts
+//! toward their backlog, which a *probe* task clears each time it completes a round of the
+//! scheduler.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,27 +29,29 @@ use super::topology::Topology;
 use crate::runtime::clock::NodeClock;
 use crate::runtime::log_throttle::LogThrottle;
 
-/// So many messages may always wait, for all owners together. A node with a quarter of a processor finishes them in 0.2 s.
-const WAITING_MIN: usize = 192;
-/// The least part of that for one owner in a large cluster.
-const WAITING_FOR_OWNER_MIN: usize = 16;
+/// Number of pending messages that is always allowed, across all owners. A node with a quarter of a
+/// core processes this many in 0.2 s.
+const BACKLOG_MIN: usize = 192;
+/// Lower bound on each owner's portion of [`BACKLOG_MIN`], for large clusters.
+const OWNER_BACKLOG_MIN: usize = 16;
 
-/// The backlogs of a node, other than those of its links, and what it knows about its senders.
+/// Tracks the local backlogs and recent sender activity. Each link holds the backlog for its peer.
 #[derive(Debug)]
 pub struct LoadShedder {
     clock: NodeClock,
     counters: Arc<Counters>,
-    /// `--overload-delay`; zero if nothing is refused.
+    /// `--overload-delay`. Zero disables load shedding.
     target: Duration,
-    /// The stored messages for the partitions of this node.
+    /// Stored messages in flight to this node's own partitions.
     own: Arc<MessageBacklog>,
-    /// The transient messages since the last probe.
+    /// Transient messages since the last probe.
     threads: MessageBacklog,
     probe: Notify,
-    /// Some backlog has a limit. Saves all other work for a message while there is no overload.
+    /// Whether any backlog is currently limited. This lets messages skip all other checks when
+    /// there is no overload.
     is_limited: AtomicBool,
     typical: Mutex<TypicalSender>,
-    /// All backends count as one sender.
+    /// Recent work by backends, which count as a single sender.
     backends: Mutex<RecentWork>,
     warnings: Mutex<LogThrottle>,
 }
@@ -66,22 +72,26 @@ impl LoadShedder {
         }
     }
 
-    /// Returns whether a session's message has to be refused. The caller asks before it does any work for the message.
+    /// Returns whether a session's message must be rejected. Call this before doing any work for
+    /// the message.
     pub fn rejects(&self, topology: &Topology, session: &Session, send: &SendRequest<'_>) -> bool {
-        self.is_limited() && {
-            let recent_work = session.budget().recent_work(self.clock.since_start());
-            !self.admits(topology, recent_work, [(send.to.key(), send.qos)])
+        if !self.is_limited() {
+            return false;
         }
+        let recent_work = session.budget().recent_work(self.clock.since_start());
+        !self.admits(topology, recent_work, [(send.to.key(), send.qos)])
     }
 
-    /// Counts and refuses a session's message.
+    /// Rejects a session's message and counts the rejection.
     pub fn shed(&self, session: &Session, send: &SendRequest<'_>) {
         self.counters.requests_shed.inc();
         session.fail_send(send, overload::rejection());
     }
 
-    /// Returns whether there is room for the messages of a backend's call, each with its stream. A call is refused as a whole, so
-    /// that its messages stay in order when it is repeated, and so that a long list does not fill a backlog against itself.
+    /// Returns whether there is capacity for all the messages in a backend request.
+    ///
+    /// A request is admitted or rejected as a whole. This keeps its messages in order across a
+    /// retry, and stops a long batch from being rejected by the backlog that it created itself.
     pub(crate) fn admits_call<'a>(
         &self,
         topology: &Topology,
@@ -96,7 +106,7 @@ impl LoadShedder {
         !self.is_limited() || self.admits(topology, recent_work, messages)
     }
 
-    /// Returns the backlog of the stored messages that are in flight to an owner.
+    /// Returns the backlog of stored messages in flight to `owner`.
     pub(crate) fn backlog_of<'a>(
         &'a self,
         topology: &'a Topology,
@@ -105,12 +115,12 @@ impl LoadShedder {
         topology.link(owner).map_or(&self.own, |link| &link.backlog)
     }
 
-    /// Returns whether some messages may be refused now.
+    /// Returns whether load shedding is active.
     fn is_limited(&self) -> bool {
         self.is_limited.load(Ordering::Relaxed)
     }
 
-    /// Returns whether all of these messages of one sender are admitted. A message to everyone has no stream.
+    /// Returns whether all of one sender's `messages` are admitted. A broadcast has no stream.
     fn admits<'a>(
         &self,
         topology: &Topology,
@@ -118,73 +128,75 @@ impl LoadShedder {
         messages: impl IntoIterator<Item = (Option<&'a StreamKey>, Qos)>,
     ) -> bool {
         let share = locked(&self.typical).share_of(recent_work);
-        let has_room = |to: &StreamKey| {
+        let has_capacity = |to: &StreamKey| {
             let owner = topology.owner(to.as_str());
             self.backlog_of(topology, &owner).has_room(share)
         };
         messages.into_iter().all(|(to, qos)| {
-            to.is_none_or(has_room) && (qos == Qos::AtLeastOnce || self.threads_have_room(share))
+            to.is_none_or(has_capacity) && (qos == Qos::AtLeastOnce || self.threads_have_capacity(share))
         })
     }
 
-    fn threads_have_room(&self, share: f64) -> bool {
-        let has_room = self.threads.has_room(share);
-        // Only a probe empties this backlog, and a sender with a small share is refused before enough messages have come for one.
-        if !has_room {
+    fn threads_have_capacity(&self, share: f64) -> bool {
+        let has_capacity = self.threads.has_room(share);
+        // Only a probe clears this backlog, and a sender with a small share is rejected before
+        // enough messages accumulate to trigger one.
+        if !has_capacity {
             self.probe.notify_one();
         }
-        has_room
+        has_capacity
     }
 
-    /// Counts transient messages.
+    /// Adds transient messages to the network threads' backlog.
     pub fn note_transient(&self, messages: usize) {
-        if self.threads.add(messages) >= WAITING_MIN {
+        if self.threads.add(messages) >= BACKLOG_MIN {
             self.probe.notify_one();
         }
     }
 
-    /// Measures a round of the present runtime whenever many transient messages have come. Never returns.
+    /// Times one scheduler round of the current runtime whenever transient messages pile up. Never
+    /// returns.
     pub async fn keep_probing(&self) {
         loop {
             self.probe.notified().await;
-            let began = self.clock.now();
-            // Tokio runs all ready tasks and polls all sockets before it returns to this one.
+            let started_at = self.clock.now();
+            // Tokio runs all ready tasks and polls all sockets before it resumes this task.
             tokio::task::yield_now().await;
-            self.threads.finish_all(self.clock.since(began));
+            self.threads.finish_all(self.clock.since(started_at));
         }
     }
 
-    /// Adjusts the limits, and logs where there is overload.
+    /// Adjusts the backlog limits, and logs the affected owner when an overload begins.
     pub fn adjust(&self, topology: &Topology, now: Duration) {
         if self.target.is_zero() {
             return;
         }
-        let of_owner = Tolerance {
+        let owner_tolerance = Tolerance {
             target: self.target,
-            limit_min: (WAITING_MIN / (topology.links().count() + 1)).max(WAITING_FOR_OWNER_MIN),
+            limit_min: (BACKLOG_MIN / (topology.links().count() + 1)).max(OWNER_BACKLOG_MIN),
         };
-        // A message passes the threads of two nodes.
-        let of_threads = Tolerance {
+        // Halve the target, because a message passes through two nodes' threads.
+        let thread_tolerance = Tolerance {
             target: self.target / 2,
-            limit_min: WAITING_MIN,
+            limit_min: BACKLOG_MIN,
         };
         let me = &topology.view.me;
-        let of_links = topology
+        let link_backlogs = topology
             .links()
-            .map(|link| (link.node(), &*link.backlog, of_owner));
-        let mut late_at = None;
+            .map(|link| (link.node(), &*link.backlog, owner_tolerance));
+        let mut overloaded_node = None;
         for (node, backlog, tolerance) in
-            of_links.chain([(me, &*self.own, of_owner), (me, &self.threads, of_threads)])
+            link_backlogs.chain([(me, &*self.own, owner_tolerance), (me, &self.threads, thread_tolerance)])
         {
             backlog.adjust(tolerance, now);
-            late_at = late_at.or(backlog.is_limited().then_some(node));
+            overloaded_node = overloaded_node.or(backlog.is_limited().then_some(node));
         }
-        let was_limited = self.is_limited.swap(late_at.is_some(), Ordering::Relaxed);
-        if let Some(owner) = late_at.filter(|_| !was_limited)
+        let was_limited = self.is_limited.swap(overloaded_node.is_some(), Ordering::Relaxed);
+        if let Some(owner) = overloaded_node.filter(|_| !was_limited)
             && let Some(times) = locked(&self.warnings).allow()
         {
             tracing::warn!(node = %me, %owner, times,
-                "messages wait for longer than --overload-delay; those of the busiest senders are refused");
+                "message latency exceeds --overload-delay; shedding load from the busiest senders");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Keeps the copies of a node, and the feed in them, within their memory. The choice of what goes is in [`ringpost_chat`]; this
-//! shows it the shards. Only the owner of a partition may remove something, so the results are requests.
+//! Keeps this node's replicas and their event feed within the memory budget.
+//!
+//! The eviction policy is in [`ringpost_chat`], and this module runs it over the shards. Only a
+//! partition's owner may remove data, so the results are requests to the owners.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,15 +13,16 @@ use ringpost_protocol::link::Request;
 
 use super::shards::Shards;
 
-/// A survey of the feed is followed by a pause of a millisecond for so many events, which is about five times as long as it took.
+/// After a feed survey, pause for one millisecond per this many events. That is about five times as
+/// long as the survey itself takes.
 const SURVEY_EVENTS_PER_MS: u64 = 1000;
 
-/// The memory of all copies on this node.
+/// The memory budget for all replicas on this node.
 #[derive(Debug)]
 pub(super) struct Memory {
     pub budget: Arc<Budget>,
     evictor: Mutex<Evictor>,
-    /// Time before which the feed is not searched again for events to give up, in milliseconds.
+    /// Earliest time for the next survey of feed events to drop.
     feed_survey_due_ms: AtomicU64,
 }
 
@@ -32,7 +35,8 @@ impl Memory {
         }
     }
 
-    /// Returns the requests that evict the oldest history, if the node or a user is short of memory.
+    /// Returns requests that evict the oldest history, if the node or a user is running out of
+    /// memory.
     pub fn evictions(&self, now: Millis, shards: &Shards) -> Vec<(PartitionId, Request)> {
         let surveys = locked(&self.evictor).begin(now, &self.budget.shortages());
         let mut requests = Vec::new();
@@ -59,7 +63,7 @@ impl Memory {
         requests
     }
 
-    /// Returns the requests that give up the events of the greediest payers, if the feed has more than `bytes_max`.
+    /// Returns requests that drop the largest accounts' events, if the feed exceeds `bytes_max`.
     pub fn feed_trims(
         &self,
         now: Millis,
@@ -79,8 +83,9 @@ impl Memory {
         let pause_ms = survey.events() as u64 / SURVEY_EVENTS_PER_MS;
         self.feed_survey_due_ms
             .store(now + pause_ms, Ordering::Relaxed);
-        let trims = survey.finish(bytes_max).into_iter();
-        trims
+        survey
+            .finish(bytes_max)
+            .into_iter()
             .map(|trim| (trim.partition, Request::TrimFeed(trim)))
             .collect()
     }

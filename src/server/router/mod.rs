@@ -1,23 +1,30 @@
-//! The router connects the sessions of this node with streams, rooms and the other nodes. It opens no socket, so a
-//! simulation can drive it.
+//! Connects this node's sessions to streams, rooms and other nodes.
 //!
-//! The rules are in the [subjects](ringpost_messaging::subsystem), which are pure. This folder has the locks and the clock around them. To follow
-//! a request, read the first three files in this order.
+//! The messaging logic lives in [subsystems](ringpost_messaging::subsystem), which are pure state
+//! machines. The router supplies the locks and the clock around them: for each input it locks the
+//! right shard, calls a subsystem, and executes the *effects* that the subsystem requests. It never
+//! opens a socket, so a simulation can drive it.
 //!
-//! | files | subject |
-//! | --- | --- |
-//! | `dispatch` | [`Router`]: finds the shard, locks it, calls the subject, and carries out the effects |
-//! | `shard` | the subjects that share one lock, and which effect goes to which of them |
-//! | `continuation`, `replies` | who goes on when a response has come |
-//! | `shards`, `pace`, `fan_out_queue` | the locks; shards that rest; rooms that wait for their turn |
-//! | `cluster`, `topology`, `peer_link`, `majority`, `owner_sync`, `takeover`, `proposals`, `reports` | the other nodes, and this one's place among them |
-//! | `session`, `outbox`, `backlog`, `join`, `order_answer`, `user_work` | one client: what waits for it, and what it waits for |
-//! | `sessions`, `guests`, `redirects` | all clients: their limits, and their moves to other nodes |
-//! | `senders` | receipts for clients and backends |
-//! | `door`, `slots`, `standstill` | what is refused because the node is overloaded, or has stood still |
-//! | `memory`, `removal`, `journal`, `archive`, `feed_reader` | stored data beyond one shard |
-//! | `observer`, `inspection`, `stats` | what operators can find out |
-//! | `config`, `hooks` | the settings, and what the router reports to the parts above it |
+//! To follow a request, read `dispatch` (the [`Router`] itself), then `shard` (the subsystems that
+//! share a lock), then `continuation` (how work resumes when a response arrives). The other modules
+//! fall into these groups:
+//!
+//! - Scheduling: `shards`, `pace` and `fan_out_queue`.
+//! - Cluster state: `cluster`, `topology`, `peer_link`, `majority`, `owner_sync`, `takeover`,
+//!   `proposals` and `reports`.
+//! - Per-session state: `session`, `outbox`, `backlog`, `join` and `user_work`.
+//! - Node-wide session limits and redirects: `sessions`, `guests` and `redirects`.
+//! - Replies and receipts: `replies`, `senders` and `command_reply`.
+//! - Stored data that spans shards: `memory`, `removal`, `journal`, `archive` and `feed_reader`.
+//! - Observability: `observer`, `inspection` and `stats`.
+//! - Settings and callbacks into higher layers: `config` and `hooks`.
+//!
+//! # Overload
+//!
+//! A node finishes all the work it starts, so it only sheds load up front. Messages must pass the
+//! load shedder (`load_shedder`), while logins, lists and pages must first acquire a slot
+//! (`slots`). The session layer consults both. Backend requests that may have been delayed by a
+//! process pause are rejected as well (`pause`).
 
 mod archive;
 mod backlog;
@@ -77,7 +84,7 @@ pub use self::senders::{BackendReceipt, PendingReceipt};
 pub use self::session::{Session, SessionConfig};
 pub(crate) use self::slots::{Slot, SlotUse};
 pub use self::topology::Topology;
-// These are part of what a session is.
+// Re-exported because they are part of the session interface.
 pub(crate) use ringpost_messaging::delivery::PACED_BYTES;
 pub(crate) use ringpost_messaging::sending::Batches;
 pub use ringpost_messaging::subsystem::{MemberStatus, Recovery};

@@ -1,8 +1,11 @@
-//! Takes note of what happens to messages and sessions on this node, for operators.
+//! Records what happens to messages and sessions on this node, for operators to inspect.
 //!
-//! Refusals and closes are always kept. All else costs one read of a flag, unless somebody follows a user or a room.
+//! Rejections and session closes are always retained. Everything else is only reported to *tails*,
+//! which are an operator's live views of a user or room. With no tail open, reporting costs one
+//! atomic load.
 //!
-//! *Invariant:* no other lock is taken under those of the [`Observer`], so it may be called under any.
+//! *Invariant:* the [`Observer`] acquires no other lock while holding its own, so it is safe to
+//! call under any lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,21 +24,22 @@ use ringpost_protocol::inspect::{
 
 use crate::runtime::clock::NodeClock;
 
-/// The activity of one node. The router and all its sessions share it.
+/// This node's activity recorder, shared by the router and all sessions.
 #[derive(Debug)]
 pub(crate) struct Observer {
     node: NodeId,
     clock: NodeClock,
     counters: Arc<Counters>,
     tails: Mutex<Tails>,
-    /// The subjects of `tails`, so that the messages of others need no lock.
+    /// The users and rooms being tailed, so that unrelated messages can skip the lock.
     subjects: ArcSwap<Vec<StreamKey>>,
-    /// There are `subjects`.
+    /// Whether `subjects` is non-empty.
     is_tailed: AtomicBool,
     failures: Mutex<RecentActivity>,
-    /// Apart from `failures`, which typing to users who are away would push out.
+    /// Separate from `failures`, which typing indicators sent to offline users would otherwise
+    /// flood.
     offline: Mutex<RecentActivity>,
-    /// Apart from `failures`, which a wave of reconnects would push out.
+    /// Separate from `failures`, which a wave of reconnects would otherwise flood.
     closes: Mutex<RecentActivity>,
 }
 
@@ -54,56 +58,56 @@ impl Observer {
         }
     }
 
-    /// Returns whether somebody follows any user or room.
+    /// Returns whether any tail is open.
     pub fn is_tailed(&self) -> bool {
         self.is_tailed.load(Ordering::Relaxed)
     }
 
-    /// Gives an observation to the tails that it concerns.
-    pub fn show(&self, kind: ActivityKind, seen: &Observation<'_>) {
+    /// Reports an observation to the matching tails.
+    pub fn show(&self, kind: ActivityKind, observation: &Observation<'_>) {
         if self.is_tailed()
             && self
                 .subjects
                 .load()
                 .iter()
-                .any(|subject| seen.concerns(subject))
+                .any(|subject| observation.concerns(subject))
         {
             let unix_ms = self.clock.unix_ms();
-            locked(&self.tails).record(kind, seen, &self.node, unix_ms);
+            locked(&self.tails).record(kind, observation, &self.node, unix_ms);
         }
     }
 
-    /// Like [`Self::show`], for each of some messages.
+    /// Like [`Self::show`], for each of `messages`.
     pub fn show_each<'a>(
         &self,
         kind: ActivityKind,
-        seen: &Observation<'a>,
+        observation: &Observation<'a>,
         messages: impl Iterator<Item = Message<'a>>,
     ) {
         if self.is_tailed() {
-            messages.for_each(|message| self.show(kind, &seen.with_message(&message)));
+            messages.for_each(|message| self.show(kind, &observation.with_message(&message)));
         }
     }
 
-    /// Shows the welcome or the messages in something that is being written to a client.
+    /// Reports any welcome or messages in an entry that is being written to a client.
     pub fn show_written(&self, client: &Observation<'_>, outgoing: &Outgoing) {
         let kind = ActivityKind::Delivered;
-        let show_page = |stream: &StreamKey, page: &[StoredMessage], detail| {
-            let seen = Observation { detail, ..*client };
-            self.show_each(kind, &seen, page.iter().map(|record| record.view(stream)));
+        let report_page = |stream: &StreamKey, page: &[StoredMessage], detail| {
+            let observation = Observation { detail, ..*client };
+            self.show_each(kind, &observation, page.iter().map(|record| record.view(stream)));
         };
         match outgoing {
-            Outgoing::Stored(stored) => show_page(&stored.stream, &stored.messages, None),
+            Outgoing::Stored(stored) => report_page(&stored.stream, &stored.messages, None),
             Outgoing::Transient(transient) => self.show_each(kind, client, transient.messages()),
             Outgoing::Event(event) if matches!(**event, Event::Welcome(_)) => {
                 self.show(ActivityKind::Connected, client);
             }
             Outgoing::Reply(reply) => match &**reply {
                 Reply::History { stream, page, .. } => {
-                    show_page(stream, &page.messages, Some("in a page of history"));
+                    report_page(stream, &page.messages, Some("in a page of history"));
                 }
                 Reply::JoinedAll { rooms, missed, .. } if rooms.len() == 1 => {
-                    show_page(&StreamKey::Room(rooms[0].room.clone()), missed, None);
+                    report_page(&StreamKey::Room(rooms[0].room.clone()), missed, None);
                 }
                 _ => {}
             },
@@ -111,18 +115,19 @@ impl Observer {
         }
     }
 
-    /// Shows and keeps the end of a session.
-    pub fn closed(&self, seen: &Observation<'_>) {
-        self.show(ActivityKind::Closed, seen);
-        self.keep(&self.closes, ActivityKind::Closed, seen, 1);
+    /// Reports and retains the end of a session.
+    pub fn closed(&self, observation: &Observation<'_>) {
+        self.show(ActivityKind::Closed, observation);
+        self.retain(&self.closes, ActivityKind::Closed, observation, 1);
     }
 
-    /// Counts, shows, logs and keeps a refusal.
-    pub fn rejected(&self, seen: &Observation<'_>, code: ErrorCode, why: &str) {
-        self.all_rejected([*seen], code, why);
+    /// Counts, reports, logs and retains a rejection.
+    pub fn rejected(&self, observation: &Observation<'_>, code: ErrorCode, why: &str) {
+        self.all_rejected([*observation], code, why);
     }
 
-    /// Like [`Self::rejected`], for messages of one sender to one recipient. They are kept as one entry.
+    /// Like [`Self::rejected`], for several messages with the same sender and recipient. They are
+    /// retained as a single entry.
     fn all_rejected<'a>(
         &self,
         messages: impl IntoIterator<Item = Observation<'a>>,
@@ -131,26 +136,27 @@ impl Observer {
     ) {
         let (mut last, mut count) = (None, 0);
         for message in messages {
-            let seen = message.with_rejection(code, why);
-            self.show(ActivityKind::Rejected, &seen);
-            tracing::debug!(target: "ringpost::refusals", node = %self.node, user = seen.user.map(UserId::as_str),
-                from = seen.from, to = seen.to.map(StreamKey::full_name), id = seen.id, %code, why,
-                "a message or request has failed");
-            (last, count) = (Some(seen), count + 1);
+            let observation = message.with_rejection(code, why);
+            self.show(ActivityKind::Rejected, &observation);
+            tracing::debug!(target: "ringpost::refusals", node = %self.node, user = observation.user.map(UserId::as_str),
+                from = observation.from, to = observation.to.map(StreamKey::full_name), id = observation.id, %code, why,
+                "a message or request failed");
+            (last, count) = (Some(observation), count + 1);
         }
         self.counters.rejections(code).inc_by(count);
         if let Some(last) = last {
-            let kept = if code == ErrorCode::Offline {
+            let log = if code == ErrorCode::Offline {
                 &self.offline
             } else {
                 &self.failures
             };
-            self.keep(kept, ActivityKind::Rejected, &last, count);
+            self.retain(log, ActivityKind::Rejected, &last, count);
         }
     }
 
-    /// Counts and shows the failure of transient messages whose sender wants no receipt. They are not kept: for a notice
-    /// of typing that is routine, and must take no lock.
+    /// Counts and reports the failure of transient messages whose sender did not request a receipt.
+    /// These are not retained, because such failures are routine for typing indicators and must not
+    /// take a lock.
     pub fn rejected_without_receipt(
         &self,
         messages: &TransientMessages,
@@ -158,33 +164,35 @@ impl Observer {
         why: &str,
     ) {
         self.counters.rejections(code).inc_by(messages.count());
-        let seen = Observation::default().with_rejection(code, why);
-        self.show_each(ActivityKind::Rejected, &seen, messages.messages());
+        let observation = Observation::default().with_rejection(code, why);
+        self.show_each(ActivityKind::Rejected, &observation, messages.messages());
     }
 
-    /// Keeps something that has happened `count` times, without its body.
-    fn keep(
+    /// Retains an observation that occurred `count` times, without the message body.
+    fn retain(
         &self,
-        kept: &Mutex<RecentActivity>,
+        log: &Mutex<RecentActivity>,
         kind: ActivityKind,
-        seen: &Observation<'_>,
+        observation: &Observation<'_>,
         count: u64,
     ) {
-        // Backends send in few names to many, so their entries count for the recipient.
-        let client = seen.user.map(|user| StreamKey::Inbox(user.account()));
-        if let Some(account) = client.or_else(|| seen.to.cloned()) {
-            let seen = Observation {
+        // Backends send from few names to many recipients, so charge their entries to the
+        // recipient.
+        let client = observation.user.map(|user| StreamKey::Inbox(user.account()));
+        if let Some(account) = client.or_else(|| observation.to.cloned()) {
+            let observation = Observation {
                 body: None,
-                ..*seen
+                ..*observation
             };
-            let mut activity = seen.to_activity(kind, &self.node, self.clock.unix_ms());
+            let mut activity = observation.to_activity(kind, &self.node, self.clock.unix_ms());
             activity.count = (count > 1).then_some(count);
             let now = self.clock.since_start();
-            locked(kept).push(account, activity, now);
+            locked(log).push(account, activity, now);
         }
     }
 
-    /// Takes note of the refusals in something for a client. Receipts do not name the recipient, so they have [`Self::receipt`].
+    /// Records any rejections in an entry bound for a client. Receipts do not name the recipient,
+    /// so they go through [`Self::receipt`] instead.
     pub fn rejections_in(&self, client: &Observation<'_>, outgoing: &Outgoing) {
         let rejected = |id: Option<&str>, room: Option<&RoomName>, rejection: &Rejection| {
             let room = room.cloned().map(StreamKey::Room);
@@ -222,16 +230,18 @@ impl Observer {
         }
     }
 
-    /// Shows transient messages that a client or a room has missed. They are not kept: an overloaded node drops millions.
+    /// Reports transient messages that were dropped for a client or room. These are not retained,
+    /// because an overloaded node drops millions.
     pub fn dropped(&self, client: &Observation<'_>, messages: &TransientMessages, why: &str) {
-        let seen = Observation {
+        let observation = Observation {
             detail: Some(why),
             ..*client
         };
-        self.show_each(ActivityKind::Dropped, &seen, messages.messages());
+        self.show_each(ActivityKind::Dropped, &observation, messages.messages());
     }
 
-    /// Takes note of the receipt of some messages. The iterator runs only if they have failed or somebody looks.
+    /// Records the receipt for `messages`. The iterator is only consumed if they failed or a tail
+    /// is open.
     pub fn receipt<'a>(
         &self,
         receipt: &Receipt,
@@ -243,12 +253,12 @@ impl Observer {
                 self.all_rejected(messages, *code, message);
             }
             Receipt::Accepted { copies, duplicate } if self.is_tailed() => {
-                let repeat = if *duplicate {
+                let duplicate_note = if *duplicate {
                     "; its id was used before, so it is not delivered again"
                 } else {
                     ""
                 };
-                let detail = format!("copies: {copies}{repeat}");
+                let detail = format!("copies: {copies}{duplicate_note}");
                 let detail = Some(detail.as_str());
                 messages.for_each(|message| {
                     self.show(ActivityKind::Accepted, &Observation { detail, ..message });
@@ -264,31 +274,33 @@ impl Observer {
         self.change_tails(|tails| tails.poll(request, now, unix_ms))
     }
 
-    /// Returns the last refusals and closes of a user or room.
+    /// Returns the recent rejections and session closes for a user or room.
     pub(super) fn recent(&self, subject: &StreamKey) -> Vec<Activity> {
-        let kept = self.all_kept().into_iter();
-        kept.flat_map(|log| locked(log).about(subject)).collect()
+        self.logs()
+            .into_iter()
+            .flat_map(|log| locked(log).about(subject))
+            .collect()
     }
 
-    /// Removes what is kept about a user who is erased.
+    /// Removes all retained entries about a user who is being erased.
     pub(super) fn forget(&self, subject: &StreamKey) {
-        for kept in self.all_kept() {
-            locked(kept).forget(subject);
+        for log in self.logs() {
+            locked(log).forget(subject);
         }
     }
 
-    /// Removes abandoned tails and old entries.
+    /// Expires abandoned tails and old entries.
     pub(super) fn tick(&self) {
         let now = self.clock.since_start();
         if self.is_tailed() {
             self.change_tails(|tails| tails.expire(now));
         }
-        for kept in self.all_kept() {
-            locked(kept).expire(now);
+        for log in self.logs() {
+            locked(log).expire(now);
         }
     }
 
-    fn all_kept(&self) -> [&Mutex<RecentActivity>; 3] {
+    fn logs(&self) -> [&Mutex<RecentActivity>; 3] {
         [&self.failures, &self.offline, &self.closes]
     }
 

@@ -1,4 +1,4 @@
-//! The answer to a backend's order for the sessions of this node.
+//! The reply to a backend's session command.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,19 +10,20 @@ use ringpost_protocol::link::Answer;
 
 use super::replies::ReplyTo;
 
-/// The answer to an order, shared by all the work for it. The last part drops this, and so sends the answer: the number of
-/// closed sessions, with `Done`, with `TooMany` if a session would be in too many rooms, or with `Unreachable` if one could
-/// not join, so that a repeat makes sense.
+/// Accumulates the result of a session command, and sends it when the last reference is dropped.
+///
+/// The reply carries the number of sessions closed. Its outcome is `Done`, `TooMany` if a session
+/// would exceed its room limit, or `Unreachable` if a join failed and is worth retrying.
 #[derive(Debug)]
 pub struct OrderAnswer {
     outcome: Mutex<Outcome>,
     closed: AtomicU64,
-    /// `None` once it has the answer.
+    /// `None` once the reply has been sent.
     reply_to: Option<ReplyTo>,
 }
 
 impl OrderAnswer {
-    /// Begins with the outcome `Done`.
+    /// Creates a reply whose outcome is `Done` unless a failure is recorded.
     pub fn new(reply_to: ReplyTo) -> Self {
         Self {
             outcome: Mutex::new(Outcome::Done),
@@ -31,12 +32,12 @@ impl OrderAnswer {
         }
     }
 
-    /// Records that a session is not in the room.
+    /// Records that a session could not be added to the room.
     pub fn fail(&self, outcome: Outcome) {
         *locked(&self.outcome) = outcome;
     }
 
-    /// Counts sessions that the order has closed.
+    /// Adds to the number of sessions that the command closed.
     pub fn add_closed(&self, sessions: u64) {
         self.closed.fetch_add(sessions, Ordering::Relaxed);
     }

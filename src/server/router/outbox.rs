@@ -1,4 +1,4 @@
-//! The queue of everything that waits to be written to one client.
+//! The per-client queue of outgoing data.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -15,19 +15,25 @@ use ringpost_protocol::client::{Close, Event, Outgoing};
 
 use super::backlog::{Backlog, Kind};
 
-/// Maximum number of entries in a batch. More would not fit into one `writev`. An entry has one message or several.
+/// Maximum number of entries per batch, chosen to fit in one `writev`. An entry can contain several
+/// messages.
 const BATCH_ENTRIES: usize = 64;
-/// A batch ends after so many bytes. It may be compressed before it is written, which takes about 1 ms for this size.
+/// Size at which a batch ends. A batch may be compressed before it is written, which takes about 1
+/// ms at this size.
 const BATCH_BYTES: usize = 64 * 1024;
-/// Up to so many waiting bytes all entries count as replies. So a client that keeps up needs no [`Backlog`].
-const UNSORTED_BYTES_MAX: usize = 16 * 1024;
-/// What an entry with transient messages counts in addition to their size, in bytes. A lone small message takes about so
-/// much more memory than its JSON, and others can fill an outbox with them.
+/// Up to this many queued bytes, every entry is accounted as a reply, so a client that keeps up
+/// needs no [`Backlog`].
+const UNTRACKED_BYTES_MAX: usize = 16 * 1024;
+/// Overhead charged per entry of transient messages, in bytes. A single small message uses about
+/// this much more memory than its JSON, and other users can fill an outbox with such messages.
 const TRANSIENT_ENTRY_BYTES: usize = 160;
 
-/// The queue to one session, bounded for each `Kind` in the bytes of [`Outgoing::size`]. What others send never closes a
-/// session here: it is dropped, or waits at its source. If the replies overflow, the queue is dropped and the session is
-/// closed with 4413. Everything is held back until [`Self::open`].
+/// A session's outgoing queue, with a separate limit for each `Kind`, measured by
+/// [`Outgoing::size`].
+///
+/// Traffic from other users never overflows the queue: it is either dropped or held back at its
+/// source. If replies overflow, the queue is discarded and the session is closed with code 4413.
+/// Nothing is written until [`Self::open`] is called.
 #[derive(Debug, Default)]
 pub struct Outbox {
     inner: Mutex<Inner>,
@@ -36,21 +42,22 @@ pub struct Outbox {
 #[derive(Debug, Default)]
 struct Inner {
     entries: VecDeque<Entry>,
-    /// Bytes of the entries that are queued or being written.
+    /// Total size of the entries that are queued or being written.
     bytes: usize,
-    /// The kinds of these bytes. `None` if they all count as replies.
+    /// Breakdown of `bytes` by kind, or `None` if all of them count as replies.
     backlog: Option<Box<Backlog>>,
-    /// The session is accepted or refused. Nothing is written before, so that the welcome is the first.
+    /// Whether the session has been accepted or rejected. Nothing is written until then, so that
+    /// the welcome comes first.
     open: bool,
-    /// The end of the session is queued. Nothing may follow it.
+    /// Whether a close has been queued. Nothing may follow it.
     closing: bool,
-    /// Code of that end, if the node has closed the session.
+    /// The close code, if the node initiated the close.
     close_code: Option<u16>,
-    /// A copy of that end, whoever has asked for it.
+    /// A copy of the queued close, regardless of which side initiated it.
     ending: Option<Box<Close>>,
-    /// A backend has chosen its code.
+    /// Whether a backend chose the close code.
     is_code_custom: bool,
-    /// Waker of the writer while it has nothing to write.
+    /// The writer's waker, while it has nothing to write.
     writer: Option<Waker>,
 }
 
@@ -66,7 +73,8 @@ impl From<Outgoing> for Entry {
             Outgoing::Transient(_) => TRANSIENT_ENTRY_BYTES + outgoing.size(),
             _ => outgoing.size(),
         };
-        // A payload may be a slice of a large buffer, which it would keep alive without counting it.
+        // Copy the payload. It may be a slice of a large buffer, which it would keep alive without
+        // being charged for it.
         let outgoing = match outgoing {
             Outgoing::Raw(message) => Outgoing::Raw(message.copied()),
             Outgoing::Pong(payload) => Outgoing::Pong(Bytes::copy_from_slice(&payload)),
@@ -76,18 +84,18 @@ impl From<Outgoing> for Entry {
     }
 }
 
-/// A batch that the writer has taken from an outbox.
+/// A batch of entries that the writer has taken from an outbox.
 #[derive(Debug)]
 pub struct Taken {
     entries: VecDeque<Entry>,
-    /// What the batch counts against the bounds, until it is passed to [`Outbox::written`].
+    /// The batch's size, which counts against the limits until it is passed to [`Outbox::written`].
     pub bytes: usize,
-    /// The batch ends with the end of the session.
+    /// Whether the batch ends with the session's close.
     pub is_last: bool,
 }
 
 impl Taken {
-    /// Returns whether `user` has caused most of the bytes: replies, and the user's own messages.
+    /// Returns whether most of the bytes are replies or `user`'s own messages.
     pub fn is_mostly_caused_by(&self, user: &UserId) -> bool {
         let is_own =
             |message: &Message| message.from() == user.as_str() && !message.is_of_backend();
@@ -100,22 +108,22 @@ impl Taken {
         2 * caused.map(|entry| entry.bytes).sum::<usize>() > self.bytes
     }
 
-    /// Returns the entries in their order.
+    /// Returns the entries in order.
     pub fn into_outgoing(self) -> impl ExactSizeIterator<Item = Outgoing> {
         self.entries.into_iter().map(|entry| entry.outgoing)
     }
 }
 
-/// An outbox at one moment.
+/// A snapshot of an outbox's state.
 #[derive(Debug, Clone, Copy)]
 pub struct OutboxState {
     /// See [`Outbox::is_held`].
     pub is_held: bool,
     /// See [`Outbox::is_closing`].
     pub is_closing: bool,
-    /// The number of entries that the writer has not taken.
+    /// Number of entries that the writer has yet to take.
     pub entries: usize,
-    /// The bytes of all kinds that are queued or being written.
+    /// Total bytes of all kinds that are queued or being written.
     pub bytes: usize,
 }
 
@@ -124,12 +132,13 @@ impl Outbox {
         locked(&self.inner)
     }
 
-    /// Wakes the writer, like a new entry.
+    /// Wakes the writer as if an entry had been queued.
     pub fn wake(&self) {
         self.lock().wake();
     }
 
-    /// Queues an entry. `Kind` says what happens if more than `bytes_max` of its kind would wait.
+    /// Queues an entry. `kind` determines what happens if its limit, derived from `bytes_max`, is
+    /// exceeded.
     pub(super) fn queue(&self, outgoing: Outgoing, kind: Kind, bytes_max: usize) -> Queued {
         let entry = Entry::from(outgoing);
         let mut inner = self.lock();
@@ -138,16 +147,17 @@ impl Outbox {
         }
         let bytes_max = match kind {
             Kind::Paced => usize::MAX,
-            // Stored messages are held back now. They get a larger part of the connection if less waits before them.
+            // Stored messages are being held back. Queuing fewer transient messages ahead of them
+            // gives them more of the connection.
             Kind::Transient if inner.bytes_of(Kind::Paced) > PACED_BYTES / 2 => bytes_max / 8,
             Kind::Event => bytes_max / 2,
             Kind::Reply | Kind::Transient | Kind::EventGap => bytes_max,
         };
-        let waiting = inner.bytes_of(kind);
-        if kind == Kind::EventGap && waiting > 0 {
+        let queued_bytes = inner.bytes_of(kind);
+        if kind == Kind::EventGap && queued_bytes > 0 {
             return Queued::Yes;
         }
-        let queued = if waiting == 0 || waiting + entry.bytes <= bytes_max {
+        let queued = if queued_bytes == 0 || queued_bytes + entry.bytes <= bytes_max {
             inner.push(entry, kind);
             Queued::Yes
         } else if kind == Kind::Reply {
@@ -165,7 +175,8 @@ impl Outbox {
         queued
     }
 
-    /// Returns whether [`Self::bytes`] has reached `bytes_max`. The caller holds its messages back then.
+    /// Returns whether [`Self::bytes`] has reached `bytes_max`, in which case the caller must hold
+    /// its messages back.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
         let mut inner = self.lock();
         let is_full = inner.reliable_bytes() >= bytes_max;
@@ -175,8 +186,8 @@ impl Outbox {
         is_full
     }
 
-    /// Closes the session with 4413 if entries were dropped or held back since the queue was last empty. For a client that
-    /// has stopped reading.
+    /// Closes the session with code 4413 if entries were dropped or held back since the queue was
+    /// last empty. Call this when the client has stopped reading.
     pub fn close_if_overrun(&self) {
         let mut inner = self.lock();
         if !inner.closing
@@ -190,8 +201,8 @@ impl Outbox {
         }
     }
 
-    /// Releases the entries that were held back, after `first`. Returns `false`, without any change, if the session was
-    /// accepted or refused before.
+    /// Releases the held entries, preceded by `first`. Does nothing and returns `false` if the
+    /// session was already accepted or rejected.
     pub fn open(&self, first: Option<Outgoing>) -> bool {
         let mut inner = self.lock();
         if inner.open {
@@ -209,17 +220,17 @@ impl Outbox {
         true
     }
 
-    /// Queues the end of the session after all other entries. Returns `false` if one was queued before; then nothing
-    /// changes.
+    /// Queues a close after all other entries. Does nothing and returns `false` if one is already
+    /// queued.
     pub fn finish(&self, code: CloseCode, reason: &str) -> bool {
         self.close(Close::new(code.number(), reason))
     }
 
-    /// Like [`Self::finish`], with any end.
+    /// Like [`Self::finish`], but takes an arbitrary [`Close`].
     pub fn close(&self, close: Close) -> bool {
         let mut inner = self.lock();
         let first = !inner.closing;
-        inner.forgo();
+        inner.discard_held();
         if first {
             inner.close_code = close.code;
             inner.is_code_custom = close.other_code.is_some();
@@ -229,10 +240,10 @@ impl Outbox {
         first
     }
 
-    /// Answers the client's Close frame with the same code, unless an end is queued already.
+    /// Echoes the client's Close frame, unless a close is already queued.
     pub fn answer_close(&self, code: Option<u16>) {
         let mut inner = self.lock();
-        inner.forgo();
+        inner.discard_held();
         if !inner.closing {
             inner.end(Close {
                 code,
@@ -243,28 +254,30 @@ impl Outbox {
         }
     }
 
-    /// Returns the bytes of replies and stored messages that are queued or being written. Entries that may be dropped do
-    /// not count, so they hold up neither the client's requests nor its stored messages.
+    /// Returns the size of the replies and stored messages that are queued or being written.
+    /// Droppable entries are excluded, so they never delay the client's requests or stored
+    /// messages.
     pub fn bytes(&self) -> usize {
         self.lock().reliable_bytes()
     }
 
-    /// Returns whether the entries are held back, because the session was neither accepted nor refused.
+    /// Returns whether entries are being held because the session has not been accepted or rejected
+    /// yet.
     pub fn is_held(&self) -> bool {
         !self.lock().open
     }
 
-    /// Returns whether the end of the session is queued or written.
+    /// Returns whether a close has been queued or written.
     pub fn is_closing(&self) -> bool {
         self.lock().closing
     }
 
-    /// Returns the code with which the node has closed the session.
+    /// Returns the close code, if the node initiated the close.
     pub fn close_code(&self) -> Option<u16> {
         self.lock().close_code
     }
 
-    /// Returns the code with which either side has closed the session, and the reason for people.
+    /// Returns the close code sent by either side, and a human-readable reason.
     pub(super) fn ending(&self) -> (Option<u16>, Box<str>) {
         let inner = self.lock();
         match inner
@@ -273,12 +286,12 @@ impl Outbox {
             .filter(|ending| ending.code.is_some())
         {
             Some(ending) if inner.close_code.is_some() => (ending.code, ending.reason.clone()),
-            Some(it) => (it.code, "closed by the client".into()),
-            None => (None, "the connection has ended without a close code".into()),
+            Some(ending) => (ending.code, "closed by the client".into()),
+            None => (None, "the connection ended without a close code".into()),
         }
     }
 
-    /// Returns whether the session was closed because its token or login has expired, or by a backend.
+    /// Returns whether the session was closed by a backend, or because its token or login expired.
     pub fn is_revoked(&self) -> bool {
         let codes = [
             CloseCode::Unauthorized,
@@ -290,10 +303,10 @@ impl Outbox {
         inner.is_code_custom || inner.close_code.is_some_and(|code| codes.contains(&code))
     }
 
-    /// Returns the present state. The next entry wakes the caller.
+    /// Returns the current state, and registers the caller to be woken by the next entry.
     pub fn poll_state(&self, cx: &Context<'_>) -> OutboxState {
         let mut inner = self.lock();
-        inner.remember(cx.waker());
+        inner.register_waker(cx.waker());
         OutboxState {
             is_held: !inner.open,
             is_closing: inner.closing,
@@ -302,11 +315,11 @@ impl Outbox {
         }
     }
 
-    /// Takes the next batch. If there is none, wakes the caller when an entry is queued.
+    /// Takes the next batch, or registers the caller to be woken when an entry is queued.
     pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Taken> {
         let mut inner = self.lock();
         if !inner.open || inner.entries.is_empty() {
-            inner.remember(cx.waker());
+            inner.register_waker(cx.waker());
             return Poll::Pending;
         }
         let (mut count, mut bytes) = (0, 0);
@@ -317,7 +330,7 @@ impl Outbox {
         let entries = if count < inner.entries.len() {
             inner.entries.drain(..count).collect()
         } else {
-            // An idle session keeps no buffer.
+            // Take the buffer too, so that idle sessions hold no allocation.
             std::mem::take(&mut inner.entries)
         };
         let is_last = inner.closing && inner.entries.is_empty();
@@ -328,7 +341,7 @@ impl Outbox {
         })
     }
 
-    /// Records that `bytes` bytes were written. Returns [`Self::bytes`].
+    /// Records that `bytes` bytes were written. Returns the new value of [`Self::bytes`].
     pub fn written(&self, bytes: usize) -> usize {
         let mut inner = self.lock();
         inner.bytes = inner.bytes.saturating_sub(bytes);
@@ -342,7 +355,7 @@ impl Outbox {
 }
 
 impl Inner {
-    fn remember(&mut self, writer: &Waker) {
+    fn register_waker(&mut self, writer: &Waker) {
         match &mut self.writer {
             Some(waker) => waker.clone_from(writer),
             none => *none = Some(writer.clone()),
@@ -350,8 +363,8 @@ impl Inner {
     }
 
     fn push(&mut self, entry: Entry, kind: Kind) {
-        let is_much = self.bytes + entry.bytes > UNSORTED_BYTES_MAX;
-        if self.backlog.is_some() || is_much && kind != Kind::Reply {
+        let exceeds_threshold = self.bytes + entry.bytes > UNTRACKED_BYTES_MAX;
+        if self.backlog.is_some() || exceeds_threshold && kind != Kind::Reply {
             self.backlog().push_back(kind, entry.bytes);
         }
         self.bytes += entry.bytes;
@@ -385,8 +398,8 @@ impl Inner {
         self.end(Close::new(CloseCode::TooSlow.number(), "reads too slowly"));
     }
 
-    /// Drops the entries that were held back for the welcome, which will not come.
-    fn forgo(&mut self) {
+    /// Discards the entries that were held for a welcome that will never be sent.
+    fn discard_held(&mut self) {
         if !self.open {
             self.open = true;
             self.entries.clear();
@@ -424,12 +437,12 @@ mod tests {
         Close::new(code, "")
     }
 
-    /// Queues a reply, with a bound of 100 bytes. Returns whether it is queued.
+    /// Queues a reply with a 100-byte limit. Returns whether it was queued.
     fn push(outbox: &Outbox, reply: &str) -> bool {
         outbox.queue(text(reply), Kind::Reply, 100) == Queued::Yes
     }
 
-    /// Returns the next batch and whether it is the last one, and reports it as written.
+    /// Takes the next batch and marks it as written. Also returns whether it is the last one.
     fn take(outbox: &Outbox) -> Option<(Vec<Outgoing>, bool)> {
         let Poll::Ready(taken) = outbox.poll_take(&Context::from_waker(Waker::noop())) else {
             return None;
@@ -440,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn the_welcome_is_sent_before_all_that_is_queued() {
+    fn welcome_precedes_queued_entries() {
         let outbox = Outbox::default();
         assert!(push(&outbox, "message"));
         assert_eq!(take(&outbox), None);
@@ -453,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_rejected_before_its_welcome_gets_no_queued_messages() {
+    fn rejected_session_receives_no_queued_messages() {
         let outbox = Outbox::default();
         push(&outbox, "message");
         assert!(outbox.is_held());
@@ -463,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn an_accepted_session_gets_its_queued_messages_before_its_end() {
+    fn accepted_session_receives_queued_messages_before_the_close() {
         let outbox = Outbox::default();
         outbox.open(Some(text("welcome")));
         push(&outbox, "message");
@@ -473,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overflow_leaves_only_the_end() {
+    fn overflow_leaves_only_the_close() {
         let outbox = Outbox::default();
         outbox.open(None);
         assert!(push(&outbox, &"x".repeat(60)));
@@ -494,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_payload_does_not_keep_the_buffer_that_it_came_in() {
+    fn queued_payload_does_not_pin_its_source_buffer() {
         let (outbox, buffer) = (Outbox::default(), Bytes::from(vec![b'x'; 65_536]));
         let part = || buffer.slice(..12);
         for outgoing in [
@@ -508,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_transient_message_counts_as_much_as_its_memory_and_its_encoding() {
+    fn transient_entry_size_covers_its_memory_and_encoding() {
         for id in ["1".to_owned(), "\u{1}".repeat(64)] {
             let mut messages =
                 TransientMessages::new(UserId::new("a").unwrap(), Recipient::Everyone, 0);
@@ -520,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_follows_the_end() {
+    fn nothing_follows_the_close() {
         let outbox = Outbox::default();
         outbox.open(None);
         assert!(outbox.close(end(1001)));

@@ -1,9 +1,9 @@
-//! Keeps routing consistent without a majority.
+//! Keeps routing consistent while there is no quorum.
 //!
-//! Raft delivers the partition map only while it has a leader. Without one, a node that has just
-//! started or has missed an election would pick other owners than its peers, and would report the
+//! Raft only delivers the partition map while it has a leader. Without one, a node that has just
+//! started or missed an election would pick different owners than its peers, and would report the
 //! users registered there as offline. Such a node fetches the [`OwnerTable`] from the peer with the
-//! newest one, and routes by it until its own map has caught up.
+//! newest one, and routes by it until its own map catches up.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,24 +29,24 @@ pub(super) struct OwnerSync {
     pending: Mutex<Option<Receiver<(Outcome, Answer)>>>,
 }
 
-/// What the router has to do next.
+/// The router's next action.
 #[derive(Debug)]
 pub(super) enum SyncStep {
-    /// Ask this peer for its table, and call [`OwnerSync::wait_for`].
+    /// Request this peer's table, then call [`OwnerSync::wait_for`].
     Fetch(NodeId),
-    /// Route by this table, or by this node's own map again.
+    /// Route by this table, or by this node's own map if `None`.
     RouteBy(Option<Arc<OwnerTable>>),
 }
 
 impl OwnerSync {
-    /// Returns the step that is due. A failed fetch is retried.
+    /// Returns the next step, if one is due. Failed fetches are retried.
     pub fn poll(&self, cluster: &Cluster) -> Option<SyncStep> {
         let topology = cluster.topology();
         let current = topology.routing().owners;
         let mut pending = locked(&self.pending);
         if cluster.has_majority() {
             *pending = None;
-            // The map will never catch up with a table from a rival generation.
+            // The map will never catch up with a table from a competing generation.
             let is_foreign = current.map != topology.standing.map.stamp.map;
             return is_foreign.then_some(SyncStep::RouteBy(None));
         }
@@ -66,7 +66,7 @@ impl OwnerSync {
             .map(SyncStep::Fetch)
     }
 
-    /// Records the fetch that the router has started.
+    /// Records a fetch that the router has started.
     pub fn wait_for(&self, response: Receiver<(Outcome, Answer)>) {
         *locked(&self.pending) = Some(response);
     }

@@ -1,31 +1,37 @@
-//! Lets the ticks pass over state in which nothing happens.
+//! Ticks idle shards less often.
 //!
-//! Most shards of most nodes have nothing due, and to find that out 20 times a second would be the largest cost of an idle node.
+//! Most shards have nothing to do on most ticks, and checking them 20 times per second would be an
+//! idle node's largest cost. A shard that has not changed for 1.5 s becomes *idle* and is ticked
+//! only twice per second, unless it is waiting for another node or the disk. Any change wakes it. A
+//! timer longer than 1.5 s can therefore fire up to half a second late.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use ringpost_base::config::millis;
 
-/// Number of ticks that follow each change, 1.5 s. That is longer than the pause before any retry.
+/// Number of ticks (1.5 s) that a value stays awake after a change. This exceeds every retry delay.
 pub const AWAKE_TICKS: u8 = 30;
-/// Time between two ticks after that, in milliseconds. What waits for longer, such as the expiry of a message, is at most so late.
+/// Interval between ticks while idle. This bounds how late long timers, such as message expiry, can
+/// fire.
 pub const RESTING_TICK_MS: u64 = 500;
 
-/// A value that gets each tick for a while after a change, and otherwise *rests* and gets few of them.
+/// Wraps a value so that it receives every tick for a while after a change, and only occasional
+/// ticks otherwise.
 ///
-/// Each mutable access counts as a change, so no caller has to remember to wake it.
+/// Any mutable access counts as a change, so callers cannot forget to wake it.
 #[derive(Debug)]
 pub struct Paced<T> {
-    /// What is left of [`AWAKE_TICKS`].
+    /// Ticks remaining out of [`AWAKE_TICKS`].
     awake_ticks: u8,
-    /// The time of the last tick, in units of [`RESTING_TICK_MS`]. So all values that rest get the same tick.
+    /// Time of the last tick, in units of [`RESTING_TICK_MS`], so that all idle values run on the
+    /// same tick.
     last_period: u64,
     value: T,
 }
 
 impl<T> Paced<T> {
-    /// Begins awake.
+    /// Wraps `value`, which starts out awake.
     pub fn new(value: T) -> Self {
         Self {
             awake_ticks: AWAKE_TICKS,
@@ -39,12 +45,12 @@ impl<T> Paced<T> {
         self.awake_ticks = AWAKE_TICKS;
     }
 
-    /// Returns the value for the work of a tick, which must not keep it awake.
+    /// Returns the value without waking it, for work such as the tick itself.
     pub fn without_waking(&mut self) -> &mut T {
         &mut self.value
     }
 
-    /// Counts a tick, and returns whether the value gets it.
+    /// Registers a tick and returns whether the value should run it.
     pub fn takes_tick(&mut self, now: Duration) -> bool {
         let period = millis(now) / RESTING_TICK_MS;
         let is_due = self.awake_ticks > 0 || period != self.last_period;

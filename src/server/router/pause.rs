@@ -1,8 +1,13 @@
-//! Notices that this node has stood still: a stopped process, a paused machine, or control threads that did not get to run.
+//! Detects process pauses: a stopped process, a suspended machine, or starved control threads.
 //!
-//! A backend that gets no answer repeats its call at another node, and goes on. If this node carried out the first try when it
-//! wakes, it could undo what the backend has done since. The node cannot tell how long a call has waited in the kernel, so it
-//! refuses every call that may have.
+//! A backend that receives no response retries its request on another node and moves on. If this
+//! node executed the original request after resuming, it could undo what the backend has done
+//! since. The node cannot tell how long a request sat in the kernel's buffers, so it rejects every
+//! request that may have been delayed.
+//!
+//! The control threads record a *beat* four times per second, and a gap of [`DELAY_MAX`] counts as
+//! a pause. The service layer then aborts the affected backend requests, and the router stops
+//! retrying their steps and messages.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,15 +19,17 @@ use ringpost_protocol::link::DELAY_MAX;
 
 use crate::runtime::clock::NodeClock;
 
-/// Time between two calls of [`PauseDetector::beat`] in the backlog of a standstill.
+/// Interval between calls to [`PauseDetector::beat`] while clearing the backlog after a pause.
 pub const BEAT: Duration = Duration::from_millis(50);
-/// The same at other times. It is part of the gap between two beats, so a pause may count that is this much shorter than [`DELAY_MAX`].
-const CALM_BEAT: Duration = Duration::from_millis(250);
-/// Number of beats after a standstill, at least a second, in which the node reads the calls that have waited in the kernel.
-/// These are beats and not a time, because threads that are slow to read the calls are slow to beat as well.
+/// The normal beat interval. It is included in the measured gap, so a pause up to this much shorter
+/// than [`DELAY_MAX`] may also be detected.
+const NORMAL_BEAT: Duration = Duration::from_millis(250);
+/// Number of beats after a pause (at least one second) during which the node is assumed to be
+/// reading delayed requests. This is counted in beats rather than time, because threads that are
+/// slow to read requests are also slow to beat.
 const BACKLOG_BEATS: u32 = 20;
 
-/// Both clocks of a node at one moment.
+/// A simultaneous reading of the monotonic and wall clocks.
 #[derive(Debug, Clone, Copy)]
 struct Reading {
     since_start: Duration,
@@ -37,8 +44,9 @@ impl Reading {
         }
     }
 
-    /// The monotonic clock may stop while a machine is suspended, so the wall clock counts too. If somebody sets that one
-    /// forward, the node refuses calls for a second without need.
+    /// Returns the time since `earlier` on whichever clock advanced more, because the monotonic
+    /// clock may stop while the machine is suspended. As a side effect, setting the wall clock
+    /// forward makes the node reject requests for a second.
     fn since(self, earlier: Self) -> Duration {
         let wall = Duration::from_millis(self.unix_ms.saturating_sub(earlier.unix_ms));
         wall.max(self.since_start.saturating_sub(earlier.since_start))
@@ -47,15 +55,15 @@ impl Reading {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` before the first beat. A router that nobody beats never stands still.
+    /// `None` until the first beat. Without beats, no pause is ever detected.
     last_beat: Option<Reading>,
-    /// What is left of [`BACKLOG_BEATS`].
+    /// Beats remaining out of [`BACKLOG_BEATS`].
     backlog_beats: u32,
-    /// The calls that were read up to this time may have waited through a standstill.
+    /// Requests read up to this time may have been delayed by a pause.
     stale_until: Duration,
 }
 
-/// The standstills of a node. No other lock is taken under its own.
+/// Detects pauses of this node. No other lock is acquired while its lock is held.
 #[derive(Debug)]
 pub(crate) struct PauseDetector {
     me: NodeId,
@@ -74,20 +82,21 @@ impl PauseDetector {
         }
     }
 
-    /// Records that the threads which serve backends run. Returns the time after which they must call this again.
+    /// Records that the threads serving backends are running. Returns the delay until the next beat
+    /// is due.
     pub fn beat(&self) -> Duration {
         if let Some(time) = self.record_beat() {
             self.counters.standstills.inc();
             tracing::warn!(node = %self.me, ?time,
-                "this node has stood still: it refuses the changes that backends have asked for meanwhile");
+                "this node was paused: rejecting the changes that backends requested in the meantime");
         }
         match locked(&self.state).backlog_beats {
-            0 => CALM_BEAT,
+            0 => NORMAL_BEAT,
             _ => BEAT,
         }
     }
 
-    /// Returns the length of the standstill that has just ended, if there was one.
+    /// Records a beat, and returns the length of the pause that just ended, if any.
     fn record_beat(&self) -> Option<Duration> {
         let mut state = locked(&self.state);
         let now = Reading::of(&self.clock);
@@ -103,16 +112,17 @@ impl PauseDetector {
         None
     }
 
-    /// Returns whether a call that this node reads now is [stale](Self::is_stale).
+    /// Returns whether a request read now would be [stale](Self::is_stale).
     pub fn has_just_woken(&self) -> bool {
         self.is_stale(self.clock.since_start())
     }
 
-    /// Returns whether a call that the node has read at `read_at`, by `NodeClock::since_start`, may have waited through a
-    /// standstill, then or since. Its caller may have repeated it elsewhere, so it must change nothing any more.
+    /// Returns whether a request read at `read_at` (by `NodeClock::since_start`) may have been
+    /// delayed by a pause, either before or after it was read. The caller may have retried it
+    /// elsewhere, so it must have no further effect.
     pub fn is_stale(&self, read_at: Duration) -> bool {
         let state = locked(&self.state);
-        // After a standstill the threads may get to a call before they get to the beat that is overdue.
+        // After a pause, a thread may reach a request before it reaches the overdue beat.
         let is_overdue = |beat| Reading::of(&self.clock).since(beat) >= DELAY_MAX;
         state.backlog_beats > 0
             || read_at <= state.stale_until

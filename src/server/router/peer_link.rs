@@ -1,4 +1,4 @@
-//! The link to one other node: the queue of requests, and the task that sends them.
+//! The link to one peer: its request queue and connection status.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -18,32 +18,32 @@ use tokio_util::sync::CancellationToken;
 use super::continuation::Continuation;
 use super::replies::unless_empty;
 
-/// The link to one peer. A peer that restarts gets a new link.
+/// The link to one peer. It is replaced when the peer restarts.
 #[derive(Debug)]
 pub struct PeerLink {
     pub member: PeerId,
-    /// Address at which the peer accepts links, as `host:port`.
+    /// The peer's listen address, as `host:port`.
     pub address: Arc<str>,
     link: Mutex<Link<Continuation>>,
-    /// The stored messages of this node's senders for the partitions of the peer.
+    /// Stored messages in flight from local senders to the peer's partitions.
     pub(super) backlog: Arc<MessageBacklog>,
     counters: Arc<Counters>,
-    /// The task that sends the requests.
+    /// Wakes the task that sends the requests.
     sender: AtomicWaker,
-    /// The last connection has failed.
+    /// Whether the last connection failed.
     broken: AtomicBool,
-    /// The last connection has led through a third node.
+    /// Whether the last connection was relayed through a third node.
     relayed: AtomicBool,
-    /// Cancelled when the peer is no longer a member.
+    /// Canceled when the peer is no longer a member.
     pub gone: CancellationToken,
-    /// Key of tickets for the peer, once the peer has sent it.
+    /// The key for issuing tickets to the peer, once the peer has sent it.
     pub ticket_key: OnceLock<TicketKey>,
-    /// Verifies the names of the peer's sessions, once the peer has sent it.
+    /// The key for verifying the peer's session names, once the peer has sent it.
     pub(crate) session_key: OnceLock<[u8; 32]>,
 }
 
 impl PeerLink {
-    /// Creates the link to a member, without a connection.
+    /// Creates a link to `member`, initially disconnected.
     pub(super) fn new(member: &Member, link: Link<Continuation>, counters: Arc<Counters>) -> Self {
         Self {
             member: member.into(),
@@ -60,63 +60,65 @@ impl PeerLink {
         }
     }
 
-    /// Returns the id of the peer.
+    /// Returns the peer's ID.
     pub fn node(&self) -> &NodeId {
         &self.member.node
     }
 
-    /// Returns whether a connection carries the requests now.
+    /// Returns whether the link is currently connected.
     pub fn is_connected(&self) -> bool {
         self.lock().is_connected()
     }
 
-    /// Returns whether there is a connection, and it leads through no third node.
+    /// Returns whether the link is connected without a relay.
     pub fn is_direct(&self) -> bool {
         self.is_connected() && !self.relayed.load(Ordering::Relaxed)
     }
 
-    /// Returns whether there is a connection, and it leads through a third node.
+    /// Returns whether the link is connected through a third node.
     pub fn is_relayed(&self) -> bool {
         self.is_connected() && self.relayed.load(Ordering::Relaxed)
     }
 
-    /// Records whether the new connection leads through a third node. Returns whether the one before it did.
+    /// Records whether the new connection is relayed. Returns the previous value.
     pub fn set_relayed(&self, is_relayed: bool) -> bool {
         self.relayed.swap(is_relayed, Ordering::Relaxed)
     }
 
-    /// Returns whether clients may be redirected to the peer. They may until a connection to the peer fails.
+    /// Returns whether clients may be redirected to the peer. This is assumed until a connection
+    /// fails.
     pub fn is_reachable(&self) -> bool {
         !self.broken.load(Ordering::Relaxed)
     }
 
-    /// Records whether the last attempt to connect has succeeded and the connection still exists.
+    /// Records whether the last connection attempt succeeded and the connection is still up.
     pub fn set_reachable(&self, reachable: bool) {
         self.broken.store(!reachable, Ordering::Relaxed);
     }
 
-    /// Returns the number of queued requests and of unanswered ones.
+    /// Returns the number of queued requests and the number awaiting a reply.
     pub fn depth(&self) -> (usize, usize) {
         let link = self.lock();
         (link.waiting(), link.unanswered)
     }
 
-    /// Returns whether this link leads to the same process at the same address.
+    /// Returns whether this link leads to `member`'s current process and address.
     pub(super) fn is_for(&self, member: &Member) -> bool {
         self.member == PeerId::from(member) && self.address == member.peer
     }
 
-    /// Locks the queue. It may be locked under a shard's lock, never the other way round.
+    /// Locks the queue. This is allowed while holding a shard lock, but never the other way around.
     pub(super) fn lock(&self) -> MutexGuard<'_, Link<Continuation>> {
         locked(&self.link)
     }
 
-    /// Calls `act`. Counts if messages begin to wait for the window, and wakes the sender if they may go on.
-    pub(super) fn with_window<R>(&self, act: impl FnOnce(&mut Link<Continuation>) -> R) -> R {
+    /// Calls `f` with the queue locked. Updates the metric if the flow control window fills up, and
+    /// wakes the sender task if it reopens.
+    pub(super) fn with_window<R>(&self, f: impl FnOnce(&mut Link<Continuation>) -> R) -> R {
         let mut link = self.lock();
-        let waited = link.waits_for_window();
-        let result = act(&mut link);
-        match (waited, link.waits_for_window()) {
+        let was_blocked = link.waits_for_window();
+        let result = f(&mut link);
+        match (was_blocked, link.waits_for_window()) {
             (false, true) => self.counters.peer_window_full.inc(),
             (true, false) => self.sender.wake(),
             _ => {}
@@ -124,7 +126,8 @@ impl PeerLink {
         result
     }
 
-    /// Queues a request, also while there is no connection. If the queue is full, counts that and returns the continuation as an error.
+    /// Queues a request, even while disconnected. If the queue is full, counts the failure and
+    /// hands the continuation back.
     pub(super) fn push(
         &self,
         request: Request,
@@ -143,19 +146,19 @@ impl PeerLink {
                     self.counters.deliveries.inc();
                 }
             }
-            // A closed link refuses requests, but is not full.
+            // A closed link rejects requests without being full.
             Err(_) if self.gone.is_cancelled() => {}
             Err(_) => self.counters.peer_queue_full.inc(),
         }
         pushed
     }
 
-    /// Takes the requests that may be sent now.
+    /// Takes the requests that are ready to send.
     pub fn take_batch(&self, requests_max: usize, bytes_max: usize) -> Vec<(u64, Request)> {
         self.with_window(|link| link.take_batch(requests_max, bytes_max))
     }
 
-    /// Like [`Self::take_batch`]. If there are none, wakes the caller when there are some.
+    /// Like [`Self::take_batch`], but registers the caller to be woken if none are ready.
     pub fn poll_batch(
         &self,
         cx: &Context<'_>,

@@ -1,4 +1,4 @@
-//! The changes of entries that this node's partitions have proposed, until they are submitted to the map.
+//! Buffers the partition map changes that this node's partitions propose, until they are submitted.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -8,18 +8,19 @@ use ringpost_cluster::map::EntryChange;
 use ringpost_cluster::ring::PartitionId;
 use tokio::sync::Notify;
 
-/// Collects proposals, so that one record serves many partitions. No other lock is taken under its own.
+/// Batches proposals so that one record covers many partitions. No other lock is acquired while its
+/// lock is held.
 #[derive(Debug, Default)]
 pub struct Proposals {
-    /// At most one for each partition: the newest.
-    waiting: Mutex<BTreeMap<PartitionId, EntryChange>>,
+    /// The latest proposal for each partition.
+    pending: Mutex<BTreeMap<PartitionId, EntryChange>>,
     added: Notify,
 }
 
 impl Proposals {
-    /// Adds a proposal.
+    /// Adds a proposal, replacing any earlier one for the same partition.
     pub fn push(&self, change: EntryChange) {
-        locked(&self.waiting).insert(change.partition, change);
+        locked(&self.pending).insert(change.partition, change);
         self.added.notify_one();
     }
 
@@ -30,7 +31,7 @@ impl Proposals {
 
     /// Takes all proposals.
     pub fn take(&self) -> Vec<EntryChange> {
-        std::mem::take(&mut *locked(&self.waiting))
+        std::mem::take(&mut *locked(&self.pending))
             .into_values()
             .collect()
     }

@@ -1,4 +1,4 @@
-//! Where clients are redirected to, and the tickets with which they log in there.
+//! Redirect URLs, and the tickets that authenticate redirected clients.
 
 use std::iter;
 use std::sync::Mutex;
@@ -15,18 +15,18 @@ use ringpost_protocol::client::redirect;
 use super::topology::Topology;
 use crate::runtime::clock::NodeClock;
 
-/// Makes the URLs of redirects, for handshakes and for open sessions, and redeems the tickets in them.
+/// Builds redirect URLs for handshakes and open sessions, and redeems the tickets they contain.
 #[derive(Debug)]
 pub(crate) struct Redirects {
     mode: Redirect,
-    /// `None` if users need no authentication.
+    /// `None` if authentication is disabled.
     tickets: Option<Tickets>,
     clock: NodeClock,
-    /// The log already has the line that other members have this node's URL.
+    /// Whether the notice about a shared URL has been logged.
     has_logged_shared_url: AtomicBool,
 }
 
-/// The ticket key of this node, and the tickets that were used.
+/// This node's ticket key, and the tickets already redeemed here.
 #[derive(Debug)]
 struct Tickets {
     key: TicketKey,
@@ -34,7 +34,7 @@ struct Tickets {
 }
 
 impl Redirects {
-    /// `ticket_key` is random, or `None` if users need no authentication.
+    /// `ticket_key` must be random, or `None` if authentication is disabled.
     pub(super) fn new(mode: Redirect, ticket_key: Option<TicketKey>, clock: NodeClock) -> Self {
         let spent = Mutex::default();
         Self {
@@ -45,18 +45,22 @@ impl Redirects {
         }
     }
 
-    /// Returns the key of tickets for this node, which its peers get. `None` if users need no authentication.
+    /// Returns the key that peers use to issue tickets for this node, or `None` if authentication
+    /// is disabled.
     pub fn ticket_key(&self) -> Option<&TicketKey> {
         self.tickets.as_ref().map(|tickets| &tickets.key)
     }
 
-    /// Returns whether clients are ever redirected to a node. If it shares its URL with other members, a redirected
-    /// client could reach any of them. So clients stay where they are, as with `--redirect never`.
+    /// Returns whether clients can be redirected to `node`.
+    ///
+    /// If the node shares its URL with other members, a redirected client could reach any of them,
+    /// so clients stay where they are, as with `--redirect never`.
     pub fn may_lead_to(&self, view: &View, node: &NodeId) -> bool {
         self.mode == Redirect::Auto && view.at_url_of(node).next().is_none()
     }
 
-    /// Returns the member whose URL clients of this owner must use: the owner, or this node if it never redirects.
+    /// Returns the member whose URL `owner`'s clients should use: the owner itself, or this node if
+    /// it never redirects.
     pub fn entrance_to<'a>(&self, owner: &'a Member, view: &'a View) -> Option<&'a Member> {
         let is_here = || view.at_url_of(&view.me).any(|member| member.id == owner.id);
         if self.mode == Redirect::Auto || is_here() {
@@ -66,8 +70,11 @@ impl Redirects {
         }
     }
 
-    /// Returns the URL for a client that moves to `node` within `after_ms`, with the query `onward`. Returns `None` if a
-    /// ticket is needed, but the node's key is still unknown or the claims are too large; the client stays where it is.
+    /// Returns the URL for a client that will move to `node` within `after_ms`, with `onward` as
+    /// its query string.
+    ///
+    /// Returns `None` if a required ticket cannot be issued, because the node's key is not known
+    /// yet or the claims are too large. The client then stays where it is.
     pub fn onward_url(
         &self,
         topology: &Topology,
@@ -90,8 +97,10 @@ impl Redirects {
         Some(format!("{url}&ticket={ticket}"))
     }
 
-    /// Returns the user of a ticket, and marks the ticket as used. Tickets for members with the same URL are valid here
-    /// too, because a load balancer chooses the member. Each member remembers only the tickets that were used there.
+    /// Marks a ticket as used and returns its principal.
+    ///
+    /// Tickets issued for other members with the same URL are also accepted, because a load
+    /// balancer picks the member. Each member only remembers the tickets that it redeemed itself.
     pub fn redeem_ticket(&self, topology: &Topology, ticket: &str) -> Result<Principal, BadTicket> {
         let tickets = self.tickets.as_ref().ok_or(BadTicket::Wrong)?;
         let spent = &mut locked(&tickets.spent);
@@ -104,7 +113,7 @@ impl Redirects {
             .unwrap_or(Err(BadTicket::Wrong))
     }
 
-    /// Logs once that other members have the URL of this node.
+    /// Logs once if other members advertise the same URL as this node.
     pub(super) fn note_shared_url(&self, view: &View) {
         let others: Vec<&str> = view
             .at_url_of(&view.me)

@@ -1,4 +1,7 @@
-//! Removes stored messages from the streams that this node owns, and keeps the marks that remove all messages of a sender.
+//! Removes stored messages from the streams that this node owns.
+//!
+//! This module also maintains the node's index of *sender tombstones*, each of which removes all
+//! messages from one sender.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -23,40 +26,41 @@ use super::shards::Shards;
 use super::topology::Topology;
 use crate::runtime::clock::NodeClock;
 
-/// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.
+/// Time limit for one step of the search for a sender's messages. Sessions on the same thread are
+/// blocked for this long.
 const SEARCH_TIME: Duration = Duration::from_millis(1);
-/// Maximum number of marks in one request to another node. They take up to 150 KB.
+/// Maximum number of tombstones per request to a peer, which comes to at most 150 KB.
 const MARKS_MAX: usize = 512;
 
-/// The removals of a node.
+/// Executes message removals on this node.
 #[derive(Debug)]
 pub(crate) struct Removals {
     pub(super) clock: NodeClock,
     observer: Arc<Observer>,
-    /// The node's index of the marks about senders.
+    /// The node's index of sender tombstones.
     pub sent: SentMarks,
 }
 
-/// The part of a removal that concerns one stream.
+/// The part of a removal that applies to one stream.
 #[derive(Debug)]
 pub(super) struct StreamRemoval<'a> {
     pub stream: &'a StreamKey,
     key: Key,
     scope: MarkScope,
     not_after_ms: u64,
-    whole: &'a RemovalPart,
+    root: &'a RemovalPart,
 }
 
 impl StreamRemoval<'_> {
-    /// Sets the mark, unless the wall clock says that it is too late.
+    /// Writes the tombstone, unless the request's wall-clock deadline has passed.
     pub fn apply(self, ctx: &Context<'_>, streams: &mut PartitionSet<Continuation>) -> Outcome {
-        // The version of the mark would come from this same reading of the clock.
+        // The tombstone's version is derived from this same clock reading.
         if ctx.unix_ms() > self.not_after_ms {
             ctx.counters.removals_late.inc();
             return Outcome::Busy;
         }
         let waiter = |messages, version| {
-            let part = self.whole.another(messages, version);
+            let part = self.root.another(messages, version);
             ReplyTo::Caller(Caller::new(|committed: Response| {
                 part.settle(committed.outcome);
             }))
@@ -77,24 +81,24 @@ impl Removals {
         }
     }
 
-    /// Carries out a request, unless the wall clock is past `not_after_ms`. `apply` has to [apply](StreamRemoval::apply) each part
-    /// in the shard of its stream.
+    /// Executes a removal request, unless the wall clock is past `not_after_ms`. `apply` must
+    /// [apply](StreamRemoval::apply) each part within its stream's shard.
     pub(super) fn remove(
         &self,
-        (shards, topology): (&Shards, &Topology),
-        (remove, not_after_ms): (Remove, u64),
+        shards: &Shards, topology: &Topology,
+        remove: Remove, not_after_ms: u64,
         reply_to: ReplyTo,
         apply: impl Fn(StreamRemoval<'_>) -> Outcome,
     ) {
-        let whole = RemovalPart::first(reply_to);
+        let root = RemovalPart::first(reply_to);
         let remove_from = |stream: &StreamKey, key, scope| {
-            let whole = &whole;
+            let root = &root;
             apply(StreamRemoval {
                 stream,
                 key,
                 scope,
                 not_after_ms,
-                whole,
+                root,
             })
         };
         let outcome = match remove {
@@ -110,27 +114,29 @@ impl Removals {
                 spares_newer,
             } => {
                 let (outcome, next) =
-                    self.search((shards, topology), (&mark, spares_newer), from, remove_from);
-                whole
-                    .removing
+                    self.search(shards, topology, &mark, spares_newer, from, remove_from);
+                root
+                    .state
                     .next
                     .store(next.unwrap_or(0), Ordering::Relaxed);
                 outcome
             }
         };
-        whole.settle(outcome);
+        root.settle(outcome);
     }
 
-    /// Removes a sender's messages from some partitions, beginning with the one at the index `from`. A search may cover millions
-    /// of streams, so this also returns where to go on.
+    /// Removes a sender's messages from a range of partitions, starting at index `from`. A search
+    /// can span millions of streams, so this runs for a limited time and returns the index at which
+    /// to continue.
     fn search(
         &self,
-        (shards, topology): (&Shards, &Topology),
-        (mark, spares_newer): (&SentMark, bool),
+        shards: &Shards, topology: &Topology,
+        mark: &SentMark, spares_newer: bool,
         from: u32,
         remove_from: impl Fn(&StreamKey, Key, MarkScope) -> Outcome,
     ) -> (Outcome, Option<u32>) {
-        // From now on, a partition that this node begins to serve loses these messages by itself.
+        // From now on, any partition that this node starts serving drops these messages
+        // automatically.
         let now = millis(self.clock.since_start());
         self.sent.add(now, mark);
         if from == 0 {
@@ -141,7 +147,7 @@ impl Removals {
         } else {
             (MarkScope::ALL, Version(u64::MAX))
         };
-        // The order must not depend on a hash map: simulations with the same seed have to run alike.
+        // Use a sorted set, so that simulations with the same seed are deterministic.
         let streams_in = |partition: PartitionId| -> BTreeSet<StreamKey> {
             let shard = shards.lock_partition(partition);
             let sent = shard
@@ -150,16 +156,16 @@ impl Removals {
                 .copy()
                 .into_iter()
                 .flat_map(PartitionLog::sent);
-            let theirs = sent
+            let from_sender = sent
                 .filter(|(_, from, version)| *from == mark.sender.as_str() && *version <= newest);
-            theirs.map(|(stream, ..)| stream.clone()).collect()
+            from_sender.map(|(stream, ..)| stream.clone()).collect()
         };
         let (until, partitions) = (self.clock.now() + SEARCH_TIME, topology.view.partitions);
         let (mut outcome, mut next) = (Outcome::Done, None);
         for (following, partition) in (1u32..).zip(partitions.all()).skip(from as usize) {
             for stream in streams_in(partition) {
                 match remove_from(&stream, Key::MessagesFrom(mark.sender.clone()), scope) {
-                    // The other owners are asked as well.
+                    // The other owners receive the request too.
                     Outcome::Done | Outcome::NotOwner => {}
                     failure => outcome = failure,
                 }
@@ -169,8 +175,8 @@ impl Removals {
                 break;
             }
         }
-        // The leader of the search asks only the members that it sees. One that it takes for dead may still own partitions, and
-        // would go on serving the messages.
+        // The node leading the search only contacts the members it sees. A node that it considers
+        // dead may still own partitions, and would keep serving the messages.
         if next.is_none() && !topology.sees_all_owners() {
             outcome = Outcome::Busy;
         }
@@ -187,34 +193,38 @@ impl Removals {
         (outcome, next)
     }
 
-    /// Returns the marks in this node's index.
+    /// Returns the tombstones in this node's index.
     pub fn marks(&self) -> Vec<SentMark> {
         self.sent.all(millis(self.clock.since_start()))
     }
 
-    /// Sends marks to another node. On a new connection they have to precede the replication messages: an owner serves when it
-    /// has heard from all members, and must know their marks by then.
+    /// Sends tombstones to a peer.
+    ///
+    /// On a new connection, they must precede the replication messages: an owner starts serving
+    /// once all members have responded, and must know their tombstones by then.
     pub(super) fn send_marks(&self, link: &PeerLink, marks: &[SentMark]) {
-        for some in marks.chunks(MARKS_MAX) {
-            // It fails only for a member that is gone.
+        for chunk in marks.chunks(MARKS_MAX) {
+            // This only fails if the member is gone.
             let _ = link.push(
-                Request::SentMarks(some.to_vec()),
+                Request::SentMarks(chunk.to_vec()),
                 None,
                 self.clock.now() + REPLICA_TIMEOUT,
             );
         }
     }
 
-    /// Takes marks from another node. Returns whether the shards have to apply the index anew.
+    /// Merges tombstones from a peer. Returns whether the shards must reapply the index.
     pub(super) fn take_marks(&self, marks: &[SentMark]) -> bool {
         let now = millis(self.clock.since_start());
-        let is_due =
-            |mark: &&SentMark| self.sent.add(now, mark) || self.sent.is_searching(&mark.sender);
-        marks.iter().filter(is_due).count() > 0
+        let mut must_reapply = false;
+        for mark in marks {
+            must_reapply |= self.sent.add(now, mark) || self.sent.is_searching(&mark.sender);
+        }
+        must_reapply
     }
 
-    /// Passes on the marks that partitions have brought into the index, and those of abandoned searches. Forgets old marks.
-    /// Returns whether the shards have to apply the index anew.
+    /// Expires old tombstones, and broadcasts those that came from partitions or from abandoned
+    /// searches. Returns whether the shards must reapply the index.
     pub(super) fn tick(&self, shards: &Shards, topology: &Topology) -> bool {
         let now = millis(self.clock.since_start());
         self.sent.expire(now);
@@ -229,25 +239,27 @@ impl Removals {
     }
 }
 
-/// A removal in progress on this node. The caller gets the answer when all parts are settled or dropped.
+/// A removal in progress on this node. The reply is sent once every part has been settled or
+/// dropped.
 #[derive(Debug)]
-struct Removing {
-    /// Number of messages that were removed, also if too few nodes have confirmed that.
+struct RemovalState {
+    /// Number of messages removed, including removals that too few nodes have confirmed.
     removed: AtomicU64,
-    /// Highest version of the marks.
+    /// The highest tombstone version.
     version: AtomicU64,
-    /// Number of parts that are not settled.
+    /// Number of parts that have not been settled.
     unsettled: AtomicU64,
-    /// Outcome of the first part that has failed.
+    /// Outcome of the first part that failed.
     failure: OnceLock<Outcome>,
-    /// The partition where the search has to go on, or 0.
+    /// Index of the partition at which the search continues, or 0 if it is done.
     next: AtomicU32,
     reply_to: Option<ReplyTo>,
 }
 
-impl Drop for Removing {
+impl Drop for RemovalState {
     fn drop(&mut self) {
-        // Report the number after a failure too, because the next try does not find these messages again.
+        // Report the count even after a failure, because a retry will not find these messages
+        // again.
         let answer = Answer::Removed {
             messages: *self.removed.get_mut(),
             next: *self.next.get_mut(),
@@ -263,17 +275,17 @@ impl Drop for Removing {
     }
 }
 
-/// A part of a removal: either the search for streams, or the removal from one stream, which waits for enough disks.
-/// If a part is dropped before it is settled, the removal has failed.
+/// One part of a removal: either the search for streams, or the removal from one stream, which
+/// waits until enough disks have it. Dropping a part without settling it fails the removal.
 #[derive(Debug)]
 pub struct RemovalPart {
-    removing: Arc<Removing>,
+    state: Arc<RemovalState>,
 }
 
 impl RemovalPart {
-    /// Begins a removal. `reply_to` gets its outcome after the last part.
+    /// Starts a removal. `reply_to` receives the outcome after the last part completes.
     pub fn first(reply_to: ReplyTo) -> Self {
-        let removing = Removing {
+        let state = RemovalState {
             removed: AtomicU64::new(0),
             version: AtomicU64::new(0),
             unsettled: AtomicU64::new(1),
@@ -281,24 +293,24 @@ impl RemovalPart {
             next: AtomicU32::new(0),
             reply_to: Some(reply_to),
         };
-        let removing = Arc::new(removing);
-        Self { removing }
+        let state = Arc::new(state);
+        Self { state }
     }
 
-    /// Adds a part that removes this number of messages, by a mark with this version.
+    /// Adds a part that removes `messages` messages with a tombstone at `version`.
     pub fn another(&self, messages: u64, version: Version) -> Self {
-        let removing = Arc::clone(&self.removing);
-        removing.unsettled.fetch_add(1, Ordering::Relaxed);
-        removing.removed.fetch_add(messages, Ordering::Relaxed);
-        removing.version.fetch_max(version.0, Ordering::Relaxed);
-        Self { removing }
+        let state = Arc::clone(&self.state);
+        state.unsettled.fetch_add(1, Ordering::Relaxed);
+        state.removed.fetch_add(messages, Ordering::Relaxed);
+        state.version.fetch_max(version.0, Ordering::Relaxed);
+        Self { state }
     }
 
-    /// Ends this part.
+    /// Completes this part.
     pub fn settle(self, outcome: Outcome) {
         if outcome != Outcome::Done {
-            let _ = self.removing.failure.set(outcome);
+            let _ = self.state.failure.set(outcome);
         }
-        self.removing.unsettled.fetch_sub(1, Ordering::Relaxed);
+        self.state.unsettled.fetch_sub(1, Ordering::Relaxed);
     }
 }

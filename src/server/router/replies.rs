@@ -1,4 +1,4 @@
-//! Where a response leaves the router: to a caller on this node, or back over the connection of a peer.
+//! Destinations for responses that leave the router: a local caller or a peer connection.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -9,7 +9,7 @@ use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::link::Reply;
 
-/// Someone outside the router who waits for a response. It may be answered under any lock.
+/// A recipient of a response outside the router. It is safe to reply while holding any lock.
 #[derive(Debug)]
 pub enum ReplyTo {
     /// The request needs no reply.
@@ -17,12 +17,12 @@ pub enum ReplyTo {
     /// Another node.
     Peer {
         replies: Arc<ReplyQueue>,
-        /// The number of the request on its connection.
+        /// The request's sequence number on its connection.
         seq: u64,
-        /// Collects the CPU time of a metered request, which the reply reports.
+        /// Accumulates a metered request's CPU time, which is reported in the reply.
         cpu: Option<CpuCounter>,
     },
-    /// A task or a client of this node.
+    /// A task or client on this node.
     Caller(Caller<Response>),
 }
 
@@ -39,17 +39,18 @@ impl ReplyTo {
     }
 }
 
-/// The answers to one connection of a peer. While too many wait, the peer's requests are not read.
+/// The pending replies for one peer connection. While too many are queued, the peer's requests are
+/// not read.
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
-    /// A counter is read only when its reply is taken, because a reply may be queued from within
-    /// the measurement.
+    /// Each CPU counter is only read when its reply is taken, because the reply may be queued while
+    /// the measurement is still running.
     replies: Mutex<Vec<(Reply, Option<CpuCounter>)>>,
     sender: AtomicWaker,
 }
 
 impl ReplyQueue {
-    /// Queues an answer. Requests with number 0 need none.
+    /// Queues a reply, unless its sequence number is 0, which means that none was requested.
     pub(crate) fn push(&self, reply: Reply, cpu: Option<CpuCounter>) {
         if reply.seq != 0 {
             locked(&self.replies).push((reply, cpu));
@@ -57,12 +58,12 @@ impl ReplyQueue {
         }
     }
 
-    /// Returns the number of answers that wait.
+    /// Returns the number of queued replies.
     pub(crate) fn len(&self) -> usize {
         locked(&self.replies).len()
     }
 
-    /// Takes all answers that wait.
+    /// Takes all queued replies.
     pub fn take(&self) -> Vec<Reply> {
         let queued = std::mem::take(&mut *locked(&self.replies));
         let with_cpu = |(reply, cpu): (Reply, Option<CpuCounter>)| Reply {
@@ -72,14 +73,14 @@ impl ReplyQueue {
         queued.into_iter().map(with_cpu).collect()
     }
 
-    /// Like [`Self::take`]. If there are none, wakes the caller when there are some.
+    /// Like [`Self::take`], but registers the caller to be woken if there are none.
     pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Vec<Reply>> {
         self.sender.register(cx.waker());
         unless_empty(self.take())
     }
 }
 
-/// Returns the items as ready, unless there are none.
+/// Returns `Pending` if `items` is empty, and `Ready` otherwise.
 pub fn unless_empty<T>(items: Vec<T>) -> Poll<Vec<T>> {
     if items.is_empty() {
         return Poll::Pending;

@@ -1,4 +1,5 @@
-//! What nodes report to each other: their numbers of under-replicated streams, and how far they have registered their readers.
+//! Status reports between nodes: under-replicated stream counts, and progress in registering
+//! readers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,57 +12,58 @@ use ringpost_cluster::ring::Digest;
 use ringpost_protocol::link::Routing;
 use ringpost_replication::Registered;
 
-/// Interval between reports if the number has not changed.
-const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Interval between reports while the count is unchanged.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A node's number of under-replicated streams, and the ring for which it has counted them.
+/// A node's under-replicated stream count, and the ring it applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnderReplicated {
     pub streams: u64,
     pub ring: Digest,
 }
 
-/// The last report of each node.
+/// The latest reports from each node.
 #[derive(Debug, Default)]
 pub struct ReplicationReports {
     received: Mutex<BTreeMap<NodeId, UnderReplicated>>,
-    /// The last report of this node, and its time.
+    /// This node's last report and when it was sent.
     sent: Mutex<Option<(UnderReplicated, Instant)>>,
-    /// The routing for which each other node has registered its readers.
+    /// The routing for which each peer has registered its readers.
     routings: Mutex<BTreeMap<NodeId, Routing>>,
-    /// The same for this node.
+    /// The routing for which this node has registered its readers.
     own: Mutex<Option<Routing>>,
 }
 
 impl ReplicationReports {
-    /// Replaces the report of another node.
+    /// Stores a peer's latest report.
     pub fn receive(&self, node: &NodeId, report: UnderReplicated) {
         locked(&self.received).insert(node.clone(), report);
     }
 
-    /// Returns the number that another node has reported for this ring. After a change of the ring, members have other
-    /// streams and count again.
+    /// Returns the count that a peer reported for `ring`. A ring change reassigns streams, so
+    /// counts for other rings do not apply.
     pub fn streams_at(&self, node: &NodeId, ring: Digest) -> Option<u64> {
         let report = *locked(&self.received).get(node)?;
         (report.ring == ring).then_some(report.streams)
     }
 
-    /// Records that another node has registered its readers by this routing.
+    /// Records that a peer has registered its readers for `routing`.
     pub fn registered(&self, node: &NodeId, routing: Routing) {
         locked(&self.routings).insert(node.clone(), routing);
     }
 
-    /// Records that this node has registered its readers by this routing. Returns true if that is new.
+    /// Records that this node has registered its readers for `routing`. Returns `true` if the
+    /// routing changed.
     pub fn note_own(&self, routing: Routing) -> bool {
         locked(&self.own).replace(routing) != Some(routing)
     }
 
-    /// Returns the routing by which this node has registered its readers.
+    /// Returns the routing for which this node has registered its readers.
     pub fn own(&self) -> Option<Routing> {
         *locked(&self.own)
     }
 
-    /// Returns the nodes that route by newer owners than `own`, the newest first.
+    /// Returns the nodes whose owner table is newer than `own`, newest first.
     pub fn ahead_of(&self, own: Stamp) -> Vec<NodeId> {
         let routings = locked(&self.routings);
         let mut ahead: Vec<_> = routings
@@ -76,13 +78,14 @@ impl ReplicationReports {
             .collect()
     }
 
-    /// Forgets the reports of a node that is no longer linked.
+    /// Removes the reports from a node whose link was closed.
     pub fn forget(&self, node: &NodeId) {
         locked(&self.received).remove(node);
         locked(&self.routings).remove(node);
     }
 
-    /// Returns how far all of `nodes` have registered their readers. `own` is the routing of this node.
+    /// Returns the registration progress that all of `nodes` have reached. `own` is this node's
+    /// routing.
     pub fn registered_at<'a>(
         &self,
         nodes: impl Iterator<Item = &'a NodeId>,
@@ -103,11 +106,11 @@ impl ReplicationReports {
         all
     }
 
-    /// Returns whether this node must send a report now, and records it as sent. It must after each change, and again from
-    /// time to time, as reports may be lost.
+    /// Returns whether a report is due, and if so, records it as sent. Reports are sent after every
+    /// change, and periodically in case one is lost.
     pub fn take_due(&self, report: UnderReplicated, now: Instant) -> bool {
         let mut sent = locked(&self.sent);
-        let is_due = sent.is_none_or(|(last, at)| last != report || now >= at + REPORT_EVERY);
+        let is_due = sent.is_none_or(|(last, at)| last != report || now >= at + REPORT_INTERVAL);
         if is_due {
             *sent = Some((report, now));
         }

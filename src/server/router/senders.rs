@@ -1,4 +1,4 @@
-//! Who has sent a message, and gets its receipt.
+//! Message senders, and the delivery of their receipts.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -64,44 +64,46 @@ impl sending::Sender for Sender {
     }
 }
 
-/// A sender of transient messages that wants a receipt.
+/// A sender of transient messages that requested a receipt.
 #[derive(Debug)]
 pub struct TransientSender {
     pub who: TransientSource,
-    /// When the node has read the first message.
+    /// When the node read the first message.
     pub read_at: Duration,
-    /// Who has decided the outcome.
+    /// Which node decided the outcome.
     pub path: Path,
 }
 
-/// Who has sent transient messages.
+/// The origin of transient messages.
 #[derive(Debug)]
 pub enum TransientSource {
     Session {
         session: Arc<Session>,
         to: StreamKey,
-        /// The client's ids of the messages.
+        /// The client-assigned message IDs.
         ids: RequestIds,
     },
-    /// A backend, with its message.
+    /// A backend and its message.
     Backend(Box<PendingReceipt>, Shared<TransientMessages>),
 }
 
-/// The node that has decided the outcome of transient messages, for the histogram of their delivery.
+/// The node that decided the outcome of transient messages, which selects the latency histogram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Path {
     Local,
-    /// The owner, which is another node.
+    /// A remote owner.
     Hop,
-    /// The nodes of the recipient's sessions. The owner, which is this node, has recorded their time.
+    /// The nodes hosting the recipient's guest sessions. This node is the owner, and has already
+    /// recorded the latency.
     Guests,
 }
 
-/// What has become of a backend's message.
+/// The result of sending a backend's message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendReceipt {
     pub receipt: Receipt,
-    /// Where an accepted message is in its stream; for a repeat, where the first one is.
+    /// The position of an accepted message in its stream. For a duplicate, this is the original's
+    /// position.
     pub position: Option<Position>,
 }
 
@@ -112,18 +114,19 @@ impl From<ErrorCode> for BackendReceipt {
     }
 }
 
-/// The receipt that a backend or the program waits for.
+/// A receipt that a backend or the embedding application is waiting for.
 #[derive(Debug)]
 pub struct PendingReceipt {
     receipt: oneshot::Sender<BackendReceipt>,
-    /// When the node got the message from a backend. `None` for one of the program, which stands still with the node.
+    /// When the node received the message from a backend. `None` for a message from the
+    /// application, which pauses together with the node.
     read_at: Option<Duration>,
-    /// The message's part of the memory for such messages, released on drop.
+    /// The message's reservation in the memory budget for pending sends, released on drop.
     _memory: OwnedSemaphorePermit,
 }
 
 impl PendingReceipt {
-    /// Holds `memory` until the receipt is sent.
+    /// Creates a pending receipt that holds `memory` until it is settled.
     pub fn new(
         receipt: oneshot::Sender<BackendReceipt>,
         memory: OwnedSemaphorePermit,
@@ -136,27 +139,28 @@ impl PendingReceipt {
         }
     }
 
-    /// Sends a receipt that names no position.
+    /// Sends a receipt without a position.
     pub fn settle(self, receipt: Receipt) {
         self.settle_at(receipt, None);
     }
 
     fn settle_at(self, receipt: Receipt, position: Option<Position>) {
         let position = position.filter(|_| matches!(receipt, Receipt::Accepted { .. }));
-        // The backend may have closed its connection.
+        // The backend may have disconnected.
         let _ = self.receipt.send(BackendReceipt { receipt, position });
     }
 }
 
-/// Gives senders their receipts, and shows these to operators. It takes no shard's lock, so it may be called under any.
+/// Delivers receipts to senders and reports them to the observer. It never locks a shard, so it is
+/// safe to call while holding a shard lock.
 #[derive(Debug)]
 pub struct ReceiptSender {
     me: NodeId,
     clock: NodeClock,
     counters: Arc<Counters>,
     observer: Arc<Observer>,
-    /// Limits how often the log names a user who has filled its share of a node.
-    share_warnings: Mutex<LogThrottle>,
+    /// Throttles the warning about users who have exhausted their memory quota.
+    quota_warnings: Mutex<LogThrottle>,
 }
 
 impl ReceiptSender {
@@ -171,11 +175,11 @@ impl ReceiptSender {
             clock,
             counters,
             observer,
-            share_warnings: Mutex::default(),
+            quota_warnings: Mutex::default(),
         }
     }
 
-    /// Sends the receipts of stored messages.
+    /// Sends the receipts for stored messages.
     pub(super) fn stored(&self, receipts: Receipts<Sender>) {
         let Receipts {
             to,
@@ -186,16 +190,16 @@ impl ReceiptSender {
         } = receipts;
         let first = &messages[0];
         if outcome == Outcome::OverNodeShare
-            && let Some(rejected) = locked(&self.share_warnings).allow()
+            && let Some(rejected) = locked(&self.quota_warnings).allow()
         {
             tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), rejected,
-                "a user's messages have filled its share of a node's memory; more are refused");
+                "a user has exhausted their share of a node's memory; rejecting further messages");
         }
         let session = match &first.sender {
             Sender::Session(session) => Some(Arc::clone(session)),
             Sender::Backend(_) => None,
         };
-        let seen = messages
+        let observations = messages
             .iter()
             .map(|SentMessage { message, .. }| Observation {
                 from: Some(message.from()),
@@ -207,7 +211,7 @@ impl ReceiptSender {
                     .map(Session::observed)
                     .unwrap_or_default()
             });
-        self.observer.receipt(&receipt, seen);
+        self.observer.receipt(&receipt, observations);
         let ids = messages.iter().map(|sent| sent.message.id().into());
         let client = session.map(|session| (session, ids.collect()));
         let is_rejected =
@@ -220,7 +224,7 @@ impl ReceiptSender {
         {
             match sender {
                 Sender::Session(session) => {
-                    // The id of a refused message may be used for another recipient.
+                    // A rejected message's ID may be reused for another recipient.
                     if is_rejected {
                         session.free(message.id());
                     }
@@ -234,43 +238,43 @@ impl ReceiptSender {
         }
     }
 
-    /// Sends the receipts of transient messages, and records their time.
+    /// Sends the receipts for transient messages and records their latency.
     pub(super) fn transient(&self, timings: &Timings, sender: TransientSender, outcome: Outcome) {
         let count = match &sender.who {
             TransientSource::Session { ids, .. } => ids.len() as u64,
             TransientSource::Backend(..) => 1,
         };
-        let took = self.clock.since_start().saturating_sub(sender.read_at);
+        let elapsed = self.clock.since_start().saturating_sub(sender.read_at);
         let rejection = rejection_of_transient(&self.counters, outcome, count);
-        timings.receipts[0].record_many(took, count);
+        timings.receipts[0].record_many(elapsed, count);
         match (&rejection, sender.path) {
-            (None, Path::Local) => timings.local.record_many(took, count),
-            (None, Path::Hop) => timings.hop.record_many(took, count),
+            (None, Path::Local) => timings.local.record_many(elapsed, count),
+            (None, Path::Hop) => timings.hop.record_many(elapsed, count),
             (None, Path::Guests) | (Some(_), _) => {}
         }
         let receipt = rejection.map_or(Receipt::Sent, Rejection::into);
         match sender.who {
             TransientSource::Session { session, to, ids } => {
-                let seen = ids.iter().map(|id| Observation {
+                let observations = ids.iter().map(|id| Observation {
                     from: Some(session.user().as_str()),
                     to: Some(&to),
                     id: Some(id),
                     ..session.observed()
                 });
-                self.observer.receipt(&receipt, seen);
+                self.observer.receipt(&receipt, observations);
                 session.send_reply(Reply::Receipts { ids, receipt });
             }
             TransientSource::Backend(pending, message) => {
-                let seen = message
+                let observations = message
                     .messages()
                     .map(|message| Observation::default().with_message(&message));
-                self.observer.receipt(&receipt, seen);
+                self.observer.receipt(&receipt, observations);
                 pending.settle(receipt);
             }
         }
     }
 
-    /// Counts and shows the failure of transient messages whose sender wants no receipt.
+    /// Counts and reports the failure of transient messages whose sender did not request a receipt.
     pub(super) fn failed_unseen(&self, messages: &TransientMessages, outcome: Outcome) {
         if let Some(rejection) = rejection_of_transient(&self.counters, outcome, messages.count()) {
             self.observer

@@ -1,4 +1,5 @@
-//! The router's handle of a client: what it has, what it waits for, and the way to its outbox.
+//! The router's handle to a client session: its identity, subscriptions, pending requests and
+//! outbox.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -33,10 +34,11 @@ use super::observer::Observer;
 use super::outbox::Outbox;
 use super::user_work::UserWork;
 
-/// Recent sends that are remembered, to detect one id for two recipients. A guess at a client's sends in flight.
+/// Number of recent sends remembered in order to detect an ID being reused for another recipient.
+/// This is a guess at how many sends a client has in flight.
 const RECENT_MAX: usize = 64;
 
-/// What all sessions of a node share.
+/// Services shared by all sessions on a node.
 #[derive(Debug)]
 pub(super) struct SessionServices {
     pub observer: Arc<Observer>,
@@ -45,7 +47,7 @@ pub(super) struct SessionServices {
     pub access: Arc<ArcSwap<Access>>,
 }
 
-/// The part of a client's session that the router and other tasks share.
+/// The part of a client's session that is shared with the router and other tasks.
 #[derive(Debug)]
 pub struct Session {
     id: SessionId,
@@ -59,66 +61,73 @@ pub struct Session {
     needs: ProtocolNeeds,
     pub(super) may_move: bool,
     gone: AtomicBool,
-    /// See [`Self::first_conversations`]. Changed and read under the lock of the subscriptions.
+    /// See [`Self::first_conversations`]. Only accessed while `subscriptions` is locked.
     has_first_conversations: AtomicBool,
     has_inbox: bool,
-    /// The webhooks have got a `connected` event.
+    /// Whether a `connected` webhook event was emitted.
     event_sent: AtomicBool,
-    /// The inbox or a room waits until the client has read more.
+    /// Whether the inbox or a room is waiting for the client to read more.
     delivery_paused: AtomicBool,
-    /// A room has fetched a page, so the inbox may add one delivery to a full outbox. Otherwise rooms could starve it.
+    /// Set after a room fetches a page. It lets the inbox add one delivery to a full outbox, so
+    /// that rooms cannot starve it.
     is_inbox_next: AtomicBool,
-    /// Number of `qos` 1 sends and requested pages without an answer.
+    /// Number of stored sends and page requests awaiting a reply.
     pending: AtomicUsize,
-    /// Bytes of their bodies.
+    /// Total size of their bodies.
     pending_bytes: AtomicUsize,
-    /// Number of the pages among them.
+    /// How many of them are page requests.
     pending_pages: AtomicU32,
-    /// Number of the failed appends and opening sends that the send queues of all shards remember for this session.
+    /// Number of failed appends and opening sends that the shards' send queues are tracking for
+    /// this session.
     failed_parts: AtomicU32,
-    /// Hashes of the id and the recipient of recent `qos` 1 sends.
+    /// Hashes of the ID and recipient of recent stored sends.
     recent: Mutex<VecDeque<(u64, u64)>>,
-    /// The token has other claims, and the rooms and subscriptions are not yet checked against them.
+    /// Whether the token's claims changed and the subscriptions have yet to be rechecked.
     recheck: AtomicBool,
-    /// The next check of the token and the leases. Locked before the timers of all sessions.
+    /// When the token and leases are next checked. Lock this before the node-wide timers.
     pub(crate) permissions_due_at: Mutex<Option<Instant>>,
-    /// See [`Self::set_awaited`]; `None` without any, to save memory. Locked before any other lock.
-    awaited: Mutex<Option<Box<Set<RoomName>>>>,
+    /// See [`Self::set_awaited`]. `None` when empty, to save memory. Lock this before any other
+    /// lock.
+    pending_joins: Mutex<Option<Box<Set<RoomName>>>>,
     /// `None` until first used, to save memory.
     subscriptions: Mutex<Option<Box<Subscriptions>>>,
     outbox: Outbox,
     outbound_bytes_max: usize,
     budget: UserBudget,
-    /// Set by the connection; empty in unit tests.
+    /// Set by the connection. Empty in unit tests.
     pub(crate) client: OnceLock<ClientInfo>,
     services: Arc<SessionServices>,
 }
 
-/// What the handshake has found out about a client.
+/// The session parameters established by the handshake.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct SessionConfig {
-    /// The authenticated user with the token's expiry and claims.
+    /// The authenticated user, with the token's expiry and claims.
     pub principal: Principal,
-    /// Query string for the URL of a redirect, without a position.
+    /// The query string for redirect URLs, without a position.
     pub onward: Box<str>,
-    /// The program's handler has a protocol of its own, so the session has no inbox and gets no messages of others.
+    /// Whether the application's handler speaks its own protocol. A raw session has no inbox and
+    /// receives no messages from other users.
     pub is_raw: bool,
-    /// The session is told which clients join and leave, not which users; see [`ringpost_protocol::client::presence`].
+    /// Whether presence events describe individual clients rather than users. See
+    /// [`ringpost_protocol::client::presence`].
     pub sees_clients: bool,
-    /// The session's protocol knows only subscriptions, so it gets one for each room of which its user is a member.
+    /// Whether the protocol only has subscriptions, in which case the session is subscribed to
+    /// every room that its user is a member of.
     pub needs_subscriptions: bool,
-    /// Start positions in such rooms.
+    /// Starting positions in those rooms.
     pub room_positions: Vec<(RoomName, Resume)>,
-    /// Start position in the user's inbox.
+    /// Starting position in the user's inbox.
     pub resume: Resume,
-    /// The session may be told to move to the user's owner. Clients forbid it with `redirect=never`.
+    /// Whether the session may be redirected to its user's owner. Clients opt out with
+    /// `redirect=never`.
     pub may_move: bool,
     pub recovery: Recovery,
 }
 
 impl SessionConfig {
-    /// Returns whether the session reads an inbox. Only then can its user be a member of rooms.
+    /// Returns whether the session reads an inbox, which is a prerequisite for memberships.
     pub(super) fn has_inbox(&self) -> bool {
         !self.is_raw && !self.principal.user.is_anonymous()
     }
@@ -161,7 +170,7 @@ impl Session {
             recent: Mutex::default(),
             recheck: AtomicBool::new(false),
             permissions_due_at: Mutex::default(),
-            awaited: Mutex::default(),
+            pending_joins: Mutex::default(),
             subscriptions: Mutex::new((!subscriptions.is_empty()).then(|| Box::new(subscriptions))),
             outbox: Outbox::default(),
             outbound_bytes_max,
@@ -171,17 +180,17 @@ impl Session {
         }
     }
 
-    /// Returns the id, which is unique on this node.
+    /// Returns the session ID, which is unique on this node.
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// Returns the session's user, who never changes.
+    /// Returns the session's user, which never changes.
     pub fn user(&self) -> &UserId {
         &self.user
     }
 
-    /// Returns an observation that names this session.
+    /// Returns an observation that identifies this session.
     pub(crate) fn observed(&self) -> Observation<'_> {
         Observation {
             user: Some(&self.user),
@@ -190,27 +199,29 @@ impl Session {
         }
     }
 
-    /// Returns the user with the expiry and the claims of the present token.
+    /// Returns the user, along with the current token's expiry and claims.
     pub(crate) fn principal(&self) -> Principal {
         locked(&self.principal).clone()
     }
 
-    /// Returns the expiry of the token in milliseconds since the Unix epoch, or `None` if it does not expire.
+    /// Returns the token's expiry in milliseconds since the Unix epoch, or `None` if it never
+    /// expires.
     pub fn expires_at(&self) -> Option<u64> {
         locked(&self.principal).expires_at
     }
 
-    /// Replaces the expiry of the token, and returns the one before.
+    /// Replaces the token's expiry and returns the previous value.
     pub(crate) fn replace_expiry(&self, expires_at: Option<u64>) -> Option<u64> {
         std::mem::replace(&mut locked(&self.principal).expires_at, expires_at)
     }
 
-    /// Replaces [`Self::info`] until the next token that has one.
+    /// Overrides [`Self::info`] until the next token that carries one.
     pub(crate) fn set_info(&self, info: Arc<str>) {
         *locked(&self.info) = Some(info);
     }
 
-    /// Replaces the token. One without an info leaves [`Self::info`] as it is. Returns `None` if the new token is for another user.
+    /// Replaces the token, keeping [`Self::info`] if the new token has none. Returns `None` if the
+    /// token belongs to another user.
     pub fn renew(&self, principal: Principal) -> Option<()> {
         if principal.user != self.user {
             return None;
@@ -229,28 +240,28 @@ impl Session {
         Some(())
     }
 
-    /// Returns whether a new token has changed the claims, and clears the mark.
+    /// Returns whether a new token changed the claims, and clears the flag.
     pub fn take_recheck(&self) -> bool {
         self.recheck.load(Ordering::Relaxed) && self.recheck.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether the program's handler has a protocol of its own.
+    /// Returns whether the application's handler speaks its own protocol on this session.
     pub fn is_raw(&self) -> bool {
         self.is_raw
     }
 
-    /// Returns whether the session can be told to move. Raw sessions, those with `redirect=never`, and those with too many
-    /// claims for a ticket cannot.
+    /// Returns whether the session can be redirected. It cannot if it is raw, uses
+    /// `redirect=never`, or has too many claims to fit in a ticket.
     pub(crate) fn can_be_redirected(&self) -> bool {
         self.may_move && !self.is_raw() && self.principal().fits_into_ticket()
     }
 
-    /// Returns the counter of the CPU time that the user's requests take.
+    /// Returns the counter for CPU time spent on the user's requests.
     pub(crate) fn cpu(&self) -> &CpuCounter {
         self.budget.measured()
     }
 
-    /// Returns the queue to the client.
+    /// Returns the client's outgoing queue.
     pub fn outbox(&self) -> &Outbox {
         &self.outbox
     }
@@ -260,36 +271,41 @@ impl Session {
         self.gone.load(Ordering::Relaxed)
     }
 
-    /// Records that the router removes the session, and takes its subscriptions. Returns `None` if that has happened before.
+    /// Marks the session as removed and takes its subscriptions. Returns `None` if it was already
+    /// removed.
     pub(super) fn end(&self) -> Option<Subscriptions> {
-        let was_gone = self.gone.swap(true, Ordering::Relaxed);
-        let subscriptions = || locked(&self.subscriptions).take();
-        (!was_gone).then(|| subscriptions().map_or_else(Subscriptions::default, |all| *all))
+        if self.gone.swap(true, Ordering::Relaxed) {
+            return None;
+        }
+        let subscriptions = locked(&self.subscriptions).take();
+        Some(subscriptions.map_or_else(Subscriptions::default, |all| *all))
     }
 
-    /// Records that the webhooks get a `connected` event.
+    /// Records that a `connected` webhook event was emitted.
     pub(super) fn note_connected_event(&self) {
         self.event_sent.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether they have got one.
+    /// Returns whether a `connected` webhook event was emitted.
     pub(super) fn has_connected_event(&self) -> bool {
         self.event_sent.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the inbox or a room waits until the client has read more, and clears the mark.
+    /// Returns whether the inbox or a room is waiting for the client to read more, and clears the
+    /// flag.
     pub fn take_delivery_paused(&self) -> bool {
         self.delivery_paused.load(Ordering::Relaxed)
             && self.delivery_paused.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the number of `qos` 1 sends and requested pages without an answer, and the bytes of their bodies.
+    /// Returns the number of stored sends and page requests awaiting a reply, and the total size of
+    /// their bodies.
     pub fn pending(&self) -> (usize, usize) {
         let bytes = self.pending_bytes.load(Ordering::Relaxed);
         (self.pending.load(Ordering::Relaxed), bytes)
     }
 
-    /// Counts a send that waits for its receipt, or a page, with a body of `bytes` bytes.
+    /// Counts a pending send or page request with a body of `bytes` bytes.
     pub(super) fn add_pending(&self, bytes: usize) {
         self.pending.fetch_add(1, Ordering::Relaxed);
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -300,33 +316,35 @@ impl Session {
         self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the number of failed appends and opening sends that the node remembers for this session.
+    /// Returns the number of failed appends and opening sends that the node is tracking for this
+    /// session.
     pub fn failed_parts(&self) -> u32 {
         self.failed_parts.load(Ordering::Relaxed)
     }
 
-    /// Counts `after` failed parts of a text instead of `before`.
+    /// Updates the total after one open message's count of failed parts changed from `before` to
+    /// `after`.
     pub(super) fn count_failed_parts(&self, before: usize, after: usize) {
         #[expect(
             clippy::cast_possible_truncation,
-            reason = "the addition wraps, so the sum is right again"
+            reason = "the addition wraps, so the total is still correct"
         )]
         let difference = after.wrapping_sub(before) as u32;
         self.failed_parts.fetch_add(difference, Ordering::Relaxed);
     }
 
-    /// Returns whether the session waits for a page or a list.
+    /// Returns whether the session is waiting for a page or a list.
     pub(crate) fn awaits_page(&self) -> bool {
         self.pending_pages.load(Ordering::Relaxed) > 0
     }
 
-    /// Notes that the session sends a stored message. Refuses an id that it has recently used for another recipient.
+    /// Records a stored send. Fails if the session recently used the same ID for another recipient.
     pub(super) fn begin_stored(
         &self,
         to: &StreamKey,
         send: &SendRequest<'_>,
     ) -> Result<(), Rejection> {
-        if !self.may_use(&send.id, to) {
+        if !self.may_use_id(&send.id, to) {
             return Err(ErrorCode::IdReused.into());
         }
         if !send.echo {
@@ -335,8 +353,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether an id is new or was used for the same recipient.
-    fn may_use(&self, id: &str, to: &StreamKey) -> bool {
+    /// Returns whether `id` is new or was last used for the same recipient.
+    fn may_use_id(&self, id: &str, to: &StreamKey) -> bool {
         let (id, to) = (secret_hash(id), secret_hash(to));
         let mut recent = locked(&self.recent);
         if let Some((_, before)) = recent.iter().find(|(known, _)| *known == id) {
@@ -349,52 +367,55 @@ impl Session {
         true
     }
 
-    /// Frees the id of a message that was refused.
+    /// Makes a rejected message's ID available for reuse.
     pub(super) fn free(&self, id: &str) {
         let id = secret_hash(id);
         locked(&self.recent).retain(|(known, _)| *known != id);
     }
 
-    /// Replaces the rooms for which joins wait for their permission.
+    /// Sets the rooms whose joins are awaiting authorization.
     pub(crate) fn set_awaited(&self, rooms: impl IntoIterator<Item = RoomName>) {
         let rooms: Set<_> = rooms.into_iter().collect();
-        *locked(&self.awaited) = (!rooms.is_empty()).then(|| Box::new(rooms));
+        *locked(&self.pending_joins) = (!rooms.is_empty()).then(|| Box::new(rooms));
     }
 
-    /// Records that a backend orders the session out of a room, or out of all, before that is carried out.
+    /// Records that a backend is about to unsubscribe the session from `room`, or from all rooms if
+    /// it is `None`.
     pub(crate) fn note_unsubscribe(&self, room: Option<&RoomName>) {
-        match (&mut *locked(&self.awaited), room) {
-            (Some(awaited), Some(room)) => _ = awaited.swap_remove(room),
-            (awaited, _) => *awaited = None,
+        match (&mut *locked(&self.pending_joins), room) {
+            (Some(rooms), Some(room)) => _ = rooms.swap_remove(room),
+            (pending_joins, _) => *pending_joins = None,
         }
     }
 
-    /// Calls `enter` unless such an order has named one of `rooms` since [`Self::set_awaited`]. A later order finds the rooms
-    /// that it has added.
+    /// Calls `enter`, unless a backend has unsubscribed the session from any of `rooms` since
+    /// [`Self::set_awaited`]. The lock is held during the call, so a later unsubscribe sees the
+    /// rooms that `enter` added.
     pub(crate) fn unless_unsubscribed<T>(
         &self,
         rooms: &[RoomName],
         enter: impl FnOnce() -> T,
     ) -> Option<T> {
-        let awaited = locked(&self.awaited);
-        let is_awaited = |room| {
-            awaited
+        let pending_joins = locked(&self.pending_joins);
+        let is_pending = |room| {
+            pending_joins
                 .as_ref()
-                .is_some_and(|awaited| awaited.contains(room))
+                .is_some_and(|pending| pending.contains(room))
         };
-        rooms.iter().all(is_awaited).then(enter)
+        rooms.iter().all(is_pending).then(enter)
     }
 
-    /// Returns whether the session reads an inbox. Only then do memberships apply to it.
+    /// Returns whether the session reads an inbox. Memberships only apply if it does.
     pub(crate) fn has_inbox(&self) -> bool {
         self.has_inbox
     }
 
-    /// Returns the conversations of a session that has just got its `welcome`, each from the client's position. The caller
-    /// joins them. From now on the router joins those that are confirmed later.
+    /// Returns the conversations that the caller must join after the session's `welcome`, each
+    /// starting from the client's position. The router itself joins any that are confirmed later.
     ///
-    /// Only a session whose protocol knows nothing but subscriptions has conversations. A membership itself brings it no
-    /// messages, but a subscription on [`Basis::Conversation`](ringpost_messaging::auth::access::Basis::Conversation), which is like any other.
+    /// This only applies to protocols that have nothing but subscriptions. For such a session, a
+    /// membership does not deliver messages directly. Instead, it creates an ordinary subscription
+    /// based on [`Basis::Conversation`](ringpost_messaging::auth::access::Basis::Conversation).
     pub(crate) fn first_conversations(&self) -> Vec<JoinRoom> {
         if !self.needs.needs_subscriptions {
             return Vec::new();
@@ -411,32 +432,34 @@ impl Session {
         rooms.into_iter().map(join).collect()
     }
 
-    /// Returns whether the session has to stay in a room although its own right ends. If the `status` is in doubt, the check
-    /// ends the subscription when it finds no membership.
+    /// Returns whether the session must stay in a room as a member when its own permission ends. If
+    /// `status` is uncertain, the pending check ends the subscription if it finds no membership.
     pub(crate) fn needs_conversation(&self, room: &RoomName, status: MemberStatus) -> bool {
         self.needs.needs_subscriptions
             && status != MemberStatus::NoMember
             && self.may_have_conversation(room)
     }
 
-    /// Returns false if a rule lets nobody into a room, or its name would stand for an inbox.
+    /// Returns `false` if a rule closes the room to everyone, or if its name would denote an inbox.
     pub(super) fn may_have_conversation(&self, room: &RoomName) -> bool {
         let claims = self.claims();
         let subject = Subject::new(&self.user, claims.as_deref());
         !room.as_str().starts_with(INBOX) && !self.services.access.load().is_closed(&subject, room)
     }
 
-    /// Returns the rooms that the session has joined, and those in which it listens as that of a member, each once.
+    /// Returns the rooms that the session has joined or listens to as a member, without duplicates.
     pub(crate) fn all_rooms(&self) -> Vec<RoomName> {
         self.subscriptions(Subscriptions::all_rooms)
     }
 
-    /// Sets or removes what the client has sent along with its `join` of a room. It is removed with the room.
+    /// Sets or clears the data that the client sent with its `join`. Leaving the room also clears
+    /// it.
     pub(crate) fn set_room_data(&self, room: &RoomName, data: Option<Arc<str>>) {
         self.change_subscriptions(|all| all.set_room_data(room, data));
     }
 
-    /// Returns the question for the backend whether the session may do something.
+    /// Builds the authorization callback that asks the backend whether the session may perform
+    /// `action`.
     pub(crate) fn question(&self, subject: &Subject<'_>, action: &Action<'_>) -> Question {
         let data = match action {
             Action::Join(room) => self.subscriptions(|all| all.room_data(room)),
@@ -455,7 +478,7 @@ impl Session {
         self.subscriptions(|all| all.leases_due(now))
     }
 
-    /// See [`Subscriptions::update_lease`]. `change` runs under the lock of the subscriptions.
+    /// See [`Subscriptions::update_lease`]. `change` runs while the subscriptions are locked.
     pub(crate) fn update_lease(
         &self,
         leased: &Leased,
@@ -464,21 +487,21 @@ impl Session {
         self.change_subscriptions(|all| all.update_lease(leased, change))
     }
 
-    /// Queues something that must not be dropped, and closes the session if too much of that waits. Returns whether the
-    /// outbox took it.
+    /// Queues an entry that must not be dropped, closing the session if too many are queued.
+    /// Returns whether it was queued.
     pub fn push(&self, outgoing: impl Into<Outgoing>) -> bool {
-        self.push_about(&self.observed(), outgoing.into())
+        self.push_observed(&self.observed(), outgoing.into())
     }
 
-    /// Like [`Self::push`]. Operators find a refusal in it with what `request` says.
-    fn push_about(&self, request: &Observation<'_>, outgoing: Outgoing) -> bool {
+    /// Like [`Self::push`], but attributes any rejection in `outgoing` to `request` for operators.
+    fn push_observed(&self, request: &Observation<'_>, outgoing: Outgoing) -> bool {
         self.services.observer.rejections_in(request, &outgoing);
         self.outbox
             .queue(outgoing, Kind::Reply, self.outbound_bytes_max)
             == Queued::Yes
     }
 
-    /// Queues what others have sent, unless the session is raw.
+    /// Queues traffic from other users, unless the session is raw.
     fn queue(&self, outgoing: Outgoing, kind: Kind) -> Queued {
         if self.is_raw {
             return Queued::Closed;
@@ -486,18 +509,17 @@ impl Session {
         self.outbox.queue(outgoing, kind, self.outbound_bytes_max)
     }
 
-    /// Queues the receipt of the message `id`.
+    /// Queues the receipt for message `id`.
     pub(crate) fn send_receipt(&self, id: &str, receipt: Receipt) {
         let ids = smallvec::smallvec![id.into()];
         self.send_reply(Reply::Receipts { ids, receipt });
     }
 
-    /// Like [`Self::fail`], for a message. Operators also find the refusal by its recipient.
+    /// Like [`Self::fail`], for a message. Operators can also find the rejection under its
+    /// recipient.
     pub(crate) fn fail_send(&self, send: &SendRequest<'_>, rejection: impl Into<Rejection>) {
-        let (request, rejection) = (
-            self.observed().with_send(&self.user, send),
-            rejection.into(),
-        );
+        let request = self.observed().with_send(&self.user, send);
+        let rejection: Rejection = rejection.into();
         if send.id.is_empty() {
             return self
                 .services
@@ -505,14 +527,14 @@ impl Session {
                 .rejected(&request, rejection.code, &rejection.message);
         }
         let id = (&*send.id).into();
-        self.push_about(&request, Reply::Failed { id, rejection }.into());
+        self.push_observed(&request, Reply::Failed { id, rejection }.into());
     }
 
-    /// Queues the refusal of a `join`. Operators also find it by its room.
+    /// Queues the rejection of a `join`. Operators can also find it under the room.
     pub(crate) fn fail_join(&self, room: &RoomName, rejection: Reply) {
         let room = StreamKey::Room(room.clone());
         let to = Some(&room);
-        self.push_about(
+        self.push_observed(
             &Observation {
                 to,
                 ..self.observed()
@@ -521,7 +543,8 @@ impl Session {
         );
     }
 
-    /// Closes the session because its token, or its login by the backend, has expired. Returns false if it was closing already.
+    /// Closes the session because its token or backend login has expired. Returns `false` if it was
+    /// already closing.
     pub(crate) fn expire(&self) -> bool {
         if locked(&self.principal).is_of_backend {
             let reason = "the login has expired: connect again";
@@ -560,7 +583,7 @@ impl SessionHandle for Session {
     }
 
     fn renews_at(&self) -> Option<u64> {
-        // A client that the backend has logged in has no token to renew.
+        // A client that logged in through the backend has no token to renew.
         let principal = locked(&self.principal);
         principal.expires_at.filter(|_| !principal.is_of_backend)
     }
@@ -586,7 +609,7 @@ impl SessionHandle for Session {
     }
 
     fn push(&self, outgoing: Outgoing) -> bool {
-        self.push_about(&self.observed(), outgoing)
+        self.push_observed(&self.observed(), outgoing)
     }
 
     fn push_paced(&self, outgoing: Outgoing) -> bool {
@@ -648,7 +671,8 @@ impl SessionHandle for Session {
             return true;
         }
         self.pause_delivery();
-        // The writer may have emptied the outbox before the flag was set, and would not resume the delivery. So check again.
+        // Check again: the writer may have drained the outbox before the flag was set, in which
+        // case it would never resume delivery.
         has_space() && self.take_delivery_paused()
     }
 
@@ -682,11 +706,11 @@ impl SessionHandle for Session {
 
     fn end_page(&self, reserved_us: u32) {
         self.services.user_work.refund(&self.budget, reserved_us);
-        // The session may have ended, and would then never charge what was measured for the page.
+        // Charge the page's measured time now, because a session that has ended would never do so.
         self.charge(0);
         self.pending_pages.fetch_sub(1, Ordering::Relaxed);
         self.take_pending(PAGE_BYTES);
-        // The client may get nothing, but may be read again.
+        // Wake the connection even if nothing was queued, because it may be able to read again.
         self.outbox.wake();
     }
 
@@ -720,13 +744,13 @@ impl SessionHandle for Session {
     }
 
     fn note_acknowledged(&self, stream: &StreamKey, position: Option<Position>) {
-        let seen = Observation {
+        let observation = Observation {
             to: Some(stream),
             position,
             ..self.observed()
         };
         self.services
             .observer
-            .show(ActivityKind::Acknowledged, &seen);
+            .show(ActivityKind::Acknowledged, &observation);
     }
 }

@@ -1,4 +1,4 @@
-//! What holds for the sessions of a node together: their ids, their limits, and their moves to other nodes.
+//! Node-wide session management: IDs, subscription limits and redirects.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,25 +22,26 @@ use super::topology::Topology;
 use crate::runtime::clock::NodeClock;
 use crate::runtime::random;
 
-/// Maximum number of presence subscriptions of one session. A guess at the size of a few requests.
+/// Maximum number of presence subscriptions per session. This is a guess, equal to a few requests'
+/// worth.
 const WATCHED_MAX: usize = 1024;
-/// Memory for a room with one member on all nodes together, in bytes. Measured with three nodes. A presence
-/// subscription counts as much.
+/// Cluster-wide memory used by a room with one member, as measured on three nodes. A presence
+/// subscription is charged the same amount.
 pub(super) const ROOM_BYTES: usize = 4096;
-/// Clients that are told to move do so at random moments within this time, in milliseconds.
+/// Redirected clients are spread randomly over this interval.
 const MOVE_SPREAD_MS: u64 = 1000;
 
-/// The sessions of a node. No method takes the lock of a shard.
+/// State shared by all sessions on a node. No method locks a shard.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     clock: NodeClock,
     services: Arc<SessionServices>,
     next_id: AtomicU64,
-    /// Anonymous clients have the limits of [`ringpost_messaging::limits::anonymous`].
+    /// Enforces the limits in [`ringpost_messaging::limits::anonymous`].
     anonymous: Mutex<AnonymousSessions>,
     pub redirects: Redirects,
     pub(super) guests: GuestQueue,
-    /// The sessions that were open when this node was cut off. They are closed if that lasts.
+    /// The sessions that were open when this node was cut off. They are closed if it stays cut off.
     cut_off: Mutex<Option<Vec<Arc<Session>>>>,
 }
 
@@ -66,17 +67,16 @@ impl Sessions {
         }
     }
 
-    /// Creates a session. Returns it as an error if it is one anonymous session too many, and was told to try again later.
+    /// Creates a session. If it exceeds the limit on anonymous sessions, it is told to try again
+    /// later and returned as the error.
     pub(super) fn create(
         &self,
         config: SessionConfig,
         outbound_bytes_max: usize,
         budget: UserBudget,
     ) -> Result<Arc<Session>, Arc<Session>> {
-        let (id, counters) = (
-            SessionId(self.next_id.fetch_add(1, Ordering::Relaxed)),
-            &self.services.counters,
-        );
+        let id = SessionId(self.next_id.fetch_add(1, Ordering::Relaxed));
+        let counters = &self.services.counters;
         let session = Arc::new(Session::new(
             id,
             config,
@@ -120,20 +120,24 @@ impl Sessions {
         !locked(&self.anonymous).is_empty()
     }
 
-    // ---- the limits of subscriptions ------------------------------------------------------------
+    // ---- Subscription limits --------------------------------------------------------------------
 
-    /// Adds the rooms of a `join` that are not refused to a session, or none if the session or its user would be in too many.
-    /// Conversations do not count in that, and are added in any case. `others` counts the user's other sessions.
+    /// Adds the non-rejected rooms of a `join` to a session, or none of them if the session or its
+    /// user would exceed the room limit. Conversations are exempt from the limit and always added.
+    /// `others` counts the subscriptions of the user's other sessions.
     pub(super) fn enter(
         &self,
         config: &RouterConfig,
-        (session, others): (&Session, SubscriptionCount),
+        session: &Session, others: SubscriptionCount,
         joins: &mut [JoinRoom],
     ) -> Result<(), Rejection> {
         let is_counted = |join: &JoinRoom| join.rejected.is_none() && !join.is_conversation;
-        let counted = joins.iter().filter(|join| is_counted(join));
-        let counted: Vec<_> = counted.map(|join| join.room.clone()).collect();
-        if let Err(rejection) = self.enter_counted(config, (session, others), &counted) {
+        let counted: Vec<_> = joins
+            .iter()
+            .filter(|join| is_counted(join))
+            .map(|join| join.room.clone())
+            .collect();
+        if let Err(rejection) = self.enter_counted(config, session, others, &counted) {
             self.services.counters.rooms_over_limit.inc();
             if !joins.iter().any(|join| join.is_conversation) {
                 return Err(rejection);
@@ -154,51 +158,51 @@ impl Sessions {
     fn enter_counted(
         &self,
         config: &RouterConfig,
-        (session, others): (&Session, SubscriptionCount),
+        session: &Session, others: SubscriptionCount,
         rooms: &[RoomName],
     ) -> Result<(), Rejection> {
         self.count_anonymous(config, session, || {
             rooms.iter().filter(|room| !session.is_in(room)).count()
         })?;
-        let of_session = config.node.room.per_session_max;
+        let session_max = config.node.room.per_session_max;
         let watched = others.watched + session.subscriptions(Subscriptions::count).watched;
-        // The limit for a user is never below that for one session.
-        let of_user = subscriptions_max(config)
+        // The per-user limit is never lower than the per-session limit.
+        let user_max = subscriptions_max(config)
             .saturating_sub(watched)
-            .max(of_session);
-        let left = of_user.saturating_sub(others.rooms);
-        if session.change_subscriptions(|all| all.enter(rooms, of_session.min(left))) {
+            .max(session_max);
+        let remaining = user_max.saturating_sub(others.rooms);
+        if session.change_subscriptions(|all| all.enter(rooms, session_max.min(remaining))) {
             return Ok(());
         }
-        let message = if left < of_session {
-            format!("at most {of_user} rooms in all sessions of one user at a node")
+        let message = if remaining < session_max {
+            format!("at most {user_max} rooms in all sessions of one user at a node")
         } else {
-            format!("at most {of_session} rooms in one session")
+            format!("at most {session_max} rooms in one session")
         };
         Err(Rejection::new(ErrorCode::NotAllowed, message))
     }
 
-    /// Like [`Self::enter`], for presence subscriptions. They count in the user's share together with the rooms.
+    /// Like [`Self::enter`], for presence subscriptions. They share the user's quota with rooms.
     pub(super) fn watch(
         &self,
         config: &RouterConfig,
-        (session, others): (&Session, SubscriptionCount),
+        session: &Session, others: SubscriptionCount,
         keys: &[StreamKey],
     ) -> Result<(), Rejection> {
         let new =
             || session.subscriptions(|all| keys.iter().filter(|key| !all.is_watching(key)).count());
         self.count_anonymous(config, session, new)?;
         let rooms = others.rooms + session.subscriptions(Subscriptions::count).rooms;
-        let of_user = subscriptions_max(config)
+        let user_max = subscriptions_max(config)
             .saturating_sub(rooms)
             .max(WATCHED_MAX);
-        let left = of_user.saturating_sub(others.watched);
-        if session.change_subscriptions(|all| all.watch(keys, WATCHED_MAX.min(left))) {
+        let remaining = user_max.saturating_sub(others.watched);
+        if session.change_subscriptions(|all| all.watch(keys, WATCHED_MAX.min(remaining))) {
             return Ok(());
         }
-        let message = if left < WATCHED_MAX {
+        let message = if remaining < WATCHED_MAX {
             format!(
-                "at most {of_user} presence subscriptions in all sessions of one user at a node"
+                "at most {user_max} presence subscriptions in all sessions of one user at a node"
             )
         } else {
             format!("at most {WATCHED_MAX} presence subscriptions")
@@ -206,7 +210,8 @@ impl Sessions {
         Err(Rejection::new(ErrorCode::NotAllowed, message))
     }
 
-    /// Counts `more` rooms or presence subscriptions of a session, if it is anonymous.
+    /// Charges `more` rooms or presence subscriptions to the anonymous quota, if the session is
+    /// anonymous.
     fn count_anonymous(
         &self,
         config: &RouterConfig,
@@ -217,27 +222,25 @@ impl Sessions {
             return Ok(());
         }
         let SubscriptionCount { rooms, watched } = session.subscriptions(Subscriptions::count);
-        // As for a user, the limit is never below those of one session.
-        let of_session = config.node.room.per_session_max.saturating_add(WATCHED_MAX);
-        let (wanted, max) = (
-            rooms + watched + more(),
-            subscriptions_max(config).max(of_session),
-        );
+        // As for users, the limit is never lower than the per-session limits.
+        let session_max = config.node.room.per_session_max.saturating_add(WATCHED_MAX);
+        let requested = rooms + watched + more();
+        let max = subscriptions_max(config).max(session_max);
         let counted =
-            locked(&self.anonymous).subscribe((session.user(), session.id()), wanted, max);
+            locked(&self.anonymous).subscribe(session.user(), session.id(), requested, max);
         counted.map_err(|limit| Rejection::new(ErrorCode::NotAllowed, limit.to_string()))
     }
 
-    // ---- moves ----------------------------------------------------------------------------------
+    // ---- Redirects ------------------------------------------------------------------------------
 
-    /// Remembers a guest. If the session still is a guest when it is due, it is told to move.
+    /// Queues a guest session, to be redirected if it is still a guest when it becomes due.
     pub(super) fn queue_guest(&self, cluster: &Cluster, session: &Arc<Session>) {
         if session.may_move && !cluster.is_draining() {
             self.guests.push(session, self.clock.now());
         }
     }
 
-    /// Takes the next guest that has to move now, as far as `--rebalance-rate` allows.
+    /// Returns the next guest to redirect, subject to `--rebalance-rate`.
     pub(super) fn next_to_move(&self, cluster: &Cluster) -> Option<Arc<Session>> {
         let (topology, now) = (cluster.topology(), self.clock.now());
         loop {
@@ -246,7 +249,7 @@ impl Sessions {
             let Some(owner) =
                 owner.filter(|owner| self.redirects.may_lead_to(&topology.view, &owner.id))
             else {
-                // The session is at home again, or stays a guest.
+                // This node owns the user again, or the session has to remain a guest.
                 continue;
             };
             if !topology.is_reachable(&owner.id) {
@@ -260,17 +263,17 @@ impl Sessions {
         }
     }
 
-    /// Returns whether a session can be sent to the node where its user's clients should connect.
+    /// Returns whether a session can be redirected to the node that its user should connect to.
     pub(super) fn can_move(&self, topology: &Topology, session: &Session) -> bool {
         let destination = topology.destination(session.user().as_str());
-        let leads_there = destination.is_some_and(|owner| {
+        let is_reachable_target = destination.is_some_and(|owner| {
             self.redirects.may_lead_to(&topology.view, &owner.id)
                 && topology.is_reachable(&owner.id)
         });
-        leads_there && session.can_be_redirected()
+        is_reachable_target && session.can_be_redirected()
     }
 
-    /// Tells a client to move. Returns whether that was possible.
+    /// Sends a redirect to a client. Returns whether it was queued.
     pub(super) fn redirect(&self, cluster: &Cluster, session: &Session) -> bool {
         let (reason, after_ms) = if cluster.is_draining() {
             (Reason::Drain, 0)
@@ -283,19 +286,20 @@ impl Sessions {
             self.redirects
                 .onward_url(&topology, &principal, owner, &session.onward, after_ms)
         });
-        url.is_some_and(|url| {
-            self.services.counters.moves.inc();
-            let after_ms = Some(after_ms);
-            session.push(Event::Redirect {
-                url,
-                reason,
-                after_ms,
-            })
+        let Some(url) = url else {
+            return false;
+        };
+        self.services.counters.moves.inc();
+        session.push(Event::Redirect {
+            url,
+            reason,
+            after_ms: Some(after_ms),
         })
     }
 
-    /// Closes the sessions that this node had when it was cut off, if that lasts, so that their clients try other nodes. Those that
-    /// come later are admitted, and stay. `open` returns the sessions of this moment.
+    /// Closes the sessions that were open when this node was cut off, once that has lasted long
+    /// enough, so that their clients try other nodes. Sessions opened afterward are admitted and
+    /// left open. `open` lists the currently open sessions.
     pub(super) fn follow_majority(
         &self,
         cluster: &Cluster,
@@ -325,7 +329,8 @@ impl Sessions {
     }
 }
 
-/// Returns a user's share: the number of rooms and presence subscriptions of all its sessions on this node.
+/// Returns the per-user quota of rooms and presence subscriptions, across all of the user's
+/// sessions on this node.
 fn subscriptions_max(config: &RouterConfig) -> usize {
     let streams = &config.streams;
     share(streams.node_bytes_max, streams.shares.user_of_node) / ROOM_BYTES

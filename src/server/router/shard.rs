@@ -1,7 +1,8 @@
-//! The streams and the subjects that share one lock, and the wires between them.
+//! A shard: the streams and subsystems that share one lock, and the wiring between them.
 //!
-//! A shard passes each effect of a subject on to the subject that it is meant for. That includes requests for this node, which
-//! take the same way as those of a peer. What is left, the router carries out: see [`Output`].
+//! A shard passes each subsystem's effects to the subsystem they are meant for. This includes
+//! requests addressed to this node, which follow the same path as requests from peers. The router
+//! executes the remaining effects, listed in [`Output`].
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ use super::senders::{Path, Sender};
 use super::session::Session;
 use crate::runtime::clock::NodeClock;
 
-/// The state of the users and rooms of some partitions.
+/// The state of all users and rooms in a group of partitions.
 #[derive(Debug)]
 pub(crate) struct Shard {
     index: usize,
@@ -59,17 +60,18 @@ pub(crate) struct Shard {
     pub(super) presence: Presence<Session>,
     conversations: owner::Owner<Continuation>,
     pub(super) user_budgets: UserBudgets,
-    /// Marks that partitions of this shard have brought into the node's index. The next tick passes them on.
+    /// Sender tombstones that this shard's partitions added to the node's index. The next tick
+    /// broadcasts them.
     pub(super) new_sent_marks: Vec<SentMark>,
-    /// The operation whose replication time is being measured. Only one is measured at a time.
+    /// The operation currently being sampled for replication latency, if any.
     timed_append: Option<TimedAppend>,
     outputs: Effects<Output>,
-    /// Number of ticks that the shard has got.
+    /// Number of ticks that this shard has run.
     #[cfg(test)]
     pub(super) ticks: u128,
 }
 
-/// An operation on its way to a replica.
+/// An operation in flight to a replica.
 #[derive(Debug, Clone, Copy)]
 struct TimedAppend {
     replica: Process,
@@ -78,23 +80,25 @@ struct TimedAppend {
     sent_at: Duration,
 }
 
-/// What a shard wants from the router. That carries it out before it releases the lock, so requests and receipts keep their order.
+/// An effect for the router to execute. It does so before releasing the shard lock, which keeps
+/// requests and receipts in order.
 #[derive(Debug)]
 pub(super) enum Output {
     /// A request for another node.
     Request(PeerRequest<Continuation>),
     /// See [`presence::Effect::Announce`].
     Announce(NodeId, Request),
-    /// A response for someone outside this shard.
+    /// A response for a waiter outside this shard.
     Answer(Continuation, Response),
     Receipts(Receipts<Sender>),
     /// See [`transients::Effect::Failed`].
     Failed(Shared<TransientMessages>, Outcome),
     /// See [`rooms::Effect::Dropped`].
     Dropped(Shared<TransientMessages>),
-    /// A session is admitted. Under this lock, so that its event `connected` comes before `disconnected`.
+    /// A session was admitted. Handling this under the lock ensures that its `connected` event
+    /// precedes `disconnected`.
     Connected(Arc<Session>),
-    /// An event about a user for the backend.
+    /// A webhook event about a user.
     Event(UserId, Payload),
     /// See [`inboxes::Effect::Guest`].
     Guest(Arc<Session>),
@@ -104,26 +108,26 @@ pub(super) enum Output {
     NextTurn(RoomName),
     /// See [`rooms::Effect::AwaitsBudget`].
     AwaitsBudget(Arc<Session>),
-    /// Listeners of a room may have missed messages.
+    /// A room's listeners may have missed messages.
     Gap(RoomName),
-    /// So many events of a stream were given up.
+    /// The number of feed events dropped from a stream.
     GivenUp(Consumer, StreamKey, usize),
     Archive(ArchiveRequest),
-    /// A partition wants a chunk of another node's copy.
+    /// A partition needs a chunk of another node's replica.
     WantsChunk(Process, PartitionId, ChunkPriority),
-    /// A change for the partition map.
+    /// A proposed change to the partition map.
     Propose(EntryChange),
-    /// Work that needs another lock.
+    /// Work that needs a different lock.
     Later(Job),
 }
 
-/// Work that the router does when it has released the lock of the shard.
+/// Work that the router runs after releasing the shard lock.
 #[derive(Debug)]
 pub(super) enum Job {
     Resume(Continuation, Response),
-    /// An envelope for another shard or node, and its sender.
+    /// An envelope for another shard or node, with its sender.
     Route(Envelope, Option<Continuation>),
-    /// Hints for the rooms of a session of the shard with this index.
+    /// Membership hints for a session's rooms, with the index of the session's shard.
     Hints(usize, Hints<Session>),
     /// See [`rooms::Effect::Subscribe`].
     Subscribe(NewConversation<Session>),
@@ -132,17 +136,18 @@ pub(super) enum Job {
     /// See [`rooms::Effect::PageArrived`].
     PageArrived(Arc<Session>),
     Propagate(Box<Propagation<Continuation>>),
-    /// This node has begun to serve these partitions. Each says whether it follows a loss.
+    /// Partitions that this node has started serving, each with a flag for whether it lost data.
     Opened(Vec<(PartitionId, bool)>),
 }
 
-/// Maximum time of a replication message in a link's queue. The replication protocol has timeouts of its own.
+/// How long a replication message may stay in a link's queue. The replication protocol has its own
+/// timeouts.
 pub(super) const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Shard {
-    /// Creates the shard with this index, without any session.
+    /// Creates a shard with no sessions.
     pub(super) fn new(
-        (index, me): (usize, PeerId),
+        index: usize, me: PeerId,
         clock: NodeClock,
         streams: PartitionSet<Continuation>,
         fan_out_work: usize,
@@ -172,9 +177,9 @@ impl Shard {
         }
     }
 
-    // ---- requests and responses -----------------------------------------------------------------
+    // ---- Requests and responses -----------------------------------------------------------------
 
-    /// Handles a request about one of this shard's partitions, from a peer or from this node.
+    /// Handles a local or remote request for one of this shard's partitions.
     pub(super) fn handle(
         &mut self,
         ctx: &Context<'_>,
@@ -187,7 +192,7 @@ impl Shard {
         });
     }
 
-    /// Runs `work`, and adds its CPU time to `payer`.
+    /// Runs `work` and charges its CPU time to `account`.
     fn charge(&mut self, account: Option<CpuCounter>, work: impl FnOnce(&mut Self)) {
         let stopwatch = account.map(|account| (account, self.clock.start_stopwatch()));
         work(self);
@@ -210,7 +215,7 @@ impl Shard {
                 return self.subscribers.register(
                     ctx,
                     streams,
-                    (node, registration),
+                    node, registration,
                     is_open,
                     then,
                 );
@@ -242,15 +247,15 @@ impl Shard {
                 response.outcome = self.presence.take_report(
                     ctx,
                     &self.subscribers,
-                    (from, &room),
-                    (extent, &members),
+                    from, &room,
+                    extent, &members,
                 );
             }
             Request::Clients(changes) => self.presence.take_client_changes(ctx, node, changes),
             Request::Watch { key, ends } => {
                 response = self
                     .presence
-                    .take_watch(ctx, &self.subscribers, (node, &key), ends);
+                    .take_watch(ctx, &self.subscribers, node, &key, ends);
             }
             Request::Presence { key, count, who } => {
                 self.presence.take_presence(ctx, &key, count, who.as_ref());
@@ -264,7 +269,8 @@ impl Shard {
             }
             Request::TrimFeed(trim) => streams.trim_feed(ctx, &trim),
             Request::Save(cursor) => {
-                // If the partition waits for absent nodes or for a majority, this node's copy may be the last one.
+                // If the partition is waiting for absent nodes or a quorum, this node may hold the
+                // last replica.
                 let saved = if ctx.is_waiting(cursor.partition) {
                     streams.save_unserved(ctx, &cursor)
                 } else {
@@ -288,7 +294,8 @@ impl Shard {
         self.answer(ctx, then, response);
     }
 
-    /// Handles messages of another node about a partition. It answers many operations with one acknowledgement.
+    /// Handles a peer's replication messages for a partition, acknowledging many operations at a
+    /// time.
     pub(super) fn replicate(
         &mut self,
         ctx: &Context<'_>,
@@ -297,7 +304,7 @@ impl Shard {
         messages: Vec<ReplicaMessage>,
     ) {
         let is_acknowledged = |timed: &mut TimedAppend| {
-            let reaches = |message: &ReplicaMessage| matches!(message, ReplicaMessage::Acked { offset, .. } if *offset >= timed.offset);
+            let reaches = |message: &ReplicaMessage| match message { ReplicaMessage::Acked { offset, .. } => *offset >= timed.offset, _ => false, };
             (timed.replica, timed.partition) == (from, partition) && messages.iter().any(reaches)
         };
         if let Some(timed) = self.timed_append.take_if(is_acknowledged) {
@@ -308,7 +315,7 @@ impl Shard {
         self.streams.receive(ctx, from, partition, messages);
     }
 
-    /// Gives a response to the subject of this shard that waits for it.
+    /// Passes a response to the subsystem that is waiting for it.
     pub(super) fn resume(&mut self, ctx: &Context<'_>, awaited: InShard, response: Response) {
         match awaited {
             InShard::Sending(attempt) => self.sending.resume(ctx, &attempt, &response),
@@ -332,8 +339,8 @@ impl Shard {
                 self.conversations
                     .resume(ctx, &self.streams, *awaited, &response);
             }
-            InShard::Question(asked) => match (*asked, response.outcome) {
-                ((question, then), Outcome::Done) => self.answer_question(ctx, question, then),
+            InShard::Question(query) => match (*query, response.outcome) {
+                ((question, then), Outcome::Done) => self.serve_query(ctx, question, then),
                 ((_, then), failure) => self.answer(ctx, then, failure.into()),
             },
             InShard::Append(append) => {
@@ -351,7 +358,7 @@ impl Shard {
         }
     }
 
-    /// Gives a response to whoever waits for it: at once in this shard, and else by way of the router.
+    /// Delivers a response, directly if the waiter is in this shard and otherwise via the router.
     pub(super) fn answer(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
         match to.waiter {
             Waiter::Shard(index, awaited) if index == self.index => {
@@ -373,7 +380,8 @@ impl Shard {
         });
         if request.to == self.me.node {
             let then = request.then.unwrap_or(Continuation::NOBODY);
-            // Gossip raises the generation if the clock was set back since the last start.
+            // Prefer the generation in the view, which gossip raises if the clock was set back
+            // since the last start.
             let me = ctx.view.me().map_or_else(|| self.me.clone(), PeerId::from);
             self.handle(ctx, &me, request.request, then);
         } else {
@@ -407,23 +415,25 @@ impl Shard {
         sending::append(ctx, &mut self.streams, append, then);
     }
 
-    /// Answers a question. One about stored data waits until the replicas have confirmed that this node is still the owner.
+    /// Serves a query. Queries for stored data first wait for the replicas to confirm that this
+    /// node is still the owner.
     fn ask(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
         let key = match &question {
             Question::History { key, .. } => key.clone(),
             Question::Membership { room, .. } => StreamKey::Room(room.clone()),
             Question::IndexNames { user, .. } => user.into(),
-            _ => return self.answer_question(ctx, question, then),
+            _ => return self.serve_query(ctx, question, then),
         };
         let account = then.account.clone();
         let waiter = in_shard(self.index, InShard::Question(Box::new((question, then))));
         self.streams.confirm(ctx, &key, waiter.paid_by(account));
     }
 
-    fn answer_question(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
+    fn serve_query(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
         let streams = &self.streams;
-        // A new owner must not call a user offline before all nodes have registered their sessions.
-        let knows = |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
+        // A new owner must not report a user as offline until all nodes have registered their
+        // sessions.
+        let check_owner = |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
         let result = match question {
             Question::History {
                 key,
@@ -477,18 +487,18 @@ impl Shard {
                 let (inbox, is_open) = (StreamKey::Inbox(user), |inbox: &StreamKey, id| {
                     self.inboxes.is_open(inbox, id)
                 });
-                knows(&inbox).map(|()| {
+                check_owner(&inbox).map(|()| {
                     Answer::Sessions(self.subscribers.user_report(ctx, streams, &inbox, is_open))
                 })
             }
-            Question::Roster { room, after, max } => knows(&StreamKey::Room(room.clone()))
+            Question::Roster { room, after, max } => check_owner(&StreamKey::Room(room.clone()))
                 .map(|()| Answer::Roster(self.presence.users(&room, after.as_ref(), max))),
-            Question::AnnouncedUsers(room) => knows(&StreamKey::Room(room.clone()))
+            Question::AnnouncedUsers(room) => check_owner(&StreamKey::Room(room.clone()))
                 .map(|()| Answer::Roster(self.presence.announced_users(&room))),
             Question::Clients { key, bytes_max } => {
                 let clients = match &key {
                     StreamKey::Room(room) => {
-                        knows(&key).map(|()| self.presence.clients(room, bytes_max))
+                        check_owner(&key).map(|()| self.presence.clients(room, bytes_max))
                     }
                     StreamKey::Inbox(_) => Ok(self.inboxes.clients(&key, bytes_max)),
                 };
@@ -501,15 +511,15 @@ impl Shard {
                 clients.map(Answer::Clients)
             }
             Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. } => {
-                unreachable!("the router answers the questions about several shards")
+                unreachable!("the router serves queries that span shards")
             }
         };
         self.answer(ctx, then, result.into());
     }
 
-    // ---- work that involves several subjects ----------------------------------------------------
+    // ---- Operations that span subsystems --------------------------------------------------------
 
-    /// Joins a room for a session.
+    /// Joins a session to a room.
     pub(super) fn join(&mut self, ctx: &Context<'_>, join: JoinRoom, ticket: JoinTicket) {
         let (session, room) = (Arc::clone(ticket.session()), &join.room);
         let Some(ticket) = self.rooms.check_join(ctx, &session, room, ticket) else {
@@ -520,17 +530,18 @@ impl Shard {
         if let Some(own_join) = self.presence.join(ctx, &session, room, join.presence) {
             ticket.tell_after_answer(own_join);
         }
-        self.rooms.join(ctx, (&session, room), join.since, ticket);
+        self.rooms.join(ctx, &session, room, join.since, ticket);
     }
 
-    /// Removes an ended session from the shard of its user.
+    /// Removes an ended session from its user's shard.
     pub(super) fn close(&mut self, ctx: &Context<'_>, session: &Session) {
         if self.inboxes.close(ctx, session) {
             self.presence.announce_session(ctx, session.entry(), false);
         }
     }
 
-    /// Counts the rooms and presence subscriptions of the other sessions of a user of this shard.
+    /// Counts the rooms and presence subscriptions of the user's other sessions. The user must
+    /// belong to this shard.
     pub(super) fn subscriptions_of_others(&self, session: &Session) -> SubscriptionCount {
         let mut sum = SubscriptionCount::default();
         for other in self
@@ -545,16 +556,16 @@ impl Shard {
         sum
     }
 
-    /// Runs the next turn of a room's fan-out.
+    /// Runs a room's next fan-out turn.
     pub(super) fn fan_out(&mut self, ctx: &Context<'_>, room: RoomName) {
         self.rooms.fan_out(ctx, &room);
-        // The room may have space for more messages now.
+        // The room may now have space for more messages.
         self.subscribers
             .resume_here(ctx, &mut self.streams, &StreamKey::Room(room));
     }
 
-    /// Carries out a step of a conversation; see [`owner::Owner::take_step`].
-    pub(super) fn take_step(&mut self, ctx: &Context<'_>, step: (Step, u64), then: Continuation) {
+    /// Executes one step of a conversation operation. See [`owner::Owner::take_step`].
+    pub(super) fn take_step(&mut self, ctx: &Context<'_>, step: Step, not_after_ms: u64, then: Continuation) {
         let (index, account) = (self.index, then.account.clone());
         self.charge(account.clone(), |shard| {
             let waiter = |awaited| {
@@ -562,7 +573,7 @@ impl Shard {
             };
             shard
                 .conversations
-                .take_step(ctx, &mut shard.streams, step, then, waiter);
+                .take_step(ctx, &mut shard.streams, step, not_after_ms, then, waiter);
         });
     }
 
@@ -570,35 +581,38 @@ impl Shard {
     pub(super) fn write_indexes(
         &mut self,
         ctx: &Context<'_>,
-        writes: (PartitionId, Vec<(IndexWrite, Continuation)>),
+        partition: PartitionId, writes: Vec<(IndexWrite, Continuation)>,
     ) {
         let waiter = |awaited| in_shard(self.index, InShard::Steps(Box::new(awaited)));
         self.conversations
-            .write_indexes(ctx, &mut self.streams, writes, waiter);
+            .write_indexes(ctx, &mut self.streams, partition, writes, waiter);
     }
 
-    /// Handles a new connection from a peer, which registers everything again.
+    /// Handles a new connection from a peer, which will resend all its registrations.
     pub(super) fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         self.subscribers.peer_starts_over(ctx, peer);
         self.presence.peer_starts_over(ctx, peer);
     }
 
-    /// Registers everything again at a peer after a new connection in either direction, because earlier requests may be lost.
+    /// Resends all registrations to a peer after a reconnect in either direction, because earlier
+    /// requests may have been lost.
     pub(super) fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         self.inboxes.start_over_at(ctx, peer);
         self.rooms.start_over_at(ctx, peer);
         self.presence.start_over_at(ctx, peer);
     }
 
-    /// Repeats the replication messages for a peer, for the same reason.
+    /// Resends replication messages to a peer after a reconnect.
     pub(super) fn replicate_again(&mut self, ctx: &Context<'_>, peer: Process) {
-        // The measured operation may never be acknowledged.
+        // The sampled operation may never be acknowledged.
         self.timed_append = None;
         self.streams.connected(ctx, peer);
     }
 
-    /// Does the work that is due. `has_new_view` is true if there are other members or another ring, or if this node has got or
-    /// lost its majority. `registered` says how far the other nodes have registered their readers.
+    /// Runs periodic work.
+    ///
+    /// `has_new_view` is set if the membership or the ring changed, or if this node gained or lost
+    /// its quorum. `registered` is the other nodes' progress in registering their readers.
     pub(super) fn tick(&mut self, ctx: &Context<'_>, has_new_view: bool, registered: Registered) {
         #[cfg(test)]
         {
@@ -621,34 +635,35 @@ impl Shard {
         } else {
             self.streams.tick(ctx);
         }
-        let have_moved = std::mem::take(&mut self.streams.has_moved) || has_new_view;
-        if have_moved {
+        let owners_changed = std::mem::take(&mut self.streams.has_moved) || has_new_view;
+        if owners_changed {
             self.inboxes.follow_owners(ctx);
             self.rooms.follow_owners(ctx);
-            // This node's own readers have to be subscribers before it says that it knows all readers.
-            self.settle_subjects(ctx);
+            // Local readers must be registered before this node declares that it knows all readers.
+            self.drain_effects(ctx);
         }
         self.streams.note_readers(ctx, registered);
-        let has_news = self.serve_opened(ctx) || have_moved;
-        self.inboxes.tick(ctx, has_news);
-        self.rooms.tick(ctx, has_news);
+        let has_changes = self.serve_opened(ctx) || owners_changed;
+        self.inboxes.tick(ctx, has_changes);
+        self.rooms.tick(ctx, has_changes);
         self.member_sessions.tick(ctx, &self.inboxes);
-        // The others go by the readers that are registered, and by the waits that have ended.
-        self.settle_subjects(ctx);
+        // The subsystems below depend on completed registrations and expired waits.
+        self.drain_effects(ctx);
         self.subscribers.tick(ctx, &mut self.streams);
-        self.sending.tick(ctx, have_moved);
-        if have_moved {
+        self.sending.tick(ctx, owners_changed);
+        if owners_changed {
             self.presence.follow_cluster(ctx);
         }
         let changed_users = self.subscribers.take_changed_users();
         self.presence.tick(ctx, &self.subscribers, changed_users);
-        self.settle_subjects(ctx);
+        self.drain_effects(ctx);
         self.rooms.retry_listeners(ctx);
         self.conversations.tick(ctx);
         self.user_budgets.expire(ctx.now);
     }
 
-    /// Makes the readers of the partitions that this node has begun to serve register again. Returns whether there are any.
+    /// Makes readers register again with the partitions that this node has started serving. Returns
+    /// whether there were any such partitions.
     fn serve_opened(&mut self, ctx: &Context<'_>) -> bool {
         let opened = std::mem::take(&mut self.streams.opened);
         if opened.is_empty() {
@@ -666,12 +681,13 @@ impl Shard {
         self.subscribers.serve_anew(ctx, &mut self.streams, |key| {
             opened.contains(&ctx.partition(key))
         });
-        // Those of this node learn of it at once, and register in this tick.
-        self.settle_subjects(ctx);
+        // Local readers find out immediately, and register within this tick.
+        self.drain_effects(ctx);
         true
     }
 
-    /// Returns true if somebody waits for work that the ticks repeat. Such a shard does not rest, however long that takes.
+    /// Returns `true` if any pending work depends on ticks for retries. A busy shard never goes
+    /// idle, however long the work takes.
     pub(super) fn is_busy(&self, now: Duration) -> bool {
         !(self.streams.is_settled()
             && !self
@@ -684,21 +700,22 @@ impl Shard {
             && self.member_sessions.is_idle())
     }
 
-    // ---- effects --------------------------------------------------------------------------------
+    // ---- Effects --------------------------------------------------------------------------------
 
-    /// Passes on effects until one is for the router. All that follows from one effect of the streams comes before their next.
+    /// Dispatches effects until one is meant for the router. Each replication effect is fully
+    /// processed, including its consequences, before the next one.
     pub(super) fn next_output(&mut self, ctx: &Context<'_>) -> Option<Output> {
         loop {
             if let Some(output) = self.outputs.pop() {
                 return Some(output);
             }
-            if self.pass_on_effect(ctx) {
+            if self.dispatch_effect(ctx) {
                 continue;
             }
             if let Some(effect) = self.streams.next_effect() {
-                self.after_streams(ctx, effect);
+                self.on_stream_effect(ctx, effect);
             } else {
-                // Last, so that all messages which have become ready meanwhile travel together.
+                // Send last, so that all the messages that became ready travel in one batch.
                 let request = self.sending.next_request(ctx)?;
                 self.request(
                     ctx,
@@ -708,21 +725,23 @@ impl Shard {
         }
     }
 
-    fn settle_subjects(&mut self, ctx: &Context<'_>) {
-        while self.pass_on_effect(ctx) {}
+    fn drain_effects(&mut self, ctx: &Context<'_>) {
+        while self.dispatch_effect(ctx) {}
     }
 
-    /// Passes on one effect of a subject, and returns whether there was one. Readers come before their owner, so that they are done
-    /// with one of its effects before they get the next.
-    fn pass_on_effect(&mut self, ctx: &Context<'_>) -> bool {
+    /// Dispatches one subsystem effect. Returns `false` if there was none.
+    ///
+    /// The reader side goes before the owner side, so that readers finish handling one of the
+    /// owner's effects before they receive the next.
+    fn dispatch_effect(&mut self, ctx: &Context<'_>) -> bool {
         if let Some(receipts) = self.sending.next_receipts() {
             self.outputs.push(Output::Receipts(receipts));
         } else if let Some(effect) = self.inboxes.next_effect() {
-            self.after_inboxes(ctx, effect);
+            self.on_inbox_effect(ctx, effect);
         } else if let Some(effect) = self.member_sessions.next_effect() {
-            self.after_member_sessions(ctx, effect);
+            self.on_member_session_effect(ctx, effect);
         } else if let Some(effect) = self.rooms.next_effect(ctx) {
-            self.after_rooms(ctx, effect);
+            self.on_room_effect(ctx, effect);
         } else if let Some(effect) = self.subscribers.next_effect() {
             match effect {
                 subscribers::Effect::Request(request) => {
@@ -731,18 +750,18 @@ impl Shard {
                 subscribers::Effect::Answer(to, response) => self.answer(ctx, to, response),
             }
         } else if let Some(effect) = self.presence.next_effect() {
-            self.after_presence(ctx, effect);
+            self.on_presence_effect(ctx, effect);
         } else if let Some(effect) = self.transients.next_effect() {
-            self.after_transients(ctx, effect);
+            self.on_transient_effect(ctx, effect);
         } else if let Some(effect) = self.conversations.next_effect() {
-            self.after_conversations(ctx, effect);
+            self.on_conversation_effect(ctx, effect);
         } else {
             return false;
         }
         true
     }
 
-    fn after_inboxes(&mut self, ctx: &Context<'_>, effect: inboxes::Effect<Session>) {
+    fn on_inbox_effect(&mut self, ctx: &Context<'_>, effect: inboxes::Effect<Session>) {
         use inboxes::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Inboxes)),
@@ -754,7 +773,7 @@ impl Shard {
         }
     }
 
-    fn after_member_sessions(
+    fn on_member_session_effect(
         &mut self,
         ctx: &Context<'_>,
         effect: member_sessions::Effect<Session, Continuation>,
@@ -767,19 +786,19 @@ impl Shard {
                 self.presence.announce_session(ctx, session.entry(), true);
                 self.outputs.push(Output::Connected(session));
             }
-            Effect::Hints(hints) => self.later(Job::Hints(self.index, hints)),
+            Effect::Hints(hints) => self.defer(Job::Hints(self.index, hints)),
         }
     }
 
-    fn after_rooms(&mut self, ctx: &Context<'_>, effect: rooms::Effect<Session, Continuation>) {
+    fn on_room_effect(&mut self, ctx: &Context<'_>, effect: rooms::Effect<Session, Continuation>) {
         use rooms::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Rooms)),
             Effect::Read(question, awaited) => {
-                self.answer_question(ctx, question, in_shard(self.index, InShard::Rooms(awaited)));
+                self.serve_query(ctx, question, in_shard(self.index, InShard::Rooms(awaited)));
             }
             Effect::Answer(to, response) => self.answer(ctx, to, response),
-            Effect::MembershipApplied(to) => self.later(Job::Resume(to, Outcome::Done.into())),
+            Effect::MembershipApplied(to) => self.defer(Job::Resume(to, Outcome::Done.into())),
             Effect::Left(room, session, standing) => {
                 self.presence.leave(ctx, &room, session, standing);
             }
@@ -788,15 +807,15 @@ impl Shard {
             Effect::AwaitsBudget(session) => self.outputs.push(Output::AwaitsBudget(session)),
             Effect::Gap(room) => self.outputs.push(Output::Gap(room)),
             Effect::Dropped(messages) => self.outputs.push(Output::Dropped(messages)),
-            Effect::PageArrived(session) => self.later(Job::PageArrived(session)),
-            Effect::Subscribe(conversation) => self.later(Job::Subscribe(conversation)),
+            Effect::PageArrived(session) => self.defer(Job::PageArrived(session)),
+            Effect::Subscribe(conversation) => self.defer(Job::Subscribe(conversation)),
             Effect::MembershipEnded(session, room) => {
-                self.later(Job::MembershipEnded(session, room));
+                self.defer(Job::MembershipEnded(session, room));
             }
         }
     }
 
-    fn after_presence(&mut self, ctx: &Context<'_>, effect: presence::Effect) {
+    fn on_presence_effect(&mut self, ctx: &Context<'_>, effect: presence::Effect) {
         use presence::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Presence)),
@@ -808,11 +827,11 @@ impl Shard {
             Effect::UserChanged { room, user, joined } => {
                 self.rooms.tell_of_user(ctx, room, &user, joined);
             }
-            Effect::Notice(notice) => self.later(Job::Route(notice, None)),
+            Effect::Notice(notice) => self.defer(Job::Route(notice, None)),
         }
     }
 
-    fn after_transients(&mut self, ctx: &Context<'_>, effect: transients::Effect<Continuation>) {
+    fn on_transient_effect(&mut self, ctx: &Context<'_>, effect: transients::Effect<Continuation>) {
         use transients::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Transients)),
@@ -820,7 +839,7 @@ impl Shard {
                 let waiter = in_shard(self.index, InShard::Unconfirmed(room.clone()));
                 self.streams.confirm(ctx, &room, waiter);
             }
-            Effect::Reroute(envelope, sender) => self.later(Job::Route(envelope, sender)),
+            Effect::Reroute(envelope, sender) => self.defer(Job::Route(envelope, sender)),
             Effect::Answer(to, outcome) => self.answer(ctx, to, outcome.into()),
             Effect::AnswerOfGuests(to, outcome) => {
                 self.answer(ctx, to.via(Path::Guests), outcome.into());
@@ -831,18 +850,18 @@ impl Shard {
         }
     }
 
-    fn after_conversations(&mut self, ctx: &Context<'_>, effect: owner::Effect<Continuation>) {
+    fn on_conversation_effect(&mut self, ctx: &Context<'_>, effect: owner::Effect<Continuation>) {
         use owner::Effect;
         match effect {
             Effect::Answer(to, response) => self.answer(ctx, to, response),
-            Effect::Propagate(changes) => self.later(Job::Propagate(Box::new(changes))),
+            Effect::Propagate(changes) => self.defer(Job::Propagate(Box::new(changes))),
             Effect::Announce(announcement, then) => {
                 self.subscribers.announce(ctx, &announcement, then);
             }
         }
     }
 
-    fn after_streams(
+    fn on_stream_effect(
         &mut self,
         ctx: &Context<'_>,
         effect: ringpost_replication::Effect<Continuation>,
@@ -874,7 +893,7 @@ impl Shard {
                         id: id.into(),
                         user,
                     };
-                    self.later(Job::Route(
+                    self.defer(Job::Route(
                         Envelope::new(StreamKey::Inbox(sender), notice),
                         None,
                     ));
@@ -900,12 +919,13 @@ impl Shard {
                 let replica = ctx.placement.member(ctx.view, process);
                 let _span = span::partition(ctx.me(), partition.0).entered();
                 tracing::debug!(replica = ?replica.map(|member| &member.id),
-                    "a replica does not acknowledge; another node takes its place");
+                    "replacing a replica that stopped acknowledging");
             }
         }
     }
 
-    /// Sends a message about a partition. Without a connection it is dropped: each new one begins by comparing both copies.
+    /// Sends a replication message. It is dropped if the link is down, because every new connection
+    /// starts by comparing the two replicas.
     fn send_to_replica(
         &mut self,
         ctx: &Context<'_>,
@@ -942,12 +962,12 @@ impl Shard {
             .push(Output::Request(request.until(ctx.now + REPLICA_TIMEOUT)));
     }
 
-    fn later(&mut self, job: Job) {
+    fn defer(&mut self, job: Job) {
         self.outputs.push(Output::Later(job));
     }
 }
 
-/// Returns the continuation for someone who waits in the shard with this index.
+/// Creates a continuation for a waiter in shard `index`.
 pub(super) fn in_shard(index: usize, awaited: InShard) -> Continuation {
     Continuation::new(Waiter::Shard(index, awaited))
 }

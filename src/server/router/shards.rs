@@ -1,4 +1,4 @@
-//! The locks of the shards.
+//! The shard locks.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -8,16 +8,17 @@ use ringpost_cluster::ring::PartitionId;
 use super::pace::Paced;
 use super::shard::Shard;
 
-/// A shard while it is locked. Whoever calls a subject through it has to carry out the effects, so most code uses
-/// `Router::with_shard` instead.
+/// A locked shard. Code that calls a subsystem through it must also execute the effects, so prefer
+/// `Router::with_shard`.
 pub(crate) type LockedShard<'a> = MutexGuard<'a, Paced<Shard>>;
 
-/// All shards of a node. No shard's lock is held while another shard's is taken.
+/// All of a node's shards. Never lock one shard while holding another.
 #[derive(Debug)]
 pub(crate) struct Shards(Box<[Mutex<Paced<Shard>>]>);
 
 impl Shards {
-    /// Number of shards, so large that two threads rarely need the same one. There are fewer only with fewer partitions.
+    /// Number of shards, large enough that threads rarely contend. There are only fewer if there
+    /// are fewer partitions.
     pub const MAX: usize = 64;
 
     pub(super) fn new(shards: impl Iterator<Item = Shard>) -> Self {
@@ -28,7 +29,7 @@ impl Shards {
         self.0.len()
     }
 
-    /// Returns the index of the shard that has a partition.
+    /// Returns the index of the shard containing `partition`.
     pub fn index_of(&self, partition: PartitionId) -> usize {
         partition.get() % self.0.len()
     }
@@ -37,12 +38,12 @@ impl Shards {
         locked(&self.0[index])
     }
 
-    /// Locks the shard that has a partition.
+    /// Locks the shard containing `partition`.
     pub fn lock_partition(&self, partition: PartitionId) -> LockedShard<'_> {
         self.lock(self.index_of(partition))
     }
 
-    /// Locks one shard after the other. The caller drops each before it takes the next.
+    /// Locks each shard in turn. The caller must drop each guard before advancing the iterator.
     pub fn each(&self) -> impl Iterator<Item = LockedShard<'_>> {
         self.0.iter().map(locked)
     }

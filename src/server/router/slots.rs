@@ -1,8 +1,9 @@
-//! Lets logins, lists and pages take turns, so that thousands of them at once do not hold up messages.
+//! Limits concurrent logins, lists and pages, so that a burst of them does not delay messages.
 //!
-//! Each of these causes work at many owners, which nothing could put off once it has begun. So only a few are under way at a
-//! time. The others wait in the order of their arrival, where they cost nothing. Lists and pages go before logins, because the
-//! later requests of their sessions wait behind them. But they never have all slots, so a flood of them cannot lock others out.
+//! Each of these requests causes work on many owners, which cannot be deferred once it has started.
+//! A request must therefore hold a *slot*, and the rest wait in FIFO order at no cost. Lists and
+//! pages take priority over logins, because their sessions' later requests are queued behind them.
+//! They can never hold all the slots, however, so a flood of them cannot lock out logins.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -16,27 +17,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::runtime::clock::NodeClock;
 use crate::runtime::log_throttle::LogThrottle;
 
-/// Slots for each network thread. The logins of so many members of 50 rooms take about 60 ms of a processor.
+/// Slots per network thread. This many logins, by members of 50 rooms each, take about 60 ms of CPU
+/// time.
 const SLOTS_PER_THREAD: usize = 8;
-/// How many of those lists and pages may have.
+/// How many of those slots lists and pages may hold.
 const QUERIES_PER_THREAD: usize = 6;
-/// While an owner cannot be reached, no slot lasts longer than this. Its work probably waits for that owner, and must not hold up
-/// the requests for others.
-const TIME_WITHOUT_OWNER: Duration = Duration::from_millis(200);
+/// Maximum lifetime of a slot while an owner is unreachable. Its work is probably waiting for that
+/// owner, and must not delay requests to other owners.
+const UNREACHABLE_OWNER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What a slot is for.
+/// The kind of work that a slot is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotUse {
-    /// Work at the owners of all rooms of a user: a login, or the list of its conversations.
+    /// Work on the owners of all of a user's rooms: a login or a room list.
     AllRooms,
-    /// A page from one owner.
+    /// A page from a single owner.
     Page,
 }
 
 impl SlotUse {
-    /// Returns the time after which a slot ends although its work has not. Even the smallest node can do the work of all slots
-    /// in this time. A page that takes longer probably waits for the archive, which is no reason to hold up others.
-    const fn time(self) -> Duration {
+    /// Returns how long a slot lasts if its work does not finish.
+    ///
+    /// Even the smallest node can complete the work for all slots in this time. A page that takes
+    /// longer is probably waiting for the archive, which should not delay others.
+    const fn timeout(self) -> Duration {
         match self {
             Self::AllRooms => Duration::from_secs(1),
             Self::Page => Duration::from_millis(50),
@@ -44,7 +48,7 @@ impl SlotUse {
     }
 }
 
-/// What a slot holds of [`Slots::free`] and, unless it is for a login, of [`Slots::queries`].
+/// A slot's permits from [`Slots::free`] and, except for logins, from [`Slots::queries`].
 #[derive(Debug)]
 struct Permits {
     _slot: OwnedSemaphorePermit,
@@ -53,27 +57,30 @@ struct Permits {
 
 type Permit = Mutex<Option<Permits>>;
 
-/// The right to have logins, lists or pages of one session under way. It ends when it is dropped, after [its time](SlotUse::time), or when
-/// its user gets another. So the sessions of one user cannot take all slots; the limit of a user's work bounds what they do.
+/// Permission for one session to have a login, lists or pages in progress.
+///
+/// A slot is released when it is dropped, when it [times out](SlotUse::time), or when its user
+/// acquires another. One user's sessions therefore cannot take all the slots, and the user's CPU
+/// budget bounds their work instead.
 #[derive(Debug)]
 pub struct Slot(Arc<Permit>);
 
 impl Slot {
-    /// Returns whether the time of this slot is over.
+    /// Returns whether this slot has been revoked.
     pub fn has_ended(&self) -> bool {
         locked(&self.0).is_none()
     }
 }
 
-/// A slot that may not have ended yet.
+/// A slot that was issued and may still be held.
 #[derive(Debug)]
-struct Taken {
+struct IssuedSlot {
     at: Duration,
     used_for: SlotUse,
     permit: Weak<Permit>,
 }
 
-impl Taken {
+impl IssuedSlot {
     fn end(&self) {
         if let Some(permit) = self.permit.upgrade() {
             locked(&permit).take();
@@ -81,27 +88,27 @@ impl Taken {
     }
 }
 
-/// The slots of a node. Each connection waits for at most one, which bounds the queue.
+/// A node's slots. Each connection waits for at most one, which bounds the queue.
 #[derive(Debug)]
 pub struct Slots {
     me: NodeId,
     free: Arc<Semaphore>,
-    /// A list or a page has one of these before it waits for `free`.
+    /// Lists and pages acquire one of these permits before waiting for `free`.
     queries: Arc<Semaphore>,
-    /// The last slot of each user who may still have it.
-    taken: Mutex<Map<UserId, Taken>>,
-    /// Held by the one login that waits for `free` among the lists and pages.
+    /// Each user's latest slot, if it may still be held.
+    taken: Mutex<Map<UserId, IssuedSlot>>,
+    /// Ensures that only one login at a time competes with lists and pages for `free`.
     next_login: tokio::sync::Mutex<()>,
-    /// `None` if nobody is ever refused.
+    /// Maximum wait for a slot, or `None` to wait indefinitely.
     wait_max: Option<Duration>,
-    /// A login has waited in vain shortly before this time.
+    /// Set to a time shortly in the future whenever a login times out.
     rejects_until: Mutex<Duration>,
     warnings: Mutex<LogThrottle>,
     clock: NodeClock,
 }
 
 impl Slots {
-    /// Creates the slots of a node with so many network threads.
+    /// Creates the slots for a node with `threads` network threads.
     pub fn new(me: NodeId, threads: usize, wait_max: Option<Duration>, clock: NodeClock) -> Self {
         Self {
             me,
@@ -116,7 +123,7 @@ impl Slots {
         }
     }
 
-    /// Returns a slot for a list or a page if one is free, and nobody waits for it.
+    /// Returns a slot for a list or page if one is available without waiting.
     pub fn try_take(&self, user: &UserId, used_for: SlotUse) -> Option<Slot> {
         let permits = Permits {
             _query: Some(Arc::clone(&self.queries).try_acquire_owned().ok()?),
@@ -125,15 +132,15 @@ impl Slots {
         Some(self.begin(permits, user, used_for))
     }
 
-    /// Returns whether the queue is so long that a new login would wait in vain.
+    /// Returns whether the queue is so long that a new login would time out.
     pub fn is_overloaded(&self) -> bool {
         self.free.available_permits() == 0
             && self.clock.since_start() < *locked(&self.rejects_until)
     }
 
-    /// Waits for a slot for a list or a page. Returns `None` if that takes too long.
+    /// Waits for a slot for a list or page. Returns `None` on timeout.
     pub async fn take(&self, user: &UserId, used_for: SlotUse) -> Option<Slot> {
-        let permits = self.in_time(async {
+        let permits = self.with_timeout(async {
             Some(Permits {
                 _query: Some(Arc::clone(&self.queries).acquire_owned().await.ok()?),
                 _slot: Arc::clone(&self.free).acquire_owned().await.ok()?,
@@ -144,7 +151,7 @@ impl Slots {
 
     /// Like [`Self::take`], for a login.
     pub async fn take_for_login(&self, user: &UserId) -> Option<Slot> {
-        let permits = self.in_time(async {
+        let permits = self.with_timeout(async {
             let _is_next = self.next_login.lock().await;
             Some(Permits {
                 _query: None,
@@ -158,13 +165,13 @@ impl Slots {
         Some(self.begin(permits, user, SlotUse::AllRooms))
     }
 
-    async fn in_time(&self, waiting: impl Future<Output = Option<Permits>>) -> Option<Permits> {
+    async fn with_timeout(&self, waiting: impl Future<Output = Option<Permits>>) -> Option<Permits> {
         let waited = tokio::time::timeout(self.wait_max.unwrap_or(Duration::MAX), waiting).await;
         if waited.is_err()
             && let Some(times) = locked(&self.warnings).allow()
         {
             tracing::warn!(node = %self.me, times,
-                "logins, lists or pages are refused, because they have waited for their turn for half of --handshake-timeout");
+                "rejecting logins, lists or pages that waited for a slot for half of --handshake-timeout");
         }
         waited.ok()?
     }
@@ -172,7 +179,7 @@ impl Slots {
     fn begin(&self, permits: Permits, user: &UserId, used_for: SlotUse) -> Slot {
         let slot = Slot(Arc::new(Mutex::new(Some(permits))));
         let (at, permit) = (self.clock.since_start(), Arc::downgrade(&slot.0));
-        let taken = Taken {
+        let taken = IssuedSlot {
             at,
             used_for,
             permit,
@@ -183,17 +190,17 @@ impl Slots {
         slot
     }
 
-    /// Ends the slots whose time is over.
+    /// Revokes the slots that have timed out.
     pub fn expire(&self, now: Duration, reaches_all_owners: impl Fn() -> bool) {
         locked(&self.taken).retain(|_, taken| {
             let age = now.saturating_sub(taken.at);
-            let is_over = taken.permit.strong_count() == 0
-                || age >= taken.used_for.time()
-                || age >= TIME_WITHOUT_OWNER && !reaches_all_owners();
-            if is_over {
+            let is_expired = taken.permit.strong_count() == 0
+                || age >= taken.used_for.timeout()
+                || age >= UNREACHABLE_OWNER_TIMEOUT && !reaches_all_owners();
+            if is_expired {
                 taken.end();
             }
-            !is_over
+            !is_expired
         });
     }
 }
@@ -215,7 +222,7 @@ mod tests {
         Slots::new(NodeId::new("n1").unwrap(), 1, wait_max, clock)
     }
 
-    /// Gives as many slots to the logins of different users as they get without waiting.
+    /// Acquires login slots for distinct users until one would have to wait.
     fn log_in(slots: &Slots) -> Vec<Slot> {
         let users = (1..).map(user);
         users
@@ -233,18 +240,20 @@ mod tests {
     #[tokio::test]
     async fn lists_and_pages_leave_some_slots_to_logins() {
         let (slots, flooders) = (new_slots(None), (100..140).map(user).collect::<Vec<_>>());
-        let lists = flooders
+        let mut lists: Vec<_> = flooders
             .iter()
-            .map(|user| slots.take(user, AllRooms).boxed());
-        let mut lists: Vec<_> = lists.collect();
-        let served = lists.iter_mut().filter_map(|list| list.now_or_never()?);
-        let served: Vec<_> = served.collect();
+            .map(|user| slots.take(user, AllRooms).boxed())
+            .collect();
+        let served: Vec<_> = lists
+            .iter_mut()
+            .filter_map(|list| list.now_or_never()?)
+            .collect();
         assert_eq!(served.len(), QUERIES_PER_THREAD);
         assert_eq!(log_in(&slots).len(), SLOTS_PER_THREAD - QUERIES_PER_THREAD);
     }
 
     #[tokio::test]
-    async fn a_list_waits_for_only_one_of_the_logins_before_it() {
+    async fn list_waits_behind_at_most_one_login() {
         let ((slots, mut taken), users) = (all_taken(None), [100, 101, 102].map(user));
         let mut waiting = [
             slots.take_for_login(&users[0]).boxed(),
@@ -259,8 +268,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_that_is_stuck_loses_its_slot_and_sooner_while_an_owner_is_missing() {
-        for (after, reaches_all_owners) in [(AllRooms.time(), true), (TIME_WITHOUT_OWNER, false)] {
+    async fn stuck_work_loses_its_slot_sooner_while_an_owner_is_unreachable() {
+        for (after, reaches_all_owners) in [(AllRooms.timeout(), true), (UNREACHABLE_OWNER_TIMEOUT, false)] {
             let (slots, taken) = all_taken(None);
             let first = locked(&slots.taken)[0].at;
             slots.expire(first + after / 2, || reaches_all_owners);
@@ -272,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sessions_of_one_user_have_one_slot_together() {
+    fn sessions_of_a_user_share_one_slot() {
         let slots = new_slots(None);
         let taken: Vec<_> = (0..100)
             .map(|_| slots.try_take(&user(0), AllRooms).unwrap())
@@ -281,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_a_wait_in_vain_there_is_overload_until_a_slot_is_free() {
+    async fn timeout_signals_overload_until_a_slot_is_free() {
         let (slots, mut taken) = all_taken(Some(Duration::from_millis(1)));
         assert!(!slots.is_overloaded());
         assert!(slots.take_for_login(&user(0)).await.is_none());

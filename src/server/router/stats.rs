@@ -1,4 +1,4 @@
-//! What a node has at this moment, for metrics, the admin address and a drain.
+//! Point-in-time statistics for metrics, the admin API and draining.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +14,12 @@ use ringpost_replication::StreamCounts;
 use super::shard::Shard;
 use super::shards::Shards;
 
-/// Maximum number of rooms in one part of a list. With the longest names they take about 500 KB.
+/// Maximum number of rooms in one part of a room list. With the longest names, this is about 500
+/// KB.
 const LISTED_ROOMS_MAX: usize = 2000;
 
-/// Counts what a node has. Most methods lock each shard in turn, and none wakes one.
+/// A view of a node's statistics. Most methods lock each shard in turn, but none of them wakes a
+/// shard.
 #[derive(Debug, Clone, Copy)]
 pub struct Stats<'a> {
     pub(super) shards: &'a Shards,
@@ -26,14 +28,15 @@ pub struct Stats<'a> {
     pub(super) counters: &'a Counters,
 }
 
-/// What a node knows of a room, for the checks of tests.
+/// A node's state for one room, for use in test assertions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RoomReport {
-    /// Sessions of this node that have joined or are joining.
+    /// Local sessions that have joined or are joining.
     pub members: Vec<SessionId>,
-    /// Some listeners are not live, or still have to get messages.
+    /// Whether any listener is not live yet or still has messages to receive.
     pub is_unsettled: bool,
-    /// Users in the room with their nodes, if this node is a holder. A user without a node may come back.
+    /// The users in the room and their nodes, if this node keeps the room's roster. A user with no
+    /// nodes may still return.
     pub roster: Vec<(UserId, Vec<NodeId>)>,
     /// The clients in that roster.
     pub clients: Clients,
@@ -51,46 +54,48 @@ impl Stats<'_> {
         self.sum(|shard| shard.subscribers.guest_count())
     }
 
-    /// Returns the number of rooms in which sessions listen as those of members, once for each session.
+    /// Returns the number of member listeners, that is, session and room pairs in which the session
+    /// listens as a member.
     pub fn member_listener_count(&self) -> usize {
         self.member_listeners.count()
     }
 
-    /// Returns the number of stored messages of this node's senders without an outcome.
+    /// Returns the number of stored messages from local senders that are awaiting an outcome.
     pub fn pending_sends(&self) -> usize {
         self.sum(|shard| shard.sending.pending())
     }
 
-    /// Counts the copies on this node.
+    /// Counts the streams in this node's replicas.
     pub fn stream_counts(&self) -> StreamCounts {
         let mut counts = StreamCounts::default();
-        self.shards
-            .each()
-            .for_each(|shard| shard.streams.count(&mut counts));
+        for shard in self.shards.each() {
+            shard.streams.count(&mut counts);
+        }
         counts
     }
 
-    /// Counts the inboxes and rooms of which this node has messages, members or marks. It visits each of them.
+    /// Counts the inboxes and rooms for which this node holds messages, members or tombstones. This
+    /// visits every one of them.
     pub fn count_streams_with_data(&self) -> usize {
         self.sum(|shard| shard.streams.streams_with_data().count())
     }
 
-    /// Returns the memory that the copies on this node take.
+    /// Returns the memory used by this node's replicas.
     pub fn memory(&self) -> Usage {
         self.budget.usage()
     }
 
-    /// Returns how often a message had to wait until history was evicted.
+    /// Returns how many times a message had to wait for history to be evicted.
     pub(crate) fn eviction_waits(&self) -> u64 {
         self.budget.waits()
     }
 
-    /// Returns the memory of the feed in all copies of this node, in bytes.
+    /// Returns the memory used by the event feed across this node's replicas, in bytes.
     pub fn feed_bytes(&self) -> usize {
         self.budget.feed_usage().bytes
     }
 
-    /// Returns how long the first event of a consumer has waited at the time `unix_ms`, in the stream that is furthest behind.
+    /// Returns the age, as of `unix_ms`, of the oldest event pending for `consumer`.
     pub(super) fn feed_lag(&self, consumer: Consumer, unix_ms: u64) -> Option<Duration> {
         let oldest = self.shards.each().filter_map(|shard| {
             let first = shard
@@ -102,7 +107,7 @@ impl Stats<'_> {
         Some(Duration::from_millis(unix_ms.saturating_sub(oldest.min()?)))
     }
 
-    /// Counts the sessions of this node, their users and their rooms.
+    /// Counts this node's sessions, users and rooms.
     pub(super) fn node_report(&self, uptime_ms: u64) -> NodeReport {
         let mut report = NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -113,18 +118,24 @@ impl Stats<'_> {
             let mut last = None;
             for user in shard.inboxes.all().map(|(session, _)| session.user()) {
                 report.sessions += 1;
-                report.users += u64::from(last.replace(user) != Some(user));
+                // A user's sessions are adjacent.
+                if last.replace(user) != Some(user) {
+                    report.users += 1;
+                }
             }
             for (_, room) in shard.rooms.all() {
                 let subscribers = room.subscriber_count() as u64;
-                report.rooms += subscribers.min(1);
+                if subscribers > 0 {
+                    report.rooms += 1;
+                }
                 report.subscriptions += subscribers;
             }
         }
         report
     }
 
-    /// Lists the rooms with sessions on this node whose names match. Each shard is a part, so that no call takes long.
+    /// Lists the rooms that match `pattern` and have sessions on this node. Each `part` covers one
+    /// shard, which keeps every call short.
     pub(super) fn room_list(&self, pattern: Option<&NamePattern>, part: usize) -> RoomList {
         if part >= self.shards.count() {
             return RoomList::default();
@@ -147,7 +158,7 @@ impl Stats<'_> {
         }
     }
 
-    /// Returns the state of each room that has listeners here or for which this node is a holder.
+    /// Returns the state of each room that has listeners or a roster on this node.
     pub fn room_reports(&self) -> BTreeMap<RoomName, RoomReport> {
         let mut reports: BTreeMap<RoomName, RoomReport> = BTreeMap::new();
         for shard in self.shards.each() {

@@ -1,8 +1,8 @@
-//! The way of a starting node into its cluster: it meets other nodes, and has taken over its partitions.
+//! Tracks a starting node's progress: first it joins a cluster, then it takes over its partitions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// How far this node has come.
+/// The startup milestones that this node has reached.
 #[derive(Debug, Default)]
 pub struct Takeover {
     has_joined: AtomicBool,
@@ -10,7 +10,7 @@ pub struct Takeover {
 }
 
 impl Takeover {
-    /// Records that gossip has brought the node into a cluster. Returns whether that is new.
+    /// Records that the node has joined a cluster. Returns `true` the first time.
     pub fn join(&self) -> bool {
         !self.has_joined.swap(true, Ordering::AcqRel)
     }
@@ -20,12 +20,12 @@ impl Takeover {
         self.has_joined.load(Ordering::Acquire)
     }
 
-    /// Records a moment at which the node had the copies that the ring gives it.
+    /// Records that the node holds all the replicas that the ring assigns to it.
     pub fn complete(&self) {
         self.is_complete.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether [`Self::complete`] was ever called.
+    /// Returns whether [`Self::complete`] has been called.
     pub fn is_complete(&self) -> bool {
         self.is_complete.load(Ordering::Relaxed)
     }

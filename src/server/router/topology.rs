@@ -13,24 +13,25 @@ use ringpost_replication::{Availability, OwnerTable, Owners, Placement};
 
 use super::peer_link::PeerLink;
 
-/// A view with the link to each of its members.
+/// A cluster view together with the partition map and a link to each member.
 #[derive(Debug)]
 pub struct Topology {
     pub view: Arc<View>,
-    /// Its lease may have been renewed since.
+    /// The lease in here may be outdated, because renewals do not create a new topology.
     pub standing: Standing,
-    /// The members as processes of the replication protocol.
+    /// The members, as seen by the replication protocol.
     pub placement: Placement,
     pub(super) owners: Arc<Owners>,
-    /// The link to each member of the view, in the same order. `None` for this node and for members that are down.
+    /// One entry per member of the view, in the same order. `None` for this node and for members
+    /// that are down.
     pub(super) links: Vec<Option<Arc<PeerLink>>>,
-    /// Counted when an operator first asks for it.
+    /// Computed on first use.
     pub(super) availability: OnceLock<Availability>,
 }
 
 impl Topology {
     /// Creates a topology without links.
-    pub(super) fn alone(view: Arc<View>, standing: Standing, owners: &Arc<Owners>) -> Self {
+    pub(super) fn without_links(view: Arc<View>, standing: Standing, owners: &Arc<Owners>) -> Self {
         Self {
             placement: Placement::new(&view, &standing),
             standing,
@@ -41,32 +42,33 @@ impl Topology {
         }
     }
 
-    /// Routes by the owners from a peer, if they are newer than those in this node's map.
+    /// Routes by a peer's owner table, if it is newer than this node's map.
     pub(super) fn routed_by(mut self, table: Option<Arc<OwnerTable>>) -> Self {
         let own = OwnerTable::version_of(&self.standing.map);
         self.placement.newer_owners = table.filter(|table| table.version > own);
         self
     }
 
-    /// Returns the owners by which this node routes.
+    /// Returns the owner table that this node routes by.
     pub(super) fn owner_table(&self) -> OwnerTable {
         let newer = self.placement.newer_owners.as_deref().cloned();
         newer.unwrap_or_else(|| OwnerTable::new(&self.standing.map))
     }
 
-    /// Returns how many partitions are unavailable, and how many are being copied.
+    /// Returns how many partitions are unavailable and how many are being copied.
     pub(crate) fn availability(&self) -> &Availability {
         let count = || Availability::new(&self.view, &self.placement, &self.standing.map);
         self.availability.get_or_init(count)
     }
 
-    /// Returns true if gossip takes a node for running, whether it has joined the map or not.
+    /// Returns `true` if gossip considers `node` to be running, whether or not it has joined the
+    /// map.
     pub(crate) fn is_running(&self, node: &NodeId) -> bool {
         let member = self.view.member(node);
         member.is_some_and(|member| member.state != MemberState::Down)
     }
 
-    /// Returns the nodes with a missing directory that some partition is waiting for.
+    /// Returns the nodes whose missing data directory a partition is waiting for.
     pub(crate) fn needed_directories(&self) -> impl Iterator<Item = &NodeId> {
         let map = &self.standing.map;
         let needed = map.missing.iter().filter(|(_, member)| {
@@ -77,7 +79,8 @@ impl Topology {
         needed.map(|(node, _)| node)
     }
 
-    /// Returns the running nodes whose previous data directory the quorum or a partition needs.
+    /// Returns the running nodes whose previous data directory is needed by the quorum or by a
+    /// partition.
     pub(crate) fn missing_directories(&self) -> BTreeSet<&NodeId> {
         let running = self
             .needed_directories()
@@ -87,13 +90,13 @@ impl Topology {
             .collect()
     }
 
-    /// Returns true if a member is running on the directory that the map has for it, as far as this
-    /// node knows.
+    /// Returns `true` if, as far as this node knows, `node` is running on the data directory
+    /// recorded in the map.
     pub(crate) fn is_present(&self, node: &NodeId) -> bool {
         self.is_running(node) && !self.standing.obstacles.without_directory.contains(node)
     }
 
-    /// Returns true if an in-sync replica of a partition is on a [present](Self::is_present) node.
+    /// Returns `true` if a partition has an in-sync replica on a [present](Self::is_present) node.
     pub(crate) fn has_present_replica(&self, entry: &Entry) -> bool {
         entry.in_sync().any(|copy| {
             let member = self.standing.map.members.get(&copy.node);
@@ -102,12 +105,12 @@ impl Topology {
         })
     }
 
-    /// Returns whether each partition has an owner, and all links are connected.
+    /// Returns whether every partition has an owner and every link is connected.
     pub(super) fn reaches_all_owners(&self) -> bool {
         self.availability().unavailable == 0 && self.links().all(|link| link.is_connected())
     }
 
-    /// Returns what decides where this node sends requests.
+    /// Returns the owner table version and ring digest, which together determine where requests go.
     pub(super) fn routing(&self) -> Routing {
         let own = OwnerTable::version_of(&self.standing.map);
         let newer = self.placement.newer_owners.as_ref();
@@ -117,7 +120,8 @@ impl Topology {
         }
     }
 
-    /// Returns the owner of a user or room, or `None` if it is this node, as on a node that is not on a ring yet.
+    /// Returns the owner of a user or room, or `None` if it is this node. A node that is not on a
+    /// ring yet always returns `None`.
     pub fn owner_elsewhere(&self, name: &str) -> Option<&Member> {
         let partition = self.view.partition(name);
         let owner = self.placement.owner(&self.view, &self.owners, partition);
@@ -135,7 +139,8 @@ impl Topology {
         owner.map_or(&self.view.me, |member| &member.id).clone()
     }
 
-    /// Returns the node where a user's clients should connect: the owner, or its successor if it drains. `None`: here.
+    /// Returns the node that a user's clients should connect to: the owner, or its successor if the
+    /// owner is draining. Returns `None` for this node.
     pub fn destination(&self, user: &str) -> Option<&Member> {
         let partition = self.view.partition(user);
         let owner = self.placement.owner(&self.view, &self.owners, partition);
@@ -149,7 +154,7 @@ impl Topology {
         self.owner_elsewhere(user).is_none()
     }
 
-    /// Returns true if each owner in the map is a process that this node sees alive.
+    /// Returns `true` if this node considers every owner in the map to be up.
     pub(super) fn sees_all_owners(&self) -> bool {
         let entries = self.standing.map.entries.all.iter();
         entries.filter_map(|entry| entry.owner).all(|owner| {
@@ -158,7 +163,8 @@ impl Topology {
         })
     }
 
-    /// Returns the link to the owner of a partition, or `None` like [`Self::owner_elsewhere`].
+    /// Returns the link to a partition's owner, or `None` in the same cases as
+    /// [`Self::owner_elsewhere`].
     pub(super) fn link_to_owner(&self, partition: PartitionId) -> Option<&Arc<PeerLink>> {
         let place = self.placement.place(&self.view, &self.owners, partition)?;
         self.links.get(place)?.as_ref()
@@ -176,12 +182,13 @@ impl Topology {
         self.links.iter().flatten()
     }
 
-    /// Returns whether a client that is redirected to this node can probably reach it.
+    /// Returns whether a client redirected to `node` is likely to reach it.
     pub fn is_reachable(&self, node: &NodeId) -> bool {
         self.link(node).is_some_and(|link| link.is_reachable())
     }
 
-    /// Returns whether another node stays. Nodes that are down count, because clients may still reach them.
+    /// Returns whether any other member is staying in the cluster. Nodes that are down count,
+    /// because clients may still be able to reach them.
     pub(super) fn others_stay(&self) -> bool {
         let mut members = self.view.members.iter();
         members.any(|member| member.id != self.view.me && !member.draining)

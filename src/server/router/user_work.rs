@@ -1,4 +1,4 @@
-//! Charges work to the user of a session. See [`ringpost_messaging::limits::user_work`].
+//! Charges work to a session's user. See [`ringpost_messaging::limits::user_work`].
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use ringpost_messaging::limits::user_work::{self, AnonymousBudget, UserBudget};
 
 use crate::runtime::clock::NodeClock;
 
-/// The limit for the work that each user may cause on this node. The budgets are in the sessions.
+/// The rate limit on each user's CPU usage on this node. The per-user budgets are held by the
+/// sessions.
 #[derive(Debug)]
 pub struct UserWork {
     rate: Rate,
@@ -18,7 +19,7 @@ pub struct UserWork {
 }
 
 impl UserWork {
-    /// Derives the limit from the limits for messages and rooms.
+    /// Derives the rate from the message and room limits.
     pub fn new(config: &Config, clock: NodeClock) -> Self {
         let (limits, rooms) = (&config.limits, config.room.per_session_max);
         let rate = user_work::rate(limits.message_rate, limits.message_burst, rooms);
@@ -29,8 +30,8 @@ impl UserWork {
         }
     }
 
-    /// Charges an estimate to a user, along with the time that was measured since the last call.
-    /// Returns the user's debt.
+    /// Charges a user for `estimate_us`, plus the time measured since the last call. Returns the
+    /// user's debt.
     pub fn charge(&self, user: &UserId, budget: &UserBudget, estimate_us: u32) -> Duration {
         let (now, measured_us) = (self.clock.since_start(), budget.measured().take_us());
         let debt = budget.charge(&self.rate, estimate_us, measured_us, now);
@@ -51,7 +52,7 @@ impl UserWork {
         budget.reserve(&self.rate, estimate, self.clock.since_start())
     }
 
-    /// Takes back what [`Self::reserve`] has charged.
+    /// Refunds an amount charged by [`Self::reserve`].
     pub fn refund(&self, budget: &UserBudget, charged: u32) {
         budget.refund(&self.rate, charged);
     }

@@ -12,17 +12,17 @@ use super::counting::{link, message, user_elsewhere};
 use super::{doubtful, session, user_of, written};
 use crate::router::{Batches, PeerLink, Router, Session};
 
-/// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
+/// Returns a node, its connected link, a user owned by the peer, and a session for a local user.
 fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
     let (router, _) = doubtful();
     let link = link(&router);
     link.lock().connected();
-    let theirs = user_elsewhere(&router);
+    let remote = user_elsewhere(&router);
     let sender = session(&router, &user_of(&router));
-    (router, link, theirs, sender)
+    (router, link, remote, sender)
 }
 
-/// Sends messages with these ids in one go, in turn to both recipients.
+/// Sends messages with the given IDs in one batch, alternating between the two recipients.
 fn send_all(router: &Router, from: &Arc<Session>, to: [&UserId; 2], ids: &[&str]) {
     let mut batches = Batches::default();
     for id in ids {
@@ -43,14 +43,14 @@ fn messages(envelope: &Envelope) -> Vec<client::Message<'_>> {
 }
 
 #[test]
-fn messages_sent_in_one_go_travel_together_in_order() {
+fn batched_messages_travel_together_in_order() {
     let (router, _) = doubtful();
     let link = link(&router);
     link.lock().connected();
-    let (mine, theirs) = (user_of(&router), user_elsewhere(&router));
-    let sender = session(&router, &mine);
+    let (local, remote) = (user_of(&router), user_elsewhere(&router));
+    let sender = session(&router, &local);
     sender.outbox().open(None);
-    send_all(&router, &sender, [&mine, &theirs], &["a", "b", "c"]);
+    send_all(&router, &sender, [&local, &remote], &["a", "b", "c"]);
     let batch = link.take_batch(10, 1 << 20);
     let [(seq, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
@@ -65,7 +65,7 @@ fn messages_sent_in_one_go_travel_together_in_order() {
     assert_eq!(counters.messages_in.get(), 6);
     assert_eq!(counters.messages_out.get(), 3);
     assert_eq!(counters.forwarded.get(), 3);
-    // Each message has a receipt.
+    // Every message has a receipt.
     let here = written(&sender);
     assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
     let (outcome, answer) = (Outcome::Offline, Answer::None);
@@ -84,13 +84,13 @@ fn messages_sent_in_one_go_travel_together_in_order() {
 }
 
 #[test]
-fn messages_without_an_id_get_different_ones() {
-    let (router, link, theirs, sender) = linked();
+fn generated_ids_are_distinct() {
+    let (router, link, remote, sender) = linked();
     let mut batches = Batches::default();
     for body in ["1", "2"] {
         let send = SendRequest {
             body: body.into(),
-            ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
+            ..message("", Recipient::from(&remote), Qos::AtMostOnce)
         };
         router.enqueue(&sender, &send, &mut batches);
     }
@@ -103,33 +103,33 @@ fn messages_without_an_id_get_different_ones() {
     assert_ne!(messages[0].id, messages[1].id);
     for (message, body) in messages.iter().zip(["1", "2"]) {
         assert_eq!((message.from, message.body), (sender.user().as_str(), body));
-        assert_eq!(message.to, Some(&StreamKey::from(&theirs)));
+        assert_eq!(message.to, Some(&StreamKey::from(&remote)));
     }
     assert_eq!(router.counters().messages_in.get(), 2);
 }
 
 #[test]
-fn messages_without_an_id_need_no_answer_but_their_failures_are_counted() {
-    let (router, link, theirs, sender) = linked();
-    send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
+fn messages_without_an_id_need_no_reply_but_failures_are_counted() {
+    let (router, link, remote, sender) = linked();
+    send_all(&router, &sender, [&remote, &remote], &["", ""]);
     let batch = link.take_batch(10, 1 << 20);
     assert!(matches!(&batch[..], [(0, Request::Envelope(envelope))] if envelope.messages() == 4));
-    // Without a connection and with a full queue, all of them fail.
+    // With the link down and its queue full, every message fails.
     drop(link.lock().disconnected());
     let before = router.counters().unreachable.get();
     let large = "x".repeat(1 << 20);
-    let mut send = message("", Recipient::from(&theirs), Qos::AtMostOnce);
+    let mut send = message("", Recipient::from(&remote), Qos::AtMostOnce);
     send.body = large.into();
     router.send(&sender, &send);
-    send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
+    send_all(&router, &sender, [&remote, &remote], &["", ""]);
     assert_eq!(router.counters().unreachable.get() - before, 4);
 }
 
 #[test]
 fn messages_to_one_recipient_stay_in_order() {
-    let (router, link, theirs, sender) = linked();
+    let (router, link, remote, sender) = linked();
     let mut batches = Batches::default();
-    let to = || Recipient::from(&theirs);
+    let to = || Recipient::from(&remote);
     for (id, qos, echo) in [
         ("", Qos::AtMostOnce, true),
         ("named", Qos::AtMostOnce, true),
@@ -162,18 +162,18 @@ fn messages_to_one_recipient_stay_in_order() {
 }
 
 #[test]
-fn a_long_series_of_messages_leaves_in_parts() {
-    let (router, link, theirs, sender) = linked();
-    send_all(&router, &sender, [&theirs, &theirs], &[""; 500]);
+fn large_batches_are_split() {
+    let (router, link, remote, sender) = linked();
+    send_all(&router, &sender, [&remote, &remote], &[""; 500]);
     let batch = link.take_batch(100, 1 << 20);
     let sizes = batch.iter().map(|(_, request)| request.size());
     assert!(batch.len() > 1 && sizes.max().unwrap() < 20_000);
 }
 
 #[test]
-fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
-    let (router, _, theirs, sender) = linked();
-    let to = [Recipient::from(&theirs), Recipient::from(sender.user())];
+fn reused_id_does_not_mute_the_earlier_message() {
+    let (router, _, remote, sender) = linked();
+    let to = [Recipient::from(&remote), Recipient::from(sender.user())];
     for (to, echo) in to.into_iter().zip([true, false]) {
         let send = SendRequest {
             echo,
@@ -182,11 +182,11 @@ fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
         };
         router.send(&sender, &send);
     }
-    assert!(!sender.is_muted(&StreamKey::from(&theirs), sender.user().as_str(), "m"));
+    assert!(!sender.is_muted(&StreamKey::from(&remote), sender.user().as_str(), "m"));
 }
 
 #[test]
-fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
+fn disabling_echo_does_not_mute_the_id_in_other_streams() {
     let (router, _, _, sender) = linked();
     let room = |name| StreamKey::Room(ringpost_base::id::RoomName::new(name).unwrap());
     let send = SendRequest {

@@ -1,31 +1,30 @@
-//! A node forgets users and rooms that are gone. Otherwise each tick would take longer.
+//! A node must drop all state for departed users and rooms, or its ticks would keep getting slower.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost_base::util::lock::locked;
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::Request;
 
-use super::{ask_as, found, later, session, starting_with};
+use super::{ask_as, bootstrap, later, session, starting_with};
 use crate::router::Router;
 
-/// Prefix of all names in these tests.
-const MARK: &str = "gone-";
+/// Prefix of every name in these tests.
+const PREFIX: &str = "gone-";
 
-/// Counts these names in the debug output of the node's whole state, so that no list is missed.
+/// Counts the test's names in the router's debug output, which covers every collection.
 fn mentions(router: &Router) -> usize {
-    format!("{router:?}").matches(MARK).count()
+    format!("{router:?}").matches(PREFIX).count()
 }
 
 fn name(kind: &str, number: usize) -> String {
-    format!("{MARK}{kind}-{number}")
+    format!("{PREFIX}{kind}-{number}")
 }
 
-/// Simulates a visit: a user joins ten rooms, subscribes to them and to a friend, and sends to the friend and to a
-/// room. The friend acks the message, and both leave.
+/// Simulates a visit. A user joins ten rooms, watches their presence and a friend's, and sends to
+/// the friend and to one room. The friend acks the message, and both disconnect.
 fn visit(router: &Router, number: usize) {
     let user = UserId::new(&name("user", number)).unwrap();
     let friend = UserId::new(&name("friend", number)).unwrap();
@@ -80,19 +79,19 @@ fn visit(router: &Router, number: usize) {
 }
 
 #[test]
-fn a_node_forgets_all_users_and_rooms_that_are_gone() {
+fn drops_all_state_for_departed_users_and_rooms() {
     let (router, clock) = starting_with(1 << 20);
-    found(&router);
+    bootstrap(&router);
     later(&router, &clock, Duration::from_millis(250));
     for number in 0..20 {
         visit(&router, number);
     }
     assert!(mentions(&router) > 0);
     let wait = |time| {
-        *locked(&clock.1) += time;
+        clock.advance(time);
         (0..10).for_each(|_| router.tick());
     };
-    // After a few seconds the users count as offline. Only their messages are left.
+    // After a few seconds the users are offline, and only their messages remain.
     wait(Duration::from_secs(10));
     for shard in router.shards.each() {
         assert_eq!(
@@ -100,25 +99,25 @@ fn a_node_forgets_all_users_and_rooms_that_are_gone() {
             (0, 0)
         );
         let rooms = format!("{:?}{:?}", shard.rooms, shard.presence);
-        assert!(!rooms.contains(MARK), "{rooms}");
+        assert!(!rooms.contains(PREFIX), "{rooms}");
     }
-    // Messages are stored for an hour.
+    // Messages are retained for an hour.
     wait(Duration::from_secs(3600));
-    let closes = format!("{:?}", router.observer).matches(MARK).count();
-    // Each part of the router that has the observer prints it.
+    let closes = format!("{:?}", router.observer).matches(PREFIX).count();
+    // Every component that holds the observer prints it.
     let printed = closes * Arc::strong_count(&router.observer);
     assert_eq!(mentions(&router), printed, "{router:?}");
-    // Operators find the closes for a day.
+    // Session closes are retained for a day.
     wait(Duration::from_secs(23 * 3600));
     assert_eq!(mentions(&router), 0, "{router:?}");
 }
 
 #[test]
-fn subscriptions_of_a_peer_are_forgotten_when_it_reconnects() {
+fn drops_subscriptions_of_a_peer_that_reconnects() {
     let (router, clock) = starting_with(1 << 20);
-    found(&router);
+    bootstrap(&router);
     later(&router, &clock, Duration::from_millis(250));
-    let (peer, friend) = (NodeId::new("n2").unwrap(), UserId::new(MARK).unwrap());
+    let (peer, friend) = (NodeId::new("n2").unwrap(), UserId::new(PREFIX).unwrap());
     let (outcome, _) = ask_as(
         &router,
         "n2",

@@ -1,4 +1,4 @@
-//! Counters and histograms of messages.
+//! Message counters and histograms.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,6 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_base::metrics::histogram::{BOUNDS, Histogram};
-use ringpost_base::util::lock::locked;
 use ringpost_chat::Meta;
 use ringpost_cluster::ring::view::Member;
 use ringpost_cluster::ring::view::MemberState::{Alive, Down, Suspect};
@@ -22,11 +21,11 @@ use ringpost_protocol::link::{Answer, Envelope, Reply, Request};
 use super::{ManualClock, doubtful, doubtful_with, later, session, user_of, view};
 use crate::router::{PeerLink, Router};
 
-/// Returns a user whom the other node owns.
+/// Returns a user that the peer owns.
 pub(super) fn user_elsewhere(router: &Router) -> UserId {
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
-    let mut theirs = users.filter(|user| !router.topology().is_mine(user.as_str()));
-    theirs.next().unwrap()
+    let mut remote = users.filter(|user| !router.topology().is_mine(user.as_str()));
+    remote.next().unwrap()
 }
 
 pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> SendRequest<'_> {
@@ -46,17 +45,18 @@ pub(super) fn link(router: &Router) -> Arc<PeerLink> {
     Arc::clone(topology.links().next().unwrap())
 }
 
-/// Returns a node with a connection to another one, and a queue for one message.
-fn narrow() -> (Router, Arc<ManualClock>, Arc<PeerLink>) {
+/// Returns a node with a connected link whose queue holds only one message.
+fn with_tiny_queue() -> (Router, Arc<ManualClock>, Arc<PeerLink>) {
     let (router, clock) = doubtful_with(1);
     let link = link(&router);
-    // Like `link_connected`, but without reports about guests.
+    // Like `link_connected`, but without registering guests.
     link.lock().connected();
     (router, clock, link)
 }
 
-/// Returns the forwarded messages, their bytes, and the requests that a full queue has refused.
-fn sent_on(router: &Router) -> (u64, u64, u64) {
+/// Returns the counters for forwarded messages, forwarded bytes, and requests rejected by a full
+/// queue.
+fn forward_counts(router: &Router) -> (u64, u64, u64) {
     let counters = router.counters();
     (
         counters.forwarded.get(),
@@ -67,32 +67,32 @@ fn sent_on(router: &Router) -> (u64, u64, u64) {
 
 #[test]
 fn a_stored_message_is_forwarded_once_but_each_rejection_is_counted() {
-    let (router, clock, _link) = narrow();
+    let (router, clock, _link) = with_tiny_queue();
     let sender = session(&router, &user_of(&router));
     let to = StreamKey::from(&user_elsewhere(&router));
     for id in ["m1", "m2"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtLeastOnce);
         router.send(&sender, &send);
     }
-    assert_eq!(sent_on(&router), (1, 5, 1));
+    assert_eq!(forward_counts(&router), (1, 5, 1));
     for _ in 0..10 {
         later(&router, &clock, Duration::from_millis(100));
     }
-    let (messages, bytes, full) = sent_on(&router);
+    let (messages, bytes, full) = forward_counts(&router);
     assert_eq!((messages, bytes), (1, 5));
     assert!(full > 5, "{full}");
 }
 
 #[test]
 fn a_qos_0_message_rejected_by_a_full_queue_does_not_count_as_forwarded() {
-    let (router, _, _link) = narrow();
+    let (router, _, _link) = with_tiny_queue();
     let sender = session(&router, &user_of(&router));
     let to = StreamKey::from(&user_elsewhere(&router));
     for id in ["m1", "m2", "m3"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
         router.send(&sender, &send);
     }
-    assert_eq!(sent_on(&router), (1, 5, 2));
+    assert_eq!(forward_counts(&router), (1, 5, 2));
 }
 
 #[test]
@@ -100,28 +100,28 @@ fn a_message_to_everyone_is_not_queued_for_a_disconnected_node() {
     let (router, _) = doubtful();
     let from = user_of(&router);
     router.broadcast(&from, "m1", Meta::default(), "12345");
-    assert_eq!(sent_on(&router), (0, 0, 0));
+    assert_eq!(forward_counts(&router), (0, 0, 0));
     link(&router).lock().connected();
     router.broadcast(&from, "m2", Meta::default(), "12345");
-    assert_eq!(sent_on(&router), (1, 5, 0));
+    assert_eq!(forward_counts(&router), (1, 5, 0));
 }
 
 #[test]
 fn a_delivery_notice_does_not_count_as_a_message() {
     let (router, _) = doubtful();
     link(&router).lock().connected();
-    let mine = user_of(&router);
-    let theirs = user_elsewhere(&router);
-    let here = session(&router, &mine);
+    let local = user_of(&router);
+    let remote = user_elsewhere(&router);
+    let here = session(&router, &local);
     here.outbox().open(None);
     let route = |to: &UserId, body_bytes| {
         let payload = if body_bytes == 0 {
             Contents::Delivered {
                 id: "m".into(),
-                user: mine.clone(),
+                user: local.clone(),
             }
         } else {
-            let mut messages = TransientMessages::new(mine.clone(), to.into(), 0);
+            let mut messages = TransientMessages::new(local.clone(), to.into(), 0);
             messages.push("m", &"1".repeat(body_bytes));
             Contents::Messages(Shared::new(messages))
         };
@@ -132,16 +132,16 @@ fn a_delivery_notice_does_not_count_as_a_message() {
         let out = router.counters().messages_out.get();
         (out, router.counters().forwarded.get())
     };
-    route(&mine, 0);
-    route(&theirs, 0);
+    route(&local, 0);
+    route(&remote, 0);
     assert_eq!(counted(), (0, 0));
-    route(&mine, 1);
-    route(&theirs, 1);
+    route(&local, 1);
+    route(&remote, 1);
     assert_eq!(counted(), (1, 1));
 }
 
 #[test]
-fn a_full_window_is_counted_once_until_the_next_answer() {
+fn full_window_is_counted_once_until_the_next_reply() {
     let (router, _) = doubtful();
     let link = link(&router);
     link.lock().connected();
@@ -170,7 +170,7 @@ fn a_full_window_is_counted_once_until_the_next_answer() {
     };
     router.link_reply(&link, answer(1));
     assert_eq!(link.take_batch(100, 1 << 20).len(), 1);
-    assert_eq!(full(), 2, "the second message waits again");
+    assert_eq!(full(), 2, "the second message is blocked again");
 }
 
 #[test]
@@ -180,8 +180,8 @@ fn histograms_record_durations_by_path() {
     let (router, clock) = doubtful();
     let link = link(&router);
     link.lock().connected();
-    let mine = user_of(&router);
-    let sender = session(&router, &mine);
+    let local = user_of(&router);
+    let sender = session(&router, &local);
     sender.outbox().open(None);
     let to = StreamKey::from(&user_elsewhere(&router));
     for (id, qos) in [("kept", Qos::AtLeastOnce), ("passing", Qos::AtMostOnce)] {
@@ -202,7 +202,7 @@ fn histograms_record_durations_by_path() {
         other => panic!("{other:?}"),
     });
     for (seq, took, answer) in kinds {
-        *locked(&clock.1) += took;
+        clock.advance(took);
         let outcome = Outcome::Done;
         router.link_reply(
             &link,
@@ -214,35 +214,35 @@ fn histograms_record_durations_by_path() {
             },
         );
     }
-    // A message to a local user, without a delay.
+    // A message to a local user has no latency.
     router.send(
         &sender,
         &message(
             "home",
-            Recipient::Stream(StreamKey::from(&mine)),
+            Recipient::Stream(StreamKey::from(&local)),
             Qos::AtMostOnce,
         ),
     );
     let timings = &router.timings;
-    let told = |histogram: &Histogram| {
+    let summary = |histogram: &Histogram| {
         let durations = histogram.get();
         let count = durations.buckets.iter().sum::<u64>();
         (count, durations.sum.as_secs_f64())
     };
-    // The stored message took two seconds and the other one three.
-    assert_eq!(told(&timings.hop), (2, 5.0));
-    assert_eq!(told(&timings.local), (1, 0.0));
-    assert_eq!(told(&timings.guest), (0, 0.0));
-    assert_eq!(told(&timings.receipts[1]), (1, 2.0));
-    assert_eq!(told(&timings.receipts[0]), (2, 3.0));
-    assert_eq!(told(&timings.replication), (0, 0.0));
+    // The stored message took two seconds, and the transient one three.
+    assert_eq!(summary(&timings.hop), (2, 5.0));
+    assert_eq!(summary(&timings.local), (1, 0.0));
+    assert_eq!(summary(&timings.guest), (0, 0.0));
+    assert_eq!(summary(&timings.receipts[1]), (1, 2.0));
+    assert_eq!(summary(&timings.receipts[0]), (2, 3.0));
+    assert_eq!(summary(&timings.replication), (0, 0.0));
     let within = |seconds: f64| BOUNDS.partition_point(|bound| *bound < seconds);
     let hops = timings.hop.get().buckets;
     assert_eq!((hops[within(2.0)], hops[within(3.0)]), (1, 1));
 }
 
 #[test]
-fn a_suspicion_counts_again_only_after_the_member_was_alive() {
+fn suspicion_is_counted_again_only_after_the_member_recovers() {
     let (router, _) = doubtful();
     let publish = |state| {
         let known = view(&["n1", "n2", "n3"]);
@@ -278,17 +278,17 @@ fn sources(folder: &File, all: &mut String) {
 fn every_counter_is_used() {
     let mut all = String::new();
     sources(&File::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut all);
-    // A counter is used directly, or by code that selects one of several.
+    // A counter is either incremented directly or selected from among several.
     let is_counted = |name: &str| {
-        let ways = [".inc(", ".inc_by(", ")", ",", ";"];
-        ways.iter()
-            .any(|way| all.contains(&format!("counters.{name}{way}")))
+        let suffixes = [".inc(", ".inc_by(", ")", ",", ";"];
+        suffixes.iter()
+            .any(|suffix| all.contains(&format!("counters.{name}{suffix}")))
             || all.contains(&format!("counters().{name};"))
             || all.contains(&format!("counters().{name}.inc"))
             || all.contains(&format!("self.{name}.inc"))
     };
     let counters = Counters::default();
     let names = counters.all().map(|(name, _, _)| name);
-    let never: BTreeSet<&str> = names.filter(|name| !is_counted(name)).collect();
-    assert!(never.is_empty(), "{never:?}");
+    let unused: BTreeSet<&str> = names.filter(|name| !is_counted(name)).collect();
+    assert!(unused.is_empty(), "{unused:?}");
 }

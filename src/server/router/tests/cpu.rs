@@ -1,4 +1,4 @@
-//! The CPU time that a request takes at another node is charged to the user who made it.
+//! The CPU time that a request consumes on another node is charged to the requesting user.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use super::slow_readers::read;
 use super::two_nodes::Pair;
 use crate::router::{Router, Session};
 
-/// Makes a request about a room of the second node, where any work takes longer than a user's burst.
-/// Asserts that this puts the requesting user in debt, and nobody else.
+/// Makes a request for a room on the second node, where any work exceeds a user's burst allowance.
+/// Asserts that only the requesting user ends up in debt.
 fn assert_is_charged(request: impl Fn(&Router, &Arc<Session>, RoomName)) {
     let mut pair = Pair::new(1 << 20);
     pair.latency = 1;

@@ -1,19 +1,19 @@
-//! Messages to large rooms.
+//! Fan-out to large rooms.
 
 use std::time::Duration;
 
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 
-use super::{found, later, session, starting_with};
+use super::{bootstrap, later, session, starting_with};
 
 const LISTENERS: u64 = 500;
 const TURN_MAX: u64 = 100;
 
 #[test]
-fn a_message_to_a_large_room_is_distributed_in_small_turns() {
+fn large_rooms_fan_out_in_small_turns() {
     let (router, clock) = starting_with(1 << 20);
-    found(&router);
+    bootstrap(&router);
     later(&router, &clock, Duration::from_millis(250));
     let room = RoomName::new("lobby").unwrap();
     let join = |number| {
@@ -32,9 +32,9 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
         listener
     };
     let listeners: Vec<_> = (0..LISTENERS).map(join).collect();
-    let handed = || router.counters().messages_out.get();
+    let delivered = || router.counters().messages_out.get();
     for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
-        let before = handed();
+        let before = delivered();
         let send = SendRequest {
             id: id.into(),
             to: Recipient::Stream(StreamKey::Room(room.clone())),
@@ -47,7 +47,7 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
         router.send(&listeners[0], &send);
         let mut last = before;
         loop {
-            let new = handed() - last;
+            let new = delivered() - last;
             assert!(new <= TURN_MAX, "{new} listeners in one turn");
             last += new;
             if !router.fan_out_next() {

@@ -1,10 +1,9 @@
-//! The infos of clients, and what followers get when many clients join at once.
+//! Client info, and what presence followers receive when many clients join at the same time.
 
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::util::lock::locked;
 use ringpost_chat::Resume;
 use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
@@ -13,15 +12,16 @@ use ringpost_protocol::client::{Event, Join, JoinRoom, Outgoing};
 use ringpost_protocol::link::{ClientReport, Extent, MemberReport, PresenceState, Request};
 
 use super::counting::link;
-use super::{ask_as, doubtful_with, found, later, session, starting_with};
+use super::{ask_as, doubtful_with, bootstrap, later, session, starting_with};
 use crate::router::{Recovery, Router, SessionConfig};
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
-/// Lets `n2` report that 5,000 clients have come, of which the first may be a follower.
-fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
+/// Makes `n2` report that 5,000 clients have joined. The first is a follower if `has_follower` is
+/// set.
+fn report_mass_join(router: &Router, room: &RoomName, has_follower: bool) {
     let members = (0..5000).map(|number| {
         let profile = ProfileFields {
             follows: has_follower && number == 0,
@@ -52,7 +52,7 @@ fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
 }
 
 #[test]
-fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free() {
+fn announcements_never_fill_a_link_and_the_gap_is_reported_later() {
     let (router, clock) = doubtful_with(64 * 1024);
     let link = link(&router);
     link.lock().connected();
@@ -60,7 +60,7 @@ fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free()
     let room = rooms
         .find(|name| router.topology().is_mine(name.as_str()))
         .unwrap();
-    crowd_comes(&router, &room, true);
+    report_mass_join(&router, &room, true);
     for number in 0..50 {
         let request = Request::Unregister(StreamKey::Room(room.clone()), SessionId(number));
         assert!(link.push(request, None, router.deadline()).is_ok());
@@ -74,7 +74,7 @@ fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free()
         changes.collect::<Vec<_>>()
     };
     let announce_gaps = || {
-        *locked(&clock.1) += Duration::from_secs(1);
+        clock.advance(Duration::from_secs(1));
         router.tick();
     };
 
@@ -89,9 +89,9 @@ fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free()
 }
 
 #[test]
-fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
+fn too_many_changes_in_a_tick_report_a_gap_to_followers() {
     let (router, clock) = starting_with(1 << 20);
-    found(&router);
+    bootstrap(&router);
     later(&router, &clock, Duration::from_millis(250));
     let follower = router.open(SessionConfig {
         principal: Principal::without_token(user("alice")),
@@ -110,7 +110,7 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
     let join = Join::list("j".into(), vec![join]);
     router.join_next(&mut router.begin_join(&follower, join, false).unwrap());
     router.tick();
-    crowd_comes(&router, &room, false);
+    report_mass_join(&router, &room, false);
     assert_eq!(router.counters().announcements_skipped.get(), 5000 - 4096);
     let read_gaps = || {
         let (outbox, mut gaps) = (follower.outbox(), 0);
@@ -131,7 +131,7 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
 }
 
 #[test]
-fn a_new_token_without_an_info_keeps_the_info_of_the_session() {
+fn token_without_info_keeps_the_session_info() {
     let (router, _) = starting_with(1 << 20);
     let alice = session(&router, &user("alice"));
     alice.set_info("1".into());

@@ -1,4 +1,4 @@
-//! The ticks of a node on which nothing happens.
+//! Ticks on an idle node.
 
 use std::time::Duration;
 
@@ -12,34 +12,35 @@ use crate::router::{Router, TICK};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICKS_PER_SECOND: u128 = SECOND.as_millis() / TICK.as_millis();
-const RESTING_TICKS_PER_SECOND: u128 = 1000 / RESTING_TICK_MS as u128;
+const IDLE_TICKS_PER_SECOND: u128 = 1000 / RESTING_TICK_MS as u128;
 
-fn ticks_of_shards(router: &Router) -> Vec<u128> {
+fn shard_ticks(router: &Router) -> Vec<u128> {
     router.shards.each().map(|shard| shard.ticks).collect()
 }
 
-/// Returns the number of ticks that each shard of the first node gets in the next second, in ascending order.
+/// Runs for one second, and returns how many ticks each of the first node's shards ran, in
+/// ascending order.
 fn ticks_in_a_second(pair: &mut Pair) -> Vec<u128> {
-    let before = ticks_of_shards(&pair.nodes[0]);
+    let before = shard_ticks(&pair.nodes[0]);
     pair.run(SECOND);
-    let all = ticks_of_shards(&pair.nodes[0]).into_iter().zip(before);
+    let all = shard_ticks(&pair.nodes[0]).into_iter().zip(before);
     let mut counts: Vec<_> = all.map(|(after, before)| after - before).collect();
     counts.sort_unstable();
     counts
 }
 
-fn all_rest(pair: &mut Pair) -> bool {
+fn all_idle(pair: &mut Pair) -> bool {
     let counts = ticks_in_a_second(pair);
     counts
         .iter()
-        .all(|count| *count == RESTING_TICKS_PER_SECOND)
+        .all(|count| *count == IDLE_TICKS_PER_SECOND)
 }
 
-fn resting() -> Pair {
+fn idle_pair() -> Pair {
     let mut pair = Pair::new(1 << 20);
     pair.run_until_settled();
     pair.run(5 * SECOND);
-    assert!(all_rest(&mut pair));
+    assert!(all_idle(&mut pair));
     pair
 }
 
@@ -50,7 +51,7 @@ fn send(pair: &mut Pair) {
 
 #[test]
 fn neither_metrics_nor_the_disk_wake_the_shards() {
-    let mut pair = resting();
+    let mut pair = idle_pair();
     let node = &pair.nodes[0];
     assert_eq!(
         (
@@ -60,24 +61,24 @@ fn neither_metrics_nor_the_disk_wake_the_shards() {
         (0, 1)
     );
     node.changes_written();
-    assert!(all_rest(&mut pair));
+    assert!(all_idle(&mut pair));
 }
 
 #[test]
 fn a_message_wakes_its_shard_for_a_while() {
-    let mut pair = resting();
+    let mut pair = idle_pair();
     send(&mut pair);
     let counts = ticks_in_a_second(&mut pair);
     assert_eq!(counts.last(), Some(&TICKS_PER_SECOND));
-    assert_eq!(counts[counts.len() / 2], RESTING_TICKS_PER_SECOND);
+    assert_eq!(counts[counts.len() / 2], IDLE_TICKS_PER_SECOND);
     assert_eq!(pair.nodes[0].counters().accepted.get(), 1);
     pair.run(3 * SECOND);
-    assert!(all_rest(&mut pair));
+    assert!(all_idle(&mut pair));
 }
 
 #[test]
-fn a_shard_that_waits_for_a_replica_gets_every_tick() {
-    let mut pair = resting();
+fn shard_waiting_for_a_replica_runs_every_tick() {
+    let mut pair = idle_pair();
     pair.is_silent = true;
     send(&mut pair);
     pair.run(2 * SECOND);

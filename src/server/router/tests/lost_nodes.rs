@@ -1,4 +1,4 @@
-//! Which of the nodes that have gone are reported as dead.
+//! Which lost nodes are reported as dead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use ringpost_cluster::ring::view::{Member, MemberState};
 
 use super::{doubtful, view};
 
-/// Returns whether `n2` is reported, if one view has it down, and the next one has this change.
+/// Marks `n2` as down in one view and applies `change` in the next. Returns whether `n2` is then
+/// reported as dead.
 fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
     let (router, _clock) = doubtful();
     let known = view(&["n1", "n2"]);
@@ -17,7 +18,7 @@ fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
     router.apply_view(Arc::new(known.with_members(members.clone())));
     change(&mut members[1]);
     router.apply_view(Arc::new(known.with_members(members)));
-    // Without a majority a node reports nobody, so this one needs a map in which it is the only voter.
+    // A node without a quorum reports nothing, so make this one the only voter.
     let alone = ringpost_cluster::map::fixture::elected(&view(&["n1"]));
     super::publish(alone, &[&router]);
     let dead = router
@@ -27,7 +28,7 @@ fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
 }
 
 #[test]
-fn a_node_that_is_back_or_turns_out_to_have_drained_is_not_reported() {
+fn node_that_returned_or_drained_is_not_reported() {
     assert!(!is_reported(|member| member.state = MemberState::Alive));
     assert!(!is_reported(
         |member| (member.draining, member.leaving) = (true, true)
@@ -35,7 +36,7 @@ fn a_node_that_is_back_or_turns_out_to_have_drained_is_not_reported() {
 }
 
 #[test]
-fn a_node_that_dies_with_sessions_is_reported_although_it_or_its_next_process_drains() {
+fn node_that_dies_with_sessions_is_reported_even_if_it_or_its_successor_drains() {
     assert!(is_reported(|member| member.draining = true));
     assert!(is_reported(|member| {
         (member.generation, member.draining, member.leaving) = (Generation(2), true, true);

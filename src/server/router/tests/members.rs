@@ -1,4 +1,4 @@
-//! The sessions of members on a node that owns neither their user nor their room.
+//! Member sessions on a node that owns neither the user nor the room.
 
 mod partitions;
 
@@ -39,10 +39,12 @@ use crate::session::{self, ClientSession, SessionContext};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
-/// Time in which the first node reads an index and checks its rooms. Its replica has to confirm each answer.
+/// Time for the first node to read a room index and check its rooms. Its replica must confirm each
+/// response.
 const CONFIRMED: Duration = Duration::from_millis(150);
 
-/// The first node owns the room and the user. Sessions are opened on the second one.
+/// A fixture in which the first node owns the room and the user, while sessions connect to the
+/// second.
 struct Chat {
     pair: Pair,
     room: RoomName,
@@ -81,7 +83,7 @@ impl Chat {
         StreamKey::Room(self.room.clone())
     }
 
-    /// Writes the room, and returns the change for the index.
+    /// Updates the room's members, and returns the resulting index change.
     fn write(&self, update: &MemberUpdate) -> IndexChange {
         let mut changes = Vec::new();
         let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
@@ -96,7 +98,7 @@ impl Chat {
         changes.remove(0)
     }
 
-    /// Adds the user, and returns when the announcement is done. Messages are sent all the time.
+    /// Adds the user and waits for the announcement to complete, sending messages throughout.
     fn add(&mut self, hides_history: bool) {
         let change = self.write(&MemberUpdate {
             add: vec![self.user.clone()],
@@ -111,7 +113,7 @@ impl Chat {
         self.index_and_announce(&change);
     }
 
-    /// Writes the user's index, and returns when the announcement is done.
+    /// Writes the user's index and waits for the announcement to complete.
     fn index_and_announce(&mut self, change: &IndexChange) {
         let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
         let indexed = owner.with_shard(&inbox, |shard, ctx| {
@@ -140,7 +142,7 @@ impl Chat {
         }
     }
 
-    /// Removes the user from the room. No announcement follows.
+    /// Removes the user from the room, without an announcement.
     fn remove(&self) {
         self.write(&MemberUpdate {
             remove: vec![self.user.clone()],
@@ -148,7 +150,7 @@ impl Chat {
         });
     }
 
-    /// Sends stored messages with rising ids, one in each step.
+    /// Sends one stored message per step, with increasing IDs.
     fn talk(&mut self, count: u32) {
         for _ in 0..count {
             self.send(Qos::AtLeastOnce);
@@ -169,7 +171,7 @@ impl Chat {
         session
     }
 
-    /// Lets a client make a request, with the checks of its rights.
+    /// Makes a client request, including its permission checks.
     fn request(&mut self, session: &Arc<Session>, mut request: Value) {
         let node = Arc::clone(&self.pair.nodes[1]);
         let permissions = Arc::new(session::Permissions::new(Arc::clone(&node)));
@@ -178,7 +180,7 @@ impl Chat {
         request["id"] = rand::random::<u64>().to_string().into();
         let text = request.to_string();
         let request = json::parse(&text, &context.request_limits()).unwrap();
-        // Dropping it would close the session.
+        // Dropping the client would close the session.
         let mut client = ManuallyDrop::new(ClientSession::new(&context, session, None));
         client.begin_read();
         if let Some(mut rest) = client.handle(Input::Request(request)) {
@@ -196,7 +198,7 @@ impl Chat {
         client.end_read();
     }
 
-    /// Lets a client send to the room, and returns the status or the code of the error.
+    /// Sends to the room as a client, and returns the receipt's status or error code.
     fn say(&mut self, session: &Arc<Session>, qos: u8) -> Value {
         let to = json!({"room": self.room.as_str()});
         self.request(
@@ -211,7 +213,7 @@ impl Chat {
         code.unwrap_or(&receipt["status"]).clone()
     }
 
-    /// Returns a chat with a session of the member, under this `access`.
+    /// Returns a chat with the given access rules, and a session for the member.
     fn with_member(access: Arc<Access>, joins: bool) -> (Self, Arc<Session>) {
         let mut chat = Self::new();
         chat.pair.nodes[1].config.access.store(access);
@@ -228,7 +230,8 @@ impl Chat {
         (chat, session)
     }
 
-    /// Lets a second pass, and returns the ids of the messages and the `member` events that a session has got.
+    /// Runs for one second, and returns the message IDs and `member` events that a session
+    /// received.
     fn heard(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
         self.pair.run(SECOND);
         let frames = read(session);
@@ -238,7 +241,7 @@ impl Chat {
     }
 }
 
-/// Returns the access by one rule for all rooms, which has these `keys`.
+/// Returns access rules consisting of a single rule for all rooms, with the TOML in `keys`.
 fn rule(keys: &str) -> Arc<Access> {
     Arc::new(Access {
         rules: Rules::parse(&format!("[[room]]\nname = '*'\n{keys}")).unwrap(),
@@ -251,7 +254,7 @@ fn number(message: &Value) -> u32 {
 }
 
 #[test]
-fn a_member_gets_each_message_after_its_welcome_once() {
+fn member_receives_each_message_after_the_welcome_once() {
     let mut chat = Chat::new();
     chat.add(false);
     let before = chat.sent;
@@ -270,7 +273,7 @@ fn a_member_gets_each_message_after_its_welcome_once() {
 }
 
 #[test]
-fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_and_leaves() {
+fn added_member_receives_each_message_once_across_join_and_leave() {
     let mut chat = Chat::new();
     let session = chat.connect();
     chat.talk(5);
@@ -296,13 +299,13 @@ fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_an
 }
 
 #[test]
-fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
+fn open_session_learns_of_an_older_membership_indexed_late() {
     let mut chat = Chat::new();
     let change = chat.write(&MemberUpdate {
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
     });
-    // Otherwise the room's owner would write the index before the session begins.
+    // Otherwise, the room's owner would write the index before the session starts.
     chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
         shard
             .streams
@@ -316,7 +319,7 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
 }
 
 #[test]
-fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_since() {
+fn late_membership_reports_a_gap_if_messages_were_dropped() {
     let cases =
         [(0, false), (5, false), (60, true)].map(|seconds| [(seconds, false), (seconds, true)]);
     for ((since_addition, has_gap), is_session_newer) in cases.concat() {
@@ -335,7 +338,7 @@ fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_s
         chat.talk(60);
         chat.pair.run(SECOND);
         let change = add(&chat, &chat.user);
-        // Otherwise the room's owner would write the index, and announce the addition in time.
+        // Otherwise, the room's owner would write the index and announce the addition in time.
         chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
             shard
                 .streams
@@ -350,14 +353,14 @@ fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_s
         chat.index_and_announce(&change);
         chat.pair.run(SECOND);
         let frames = read(&session);
-        let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
-        assert_eq!(is_told, has_gap, "{frames:?}");
+        let has_gap_error = frames.iter().any(|frame| frame["code"] == "unknown");
+        assert_eq!(has_gap_error, has_gap, "{frames:?}");
         assert!(frames.iter().any(|frame| frame["type"] == "message"));
     }
 }
 
 #[test]
-fn a_session_that_has_waited_for_its_room_is_told_if_messages_were_dropped_meanwhile() {
+fn delayed_room_reports_a_gap_if_messages_were_dropped() {
     for (meanwhile, has_gap) in [(5, false), (60, true)] {
         let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
             node.config.streams.conversations.read_max = 50;
@@ -375,15 +378,15 @@ fn a_session_that_has_waited_for_its_room_is_told_if_messages_were_dropped_meanw
         chat.pair.drops = |_| false;
         chat.pair.run(15 * SECOND);
         let frames = read(&session);
-        let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
-        assert_eq!(is_told, has_gap, "{frames:?}");
+        let has_gap_error = frames.iter().any(|frame| frame["code"] == "unknown");
+        assert_eq!(has_gap_error, has_gap, "{frames:?}");
         assert!(frames.iter().any(|frame| frame["type"] == "message"));
     }
 }
 
 #[test]
-fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
-    // A session that is open during the addition also has it in an event.
+fn session_receives_its_start_position_in_a_room() {
+    // A session that is open during the addition also receives the position in an event.
     for is_open in [true, false] {
         let mut chat = Chat::new();
         let open = is_open.then(|| chat.connect());
@@ -397,8 +400,8 @@ fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
         let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
         let start = &of("rooms").next().unwrap()["rooms"][0]["start"];
         assert!(start.is_object(), "{frames:?}");
-        let told: Vec<_> = of("member").map(|frame| &frame["start"]).collect();
-        assert_eq!(told, vec![start; usize::from(is_open)]);
+        let events: Vec<_> = of("member").map(|frame| &frame["start"]).collect();
+        assert_eq!(events, vec![start; usize::from(is_open)]);
 
         let stream = format!("room:{}", chat.room);
         let history = json!({"type": "history", "stream": stream, "since": start, "limit": 1000});
@@ -416,8 +419,8 @@ fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
 }
 
 #[test]
-fn no_message_after_a_removal_reaches_the_user_however_late_its_node_hears_of_it() {
-    // The owner remembers changes for 5 s.
+fn removed_member_receives_no_later_messages_at_any_latency() {
+    // The owner retains membership changes for 5 s.
     for latency in [2, 100, 800] {
         let mut chat = Chat::new();
         chat.add(false);
@@ -451,7 +454,8 @@ fn no_transient_message_overtakes_a_removal() {
     let session = chat.connect();
     chat.send(Qos::AtMostOnce);
     assert_eq!(chat.heard(&session).0, [chat.sent]);
-    // The delivery of this message is under way when the removal is committed, so that waits for the next one.
+    // This message is still being delivered when the removal commits, so the removal waits for the
+    // next delivery.
     chat.talk(1);
     let stored = chat.sent;
     chat.remove();
@@ -461,7 +465,7 @@ fn no_transient_message_overtakes_a_removal() {
 }
 
 #[test]
-fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
+fn readded_member_receives_nothing_sent_while_removed() {
     let mut chat = Chat::new();
     chat.add(false);
     let session = chat.connect();
@@ -475,7 +479,7 @@ fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
 }
 
 #[test]
-fn only_a_real_change_of_permissions_is_an_event_and_only_for_that_user() {
+fn only_actual_permission_changes_notify_and_only_the_affected_user() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
     let other = chat.pair.users[1].clone();
     for (user, permissions, hides_history, events) in [
@@ -484,7 +488,7 @@ fn only_a_real_change_of_permissions_is_an_event_and_only_for_that_user() {
         (None, Permissions::Read, false, 0),
         (None, Permissions::Read, true, 0),
         (None, Permissions::ReadWrite, true, 1),
-        // The addition of another user, and then a change of its rights.
+        // Add another user, then change that user's permissions.
         (Some(&other), Permissions::Read, false, 1),
         (Some(&other), Permissions::ReadWrite, false, 0),
     ] {
@@ -504,7 +508,7 @@ fn only_a_real_change_of_permissions_is_an_event_and_only_for_that_user() {
 }
 
 #[test]
-fn pages_leave_out_hidden_messages() {
+fn pages_omit_hidden_messages() {
     let mut chat = Chat::new();
     chat.talk(5);
     chat.add(true);
@@ -532,20 +536,20 @@ fn pages_leave_out_hidden_messages() {
 }
 
 #[test]
-fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_of_others() {
+fn quiet_room_announces_new_members_after_changes_to_other_rooms_expire() {
     let mut chat = Chat::new();
     chat.add(false);
     let session = chat.connect();
     let view = Arc::clone(&chat.pair.nodes[0].topology().view);
     let names = chat.pair.users.iter().skip(2).map(UserId::as_str);
-    let mut neighbours =
+    let mut neighbors =
         names.filter(|name| view.partition(name) == view.partition(chat.room.as_str()));
-    let neighbour = RoomName::new(neighbours.next().unwrap()).unwrap();
+    let neighbor = RoomName::new(neighbors.next().unwrap()).unwrap();
     let update = MemberUpdate {
         add: vec![chat.pair.users[2].clone()],
         ..MemberUpdate::default()
     };
-    let own = std::mem::replace(&mut chat.room, neighbour);
+    let own = std::mem::replace(&mut chat.room, neighbor);
     chat.write(&update);
     chat.room = own;
     chat.pair.run(6 * SECOND);
@@ -554,7 +558,7 @@ fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_o
 }
 
 #[test]
-fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
+fn index_repair_includes_a_member_with_an_uncommitted_read() {
     let mut chat = Chat::new();
     chat.add(false);
     chat.pair.run(SECOND);
@@ -573,16 +577,16 @@ fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
     assert_eq!(repaired, 1);
 }
 
-/// What a session whose protocol knows only subscriptions has got.
+/// Something received by a session whose protocol only has subscriptions.
 #[derive(Debug, PartialEq, Eq)]
-enum Told {
+enum Received {
     Subscribed,
     Message(u32),
     Ended,
 }
 
 impl Chat {
-    /// Opens such a session, which has no conversation by its `welcome`.
+    /// Opens a subscription-only session that has no conversations at the time of its `welcome`.
     fn subscribe_late(&mut self, position: Option<Position>) -> Arc<Session> {
         let session = self.open_subscriber(position);
         self.pair.run(SECOND);
@@ -607,7 +611,7 @@ impl Chat {
         session
     }
 
-    /// Lets time pass until a session's status in the room passes a test.
+    /// Runs until the session's status in the room satisfies `test`.
     fn run_until(&mut self, session: &Session, test: impl Fn(MemberStatus) -> bool) {
         for _ in 0..100 {
             if test(session.member_status(&self.room)) {
@@ -618,19 +622,20 @@ impl Chat {
         panic!("{:?}", session.member_status(&self.room));
     }
 
-    /// Gives a session a lease for the room, which ends at once if `is_over`.
-    fn lease(&self, session: &Arc<Session>, basis: Basis, is_over: bool) {
+    /// Gives a session a lease on the room, which expires immediately if `is_expired` is set.
+    fn lease(&self, session: &Arc<Session>, basis: Basis, is_expired: bool) {
         let node = &self.pair.nodes[1];
         let permissions = session::Permissions::new(Arc::clone(node));
-        let lease = Lease::new(basis, is_over.then(|| node.now()));
+        let lease = Lease::new(basis, is_expired.then(|| node.now()));
         permissions.set_lease(session, &Leased::Room(self.room.clone()), lease);
         permissions.check_permissions(session);
     }
 
-    /// Lets a second pass, and returns what such a session has got, and its last position.
-    fn told(&mut self, session: &Session) -> (Vec<Told>, Option<Position>) {
+    /// Runs for one second, and returns what a subscription-only session received, and its last
+    /// position.
+    fn subscription_events(&mut self, session: &Session) -> (Vec<Received>, Option<Position>) {
         self.pair.run(SECOND);
-        let (mut told, mut position) = (Vec::new(), None);
+        let (mut events, mut position) = (Vec::new(), None);
         while let Poll::Ready(taken) = session
             .outbox()
             .poll_take(&Context::from_waker(Waker::noop()))
@@ -639,71 +644,71 @@ impl Chat {
             for outgoing in taken.into_outgoing() {
                 match outgoing {
                     Outgoing::Stored(stored) => {
-                        told.extend(
+                        events.extend(
                             stored
                                 .messages()
-                                .map(|message| Told::Message(message.id.parse().unwrap())),
+                                .map(|message| Received::Message(message.id.parse().unwrap())),
                         );
                         position = stored.messages.last().map(|message| message.position);
                     }
                     Outgoing::Event(event) => match *event {
-                        Event::Subscribed(_) => told.push(Told::Subscribed),
-                        Event::RoomError { .. } => told.push(Told::Ended),
+                        Event::Subscribed(_) => events.push(Received::Subscribed),
+                        Event::RoomError { .. } => events.push(Received::Ended),
                         _ => {}
                     },
                     _ => {}
                 }
             }
         }
-        (told, position)
+        (events, position)
     }
 }
 
-fn subscribed_with(ids: std::ops::RangeInclusive<u32>) -> Vec<Told> {
-    std::iter::once(Told::Subscribed)
-        .chain(ids.map(Told::Message))
+fn subscribed_with(ids: std::ops::RangeInclusive<u32>) -> Vec<Received> {
+    std::iter::once(Received::Subscribed)
+        .chain(ids.map(Received::Message))
         .collect()
 }
 
 #[test]
-fn each_membership_brings_one_subscription_with_all_messages_after_the_addition() {
+fn each_membership_creates_one_subscription_with_all_later_messages() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
     chat.talk(5);
     chat.add(false);
     chat.talk(5);
-    assert_eq!(chat.told(&session).0, subscribed_with(6..=chat.sent));
+    assert_eq!(chat.subscription_events(&session).0, subscribed_with(6..=chat.sent));
     assert_eq!(session.subscriptions(Subscriptions::count).rooms, 0);
 
     chat.remove();
     chat.talk(2);
     let last = chat.sent;
     chat.add(false);
-    let (told, _) = chat.told(&session);
-    assert_eq!(told[0], Told::Ended);
-    assert_eq!(told[1..], subscribed_with(last + 1..=chat.sent));
+    let (events, _) = chat.subscription_events(&session);
+    assert_eq!(events[0], Received::Ended);
+    assert_eq!(events[1..], subscribed_with(last + 1..=chat.sent));
 
-    // A change of the terms does not bring back a subscription that the client has ended.
+    // Changing the membership does not restore a subscription that the client ended.
     chat.pair.nodes[1].leave(&session, &chat.room);
     chat.add(true);
-    assert_eq!(chat.told(&session).0, []);
+    assert_eq!(chat.subscription_events(&session).0, []);
 }
 
 #[test]
-fn a_conversation_that_is_found_late_goes_on_from_the_position_of_the_client() {
+fn conversation_found_late_resumes_from_the_client_position() {
     let mut chat = Chat::new();
     let first = chat.subscribe_late(None);
     chat.add(false);
-    let (had, (_, position)) = (chat.sent, chat.told(&first));
+    let (had, (_, position)) = (chat.sent, chat.subscription_events(&first));
     chat.pair.nodes[1].close(&first);
     chat.talk(3);
     chat.pair.run(3 * SECOND);
     let second = chat.subscribe_late(position);
     chat.talk(2);
-    assert_eq!(chat.told(&second).0, subscribed_with(had + 1..=chat.sent));
+    assert_eq!(chat.subscription_events(&second).0, subscribed_with(had + 1..=chat.sent));
 }
 #[test]
-fn a_session_forgets_its_position_in_a_room_that_is_not_in_the_index() {
+fn discards_positions_for_rooms_not_in_the_index() {
     let mut chat = Chat::with(|config| config.limits.sessions_per_user_max = 2);
     let session = chat.subscribe_late(Some(Position::START));
     assert_eq!(
@@ -720,7 +725,7 @@ fn a_session_forgets_its_position_in_a_room_that_is_not_in_the_index() {
 }
 
 #[test]
-fn a_session_is_closed_if_the_join_of_a_conversation_times_out() {
+fn conversation_join_timeout_closes_the_session() {
     let mut chat = Chat::new();
     chat.add(false);
     let session = chat.open_subscriber(None);
@@ -733,12 +738,12 @@ fn a_session_is_closed_if_the_join_of_a_conversation_times_out() {
 }
 
 #[test]
-fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
+fn check_revokes_a_join_based_on_an_ended_membership() {
     let (mut chat, confirmed) = Chat::with_member(Arc::default(), true);
     read(&confirmed);
     chat.remove();
     chat.pair.run(SECOND);
-    // A late announcement reaches a session that has never had the membership confirmed.
+    // A late announcement reaches a session that never had the membership confirmed.
     let node = Arc::clone(&chat.pair.nodes[1]);
     let unconfirmed = chat.connect();
     let announcement = Announcement {
@@ -763,22 +768,22 @@ fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
 }
 
 #[test]
-fn a_subscription_whose_own_right_ends_goes_on_as_a_conversation() {
+fn expired_subscription_continues_as_a_conversation() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
     chat.add(false);
     session.change_subscriptions(|all| all.set_room_info(&chat.room, Some("1".into())));
     chat.lease(&session, Basis::Backend, true);
     chat.talk(5);
-    assert_eq!(chat.told(&session).0, subscribed_with(1..=chat.sent));
+    assert_eq!(chat.subscription_events(&session).0, subscribed_with(1..=chat.sent));
     assert_eq!(session.subscriptions(|all| all.room_info(&chat.room)), None);
     chat.remove();
     chat.talk(2);
-    assert_eq!(chat.told(&session).0, [Told::Ended]);
+    assert_eq!(chat.subscription_events(&session).0, [Received::Ended]);
 }
 
 #[test]
-fn a_conversation_that_the_client_joins_counts_as_a_room_and_has_a_right_of_its_own() {
+fn explicitly_joined_conversation_counts_as_a_room_with_its_own_permission() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
     chat.add(false);
@@ -790,22 +795,22 @@ fn a_conversation_that_the_client_joins_counts_as_a_room_and_has_a_right_of_its_
 }
 
 #[test]
-fn a_rule_with_nobody_ends_a_conversation() {
+fn nobody_rule_ends_a_conversation() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
     chat.add(false);
-    chat.told(&session);
+    chat.subscription_events(&session);
     chat.pair.nodes[1]
         .config
         .access
         .store(rule("join = 'nobody'"));
     chat.lease(&session, Basis::SubscriptionToken, true);
     chat.talk(2);
-    assert_eq!(chat.told(&session).0, [Told::Ended]);
+    assert_eq!(chat.subscription_events(&session).0, [Received::Ended]);
 }
 
 #[test]
-fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
+fn events_omit_other_users_when_presence_is_disabled() {
     for (presence, events) in [("members", &[true, false][..]), ("nobody", &[false])] {
         let mut chat = Chat::new();
         let rules = rule(&format!("presence = '{presence}'"));
@@ -822,7 +827,7 @@ fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
 }
 
 #[test]
-fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
+fn rule_change_during_room_discovery_applies_to_the_session() {
     let mut chat = Chat::new();
     let session = chat.connect();
     let change = chat.write(&MemberUpdate {
@@ -841,19 +846,20 @@ fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
     chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
         shard
             .rooms
-            .take_hint(ctx, (&session, &chat.room), hint, None);
+            .take_hint(ctx, &session, &chat.room, hint, None);
     });
     chat.talk(30);
     assert_eq!(chat.heard(&session), (vec![], vec![true]));
 }
 
 #[test]
-fn the_owner_rejects_a_send_whose_right_has_ended_before_the_node_of_the_session_knows() {
+fn owner_enforces_a_revocation_before_the_session_node_knows() {
     let open = Arc::new(Access {
         is_open: true,
         ..Access::default()
     });
-    // The access, whether the session joins, and whether a removed user and a reader may still send.
+    // Each case: the rules, whether the session joins, and whether a removed user and a read-only
+    // member may still send.
     let cases = [
         (Arc::default(), false, [false, false]),
         (rule("send = 'members'"), true, [false, false]),
@@ -890,7 +896,7 @@ fn the_owner_rejects_a_send_whose_right_has_ended_before_the_node_of_the_session
 }
 
 #[test]
-fn a_subscription_that_rests_on_a_membership_does_not_open_a_restricted_room_for_sends() {
+fn membership_subscription_does_not_allow_sends_to_a_restricted_room() {
     let mut chat = Chat::new();
     let owner = Arc::clone(&chat.pair.nodes[0]);
     let mut names = (0..1000).map(|number| RoomName::new(&format!("$private{number}")).unwrap());
@@ -911,7 +917,7 @@ fn a_subscription_that_rests_on_a_membership_does_not_open_a_restricted_room_for
 }
 
 #[test]
-fn a_subscription_gives_no_right_while_the_membership_that_it_rests_on_ends() {
+fn subscription_grants_nothing_while_its_membership_is_ending() {
     let (mut chat, session) = Chat::with_member(rule("send = 'members'"), true);
     chat.remove();
     while session.member_status(&chat.room) != MemberStatus::Changing {
@@ -923,11 +929,11 @@ fn a_subscription_gives_no_right_while_the_membership_that_it_rests_on_ends() {
 }
 
 #[test]
-fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
+fn late_delivery_does_not_leak_edits_to_a_removed_member() {
     let mut chat = Chat::new();
     chat.add(false);
     let session = chat.connect();
-    // The owner repeats a refused delivery, with its messages as they are by then.
+    // The owner retries a rejected delivery with the messages' current contents.
     chat.pair.rejects = |request| matches!(request, Request::Deliver(_));
     chat.talk(2);
     chat.remove();
@@ -941,7 +947,7 @@ fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
 }
 
 #[test]
-fn a_node_rejects_sessions_of_members_while_it_has_too_many_listeners() {
+fn rejects_member_sessions_over_the_listener_limit() {
     let mut chat = Chat::with(|config| {
         config.room.member_listeners_max = 2;
         config.limits.sessions_per_user_max = 10;
@@ -982,7 +988,7 @@ fn a_node_rejects_sessions_of_members_while_it_has_too_many_listeners() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
+fn cut_off_node_does_not_leave_with_the_only_replica_of_a_removal() {
     for has_removal in [false, true] {
         let chat = Chat::new();
         if has_removal {
@@ -1002,7 +1008,7 @@ fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
 }
 
 #[test]
-fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() {
+fn room_list_reports_unavailable_rooms_and_returns_the_rest() {
     let mut chat = Chat::new();
     let node = Arc::clone(&chat.pair.nodes[0]);
     let far = RoomName::new(user_elsewhere(&node).as_str()).unwrap();
@@ -1020,7 +1026,8 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
     for (is_silent, rooms, unavailable) in [(false, 2, vec![]), (true, 1, vec![far.clone()])] {
         chat.pair.run(SECOND);
         if is_silent {
-            // The other node still works as a replica. Otherwise this one could not confirm its own answers.
+            // The other node must keep working as a replica, or this one could not confirm its own
+            // responses.
             chat.pair.drops = |request| matches!(request, Request::Steps(_));
         }
         let (done, mut listed) = oneshot::channel();
@@ -1035,7 +1042,7 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
             None,
         );
         chat.pair.run(4 * SECOND);
-        // A failover would have ended by now.
+        // A failover would have completed by now.
         assert_eq!(listed.is_empty(), is_silent);
         chat.pair.run(2 * SECOND);
         let page = listed.try_recv().unwrap().unwrap();
@@ -1046,7 +1053,7 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
 }
 
 impl Chat {
-    /// Returns a chat whose user is a member of so many rooms, and may have 100 sessions.
+    /// Returns a chat whose user is a member of `count` rooms and may have 100 sessions.
     fn with_rooms(count: usize, change: impl Fn(&mut Router)) -> Self {
         let mut pair = Pair::of(1 << 24, |mut node| {
             node.config.node.limits.sessions_per_user_max = 100;
@@ -1091,7 +1098,7 @@ impl Chat {
 }
 
 #[test]
-fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before_their_welcome() {
+fn sessions_enter_their_rooms_within_the_cpu_budget_before_the_welcome() {
     const ROOMS: usize = 1200;
     let mut chat = Chat::with_rooms(ROOMS, |_| {});
     let node = Arc::clone(&chat.pair.nodes[0]);
@@ -1100,10 +1107,10 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
     chat.pair.run(SECOND);
     let sessions: Vec<_> = (0..100).map(|_| session(&node, &chat.user)).collect();
     assert_eq!(node.stats().member_listener_count(), 0);
-    let of_other = session(&node, &other);
+    let other_session = session(&node, &other);
     chat.pair.run(CONFIRMED);
-    assert!(!of_other.outbox().is_held());
-    // The long index has three pages.
+    assert!(!other_session.outbox().is_held());
+    // The large index spans three pages.
     chat.pair.run(CONFIRMED / 2);
 
     let is_rejected = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
@@ -1113,7 +1120,7 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
 
     for seconds in 1..=2 {
         chat.pair.run(SECOND);
-        // 20,000 rooms at once, and 10,000 a second.
+        // A burst of 20,000 rooms, then 10,000 per second.
         let entered = node
             .stats()
             .member_listener_count()
@@ -1128,13 +1135,13 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
             assert!(attached == ROOMS || (attached == 0 && session.outbox().is_held()));
         }
     }
-    // A list of all rooms waits behind the sessions that are still to come.
+    // A full room list is queued behind the sessions that are still waiting.
     assert!(book_rooms(&*sessions[0], &RoomsQuery::default().into()) > 5 * SECOND);
     assert_eq!(node.counters().member_waits_expired.get(), 0);
 }
 
 #[test]
-fn one_member_has_only_a_share_of_the_listeners_of_a_node() {
+fn one_member_is_limited_to_a_quota_of_listeners() {
     for (percent, admitted) in [(25, 2), (5, 1)] {
         let mut chat = Chat::with_rooms(10, |node| {
             node.config.node.room.member_listeners_max = 100;

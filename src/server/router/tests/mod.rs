@@ -1,4 +1,4 @@
-//! Tests of the router without sockets, and the nodes, clocks and sessions that they share.
+//! Socket-free router tests, and the fixtures they share.
 
 mod batches;
 mod cleanup;
@@ -48,43 +48,48 @@ pub(crate) fn view(names: &[&str]) -> Arc<View> {
     view_of("n1", names)
 }
 
-/// A clock that the test advances. Its wall clock stands still, unless [`Self::advance_wall_clock`] moves it.
+/// A clock that only advances when the test says so. The wall clock is separate, and only moves
+/// with [`Self::advance_wall_clock`].
 #[derive(Debug)]
-pub(crate) struct ManualClock(Instant, Mutex<Duration>, Mutex<u64>);
+pub(crate) struct ManualClock { start: Instant, elapsed: Mutex<Duration>, wall_ms: Mutex<u64>, }
 
 thread_local! {
-    /// Runs when this thread reads a wall clock next, as the router does when it has taken a shard's lock. It stands for
-    /// another thread that gets its turn just then.
+    /// Runs the next time this thread reads the wall clock, which the router does after locking a
+    /// shard. It simulates another thread running at that moment.
     static INTERRUPTION: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
-    /// The CPU time of this thread, and how much each reading adds to it.
+    /// This thread's simulated CPU time, and the amount that each reading adds to it.
     static CPU_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     pub(crate) static CPU_PER_READING: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 impl ManualClock {
     fn new() -> Self {
-        Self(
-            SystemClock.now(),
-            Mutex::default(),
-            Mutex::new(1_732_350_000_000),
-        )
+        Self {
+            start: SystemClock.now(),
+            elapsed: Mutex::default(),
+            wall_ms: Mutex::new(1_732_350_000_000),
+        }
+    }
+
+    fn advance(&self, by: Duration) {
+        *locked(&self.elapsed) += by;
     }
 
     fn advance_wall_clock(&self, by_ms: u64) {
-        *locked(&self.2) += by_ms;
+        *locked(&self.wall_ms) += by_ms;
     }
 }
 
 impl Clock for ManualClock {
     fn now(&self) -> Instant {
-        self.0 + *locked(&self.1)
+        self.start + *locked(&self.elapsed)
     }
 
     fn unix_ms(&self) -> u64 {
         if let Some(interruption) = INTERRUPTION.take() {
             interruption();
         }
-        *locked(&self.2)
+        *locked(&self.wall_ms)
     }
 
     fn thread_cpu_time(&self) -> Duration {
@@ -92,27 +97,27 @@ impl Clock for ManualClock {
     }
 }
 
-/// Returns a node that knows another one, which has not sent anything yet.
+/// Returns a node that has one peer, from which it has not received anything yet.
 pub(crate) fn doubtful() -> (Router, Arc<ManualClock>) {
     doubtful_with(1 << 20)
 }
 
-/// Like [`doubtful`], with a limit in bytes for the queue to the other node.
+/// Like [`doubtful`], with a size limit on the queue to the peer.
 fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(queue_bytes_max);
     router.apply_view(view(&["n1", "n2"]));
-    found(&router);
+    bootstrap(&router);
     (router, clock)
 }
 
-/// Returns a node that knows no other one.
+/// Returns a node with no peers.
 fn starting_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock::new());
     let router = node(&view(&["n1"]), queue_bytes_max, &clock);
     (router, clock)
 }
 
-/// Returns a node with this view.
+/// Returns a node with the given view.
 fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> Router {
     let mut settings = Config::new(view.me.clone());
     settings.limits.peer_window = 10;
@@ -128,15 +133,16 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
     )
 }
 
-/// Gives a node a new map, which all members of its view have joined. A node that is alone serves from then on.
-pub(crate) fn found(router: &Router) {
-    router.cluster.found();
+/// Bootstraps a partition map that includes every member of the node's view. A node with no peers
+/// starts serving immediately.
+pub(crate) fn bootstrap(router: &Router) {
+    router.cluster.bootstrap();
     let view = Arc::clone(&router.topology().view);
     publish(fixture::elected(&view), &[router]);
     agree(&[router]);
 }
 
-/// Gives a map to these nodes.
+/// Publishes a partition map to `nodes`.
 fn publish(map: PartitionMap, nodes: &[&Router]) {
     let map = Arc::new(map);
     for node in nodes {
@@ -144,12 +150,12 @@ fn publish(map: PartitionMap, nodes: &[&Router]) {
     }
 }
 
-/// Returns the map that a node has.
+/// Returns a node's current partition map.
 fn map_of(router: &Router) -> PartitionMap {
     PartitionMap::clone(&router.topology().standing.map)
 }
 
-/// Applies the proposals of nodes that have the same map, and gives them the result.
+/// Applies the proposals of `nodes`, which must share a map, and publishes the result to them.
 fn agree(nodes: &[&Router]) {
     for record in nodes
         .iter()
@@ -161,18 +167,18 @@ fn agree(nodes: &[&Router]) {
     }
 }
 
-/// Advances the time in steps, with ticks.
+/// Advances the clock in steps, ticking after each one.
 fn later(router: &Router, clock: &ManualClock, by: Duration) {
     let steps = by.as_millis().div_ceil(250).max(1);
     for _ in 0..steps {
-        *locked(&clock.1) += by / u32::try_from(steps).unwrap();
-        // One tick handles only some of the partitions.
+        clock.advance(by / u32::try_from(steps).unwrap());
+        // A single tick only handles some of the partitions.
         (0..5).for_each(|_| router.tick());
         agree(&[router]);
     }
 }
 
-/// Returns a user whom this node owns.
+/// Returns a user that this node owns.
 fn user_of(router: &Router) -> UserId {
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
     let mut mine = users.filter(|user| router.topology().is_mine(user.as_str()));
@@ -193,7 +199,7 @@ pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
     })
 }
 
-/// Takes everything that was written to a session.
+/// Takes the next batch from a session's outbox, encoded as JSON.
 fn written(session: &Session) -> String {
     let taken = session
         .outbox()
@@ -207,12 +213,12 @@ fn written(session: &Session) -> String {
     texts.collect()
 }
 
-/// Returns whether a session is about to be told to move, or was told.
+/// Returns whether a session has been or is about to be redirected.
 pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
     router.lock(session.inbox()).inboxes.is_moving(session)
 }
 
-/// Lets a node handle a request of another one, and returns the response that it gives at once.
+/// Sends a request as `peer`, and returns the immediate response, if any.
 fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, Answer)> {
     let (node, replies) = (NodeId::new(peer).unwrap(), Arc::default());
     let generation = Generation(1);
@@ -223,7 +229,7 @@ fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, Ans
         .map(|reply| (reply.outcome, reply.answer))
 }
 
-/// Begins a request that a node makes of itself.
+/// Starts a request from a node to itself.
 fn ask_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, Answer)> {
     router.request_and_wait(router.me(), request, router.deadline())
 }

@@ -1,9 +1,8 @@
-//! Sessions that move to another node.
+//! Redirecting sessions to another node.
 
 use std::sync::Arc;
 
 use ringpost_base::id::{NodeId, UserId};
-use ringpost_base::util::lock::locked;
 
 use super::{doubtful, is_leaving, session, view};
 use crate::router::guests::GUEST_TIME;
@@ -27,7 +26,7 @@ fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
             owner.is_some_and(|owner| owner.id == n2)
         };
         let guest = session(&router, &users.into_iter().find(of_n2).unwrap());
-        *locked(&clock.1) += GUEST_TIME;
+        clock.advance(GUEST_TIME);
         router.tick();
         assert_eq!(!is_leaving(&router, &guest), stays, "shared: {shared}");
         assert!(router.sessions.guests.is_empty());

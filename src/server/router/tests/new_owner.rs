@@ -1,12 +1,11 @@
-//! Answers of a new owner, before it knows all sessions and has the streams. Also the requests of a node to
-//! the owner of a room.
+//! How a new owner responds before it knows all sessions and has taken over its streams, and how a
+//! node's requests to other nodes are retried.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use ringpost_base::util::lock::locked;
 use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::api::sessions::SessionOrder;
@@ -22,14 +21,14 @@ fn other() -> NodeId {
     NodeId::new("n2").unwrap()
 }
 
-/// Asks a node, as the owner of a user, whether that is online.
+/// Asks a user's owner whether the user is online.
 fn ask_online(router: &Router, user: &UserId) -> (Outcome, Answer) {
     let question = Question::Online(vec![user.clone()]);
     let mut answer = ask_self(router, Request::Ask(question));
     answer.try_recv().unwrap()
 }
 
-/// Registers a session of the other node.
+/// Registers a session hosted by the peer.
 fn registered(
     router: &Router,
     user: &UserId,
@@ -57,7 +56,7 @@ fn at(offset: u64) -> Position {
 }
 
 #[test]
-fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
+fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
     let (router, _) = doubtful();
     let user = user_of(&router);
     let reply_to = session(&router, &user);
@@ -72,7 +71,7 @@ fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
 }
 
 #[test]
-fn an_owner_reports_no_user_as_offline_once_it_has_proposed_a_hand_over() {
+fn owner_reports_no_user_offline_after_proposing_a_handoff() {
     let mut pair = Pair::new(1 << 20);
     pair.run_until_settled();
     let (old_owner, user) = (Arc::clone(&pair.nodes[0]), pair.users[0].clone());
@@ -91,7 +90,7 @@ fn an_owner_reports_no_user_as_offline_once_it_has_proposed_a_hand_over() {
 }
 
 #[test]
-fn a_new_owner_knows_a_session_that_was_admitted_while_its_inbox_was_unavailable() {
+fn new_owner_tracks_a_session_admitted_while_its_inbox_was_unavailable() {
     for is_admitted in [false, true] {
         let (router, _) = doubtful();
         let key = StreamKey::from(&user_of(&router));
@@ -118,10 +117,10 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
     assert!(sessions.iter().all(|session| session.outbox().is_held()));
     router.tick();
     assert!(sessions.iter().all(|session| session.outbox().is_held()));
-    // The previous owner has accepted this session on the other node.
+    // The previous owner accepted this session on the peer.
     let (outcome, _) = registered(&router, &user, 1 << 40, false, None);
     assert_eq!(outcome, Outcome::Done);
-    // The other node does not answer, so this node stops waiting for it.
+    // The peer never responds, so this node stops waiting for it.
     later(&router, &clock, Duration::from_secs(10));
     for session in &sessions {
         let rejected = written(session);
@@ -131,15 +130,15 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
 }
 
 #[test]
-fn a_new_owner_knows_all_sessions_once_the_other_nodes_have_registered_theirs_after_its_election() {
+fn new_owner_is_ready_once_peers_register_after_its_election() {
     let (router, _) = doubtful();
     let (user, own) = (user_of(&router), router.topology().routing());
-    let (mut earlier, mut of_another_map) = (own, own);
+    let (mut earlier, mut from_another_map) = (own, own);
     earlier.owners.index -= 1;
-    of_another_map.owners.map.name += 1;
+    from_another_map.owners.map.name += 1;
     for (routing, expected) in [
         (earlier, (Outcome::NotOwner, Answer::None)),
-        (of_another_map, (Outcome::NotOwner, Answer::None)),
+        (from_another_map, (Outcome::NotOwner, Answer::None)),
         (own, (Outcome::Done, Answer::Online(vec![false]))),
     ] {
         let batch = [(0, Request::Registered(routing))];
@@ -150,7 +149,7 @@ fn a_new_owner_knows_all_sessions_once_the_other_nodes_have_registered_theirs_af
 }
 
 #[test]
-fn a_session_that_a_node_registers_while_it_counts_as_down_is_forgotten() {
+fn sessions_registered_by_a_down_node_are_removed() {
     let (router, _) = doubtful();
     let (user, peer) = (user_of(&router), link(&router).member.clone());
     router.apply_view(view(&["n1"]));
@@ -175,7 +174,7 @@ fn a_session_that_a_node_registers_while_it_counts_as_down_is_forgotten() {
 }
 
 #[test]
-fn a_node_reports_that_it_has_registered_its_readers_only_behind_their_registrations() {
+fn registration_report_follows_the_registrations() {
     let (router, _) = doubtful();
     let _guest = session(&router, &user_elsewhere(&router));
     let link = link(&router);
@@ -195,7 +194,7 @@ fn a_node_reports_that_it_has_registered_its_readers_only_behind_their_registrat
 #[test]
 fn a_qos_0_message_waits_until_all_readers_are_known() {
     let (mut router, clock) = doubtful();
-    // A message then waits less long for the readers than the owner does.
+    // Make messages stop waiting for the readers before the owner does.
     router.config.node.limits.request_timeout = Duration::from_secs(2);
     let user = user_of(&router);
     let sender = session(&router, &UserId::new("sender").unwrap());
@@ -224,7 +223,7 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
     router.close(&reader);
     send("m2");
     assert_eq!(written(&sender), "");
-    // The other node does not answer.
+    // The peer never responds.
     later(&router, &clock, Duration::from_secs(10));
     let receipt = written(&sender);
     assert!(receipt.contains(r#""code":"unreachable""#), "{receipt}");
@@ -250,7 +249,7 @@ fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
     };
     let online = changes(100);
     assert!(online.contains(r#""online":true"#), "{online}");
-    // The other node will report its guests again.
+    // The peer will register its guests again.
     router.peer_opened(&other());
     assert_eq!(changes(100), "");
     assert_eq!(changes(2000), "");
@@ -292,14 +291,14 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
 }
 
 #[test]
-fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
+fn failed_fetch_is_retried_on_the_next_tick_only() {
     let (router, clock) = doubtful();
     let topology = router.topology();
     let link = topology.links().next().unwrap();
     link.lock().connected();
     let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
-    let mut theirs = rooms.filter(|room| !topology.is_mine(room.as_str()));
-    let room = theirs.next().unwrap();
+    let mut remote = rooms.filter(|room| !topology.is_mine(room.as_str()));
+    let room = remote.next().unwrap();
     let user = user_of(&router);
     for id in ["j1", "j2"] {
         let member = session(&router, &user);
@@ -316,8 +315,8 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
             .expect("the session may join");
         while router.join_next(&mut joining) {}
     }
-    // Answers the requests to the other node, except fetches of history. Returns those.
-    let asked = || {
+    // Replies to all requests to the peer except history fetches, which it returns.
+    let pending_fetches = || {
         let mut fetches = Vec::new();
         for (seq, request) in link.take_batch(100, 1 << 20) {
             let answer = match request {
@@ -346,8 +345,8 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
         }
         fetches
     };
-    assert!(asked().is_empty());
-    let fetches = asked();
+    assert!(pending_fetches().is_empty());
+    let fetches = pending_fetches();
     assert_eq!(fetches.len(), 2);
     router.link_reply(
         link,
@@ -375,19 +374,19 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
         },
     );
     assert!(
-        asked().is_empty(),
+        pending_fetches().is_empty(),
         "the failed fetch waits for the next tick"
     );
-    *locked(&clock.1) += Duration::from_millis(100);
+    clock.advance(Duration::from_millis(100));
     router.tick();
-    assert_eq!(asked().len(), 1);
+    assert_eq!(pending_fetches().len(), 1);
 }
 
 #[test]
-fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
+fn missed_commands_are_retained_until_all_are_acknowledged() {
     let (router, _) = doubtful_with(100);
     router.apply_view(view(&["n1"]));
-    // Only the first request fits into the queue.
+    // Only the first request fits in the queue.
     for user in ["a", "b", "c"] {
         let user = UserId::new(user).unwrap();
         router

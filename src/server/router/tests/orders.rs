@@ -1,4 +1,4 @@
-//! Calls of backends that meet a node that does not answer, or a full queue.
+//! Backend requests that run into an unresponsive node or a full queue.
 
 use std::sync::Arc;
 
@@ -30,24 +30,24 @@ fn close(code: u16) -> SessionOrder {
 }
 
 #[test]
-fn orders_for_anonymous_clients_wait_in_a_bounded_queue_and_hold_up_no_others() {
+fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
     let router = Arc::new(doubtful().0);
-    let _orders = Orders::start(
+    let _executor = Orders::start(
         &router,
         Arc::new(Permissions::new(Arc::clone(&router))),
         None,
     );
-    let give = |order| ask_self(&router, Request::Order(Box::new(order)));
+    let submit = |command| ask_self(&router, Request::Order(Box::new(command)));
     let for_anonymous = SessionOrder {
         sessions: Selection::of(None),
         ..close(4501)
     };
-    let mut answers = (0..1000).map(|_| give(for_anonymous.clone()).try_recv());
+    let mut answers = (0..1000).map(|_| submit(for_anonymous.clone()).try_recv());
     assert_eq!(
         answers.find_map(Result::ok),
         Some((Outcome::Busy, Answer::None))
     );
-    let answer = give(close(4501)).try_recv();
+    let answer = submit(close(4501)).try_recv();
     assert_eq!(answer, Ok((Outcome::Done, Answer::Closed(0))));
 }
 
@@ -66,7 +66,7 @@ async fn paced_messages_leave_capacity_for_others() {
         echo: true,
         meta: SendMeta::default(),
     };
-    // No message gets a receipt, because the other node is silent.
+    // No message receives a receipt, because the peer is silent.
     let messages: Vec<_> = (0..100).map(message).collect();
     let mut paced: Vec<_> = messages
         .iter()
@@ -80,7 +80,7 @@ async fn paced_messages_leave_capacity_for_others() {
 }
 
 #[test]
-fn an_unsubscribe_outdates_only_the_joins_that_name_its_room() {
+fn unsubscribe_invalidates_only_joins_of_its_room() {
     let (router, _) = doubtful();
     let session = session(&router, &bob());
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());

@@ -1,4 +1,4 @@
-//! What a node does with the calls of backends after it has stood still.
+//! How a node handles backend requests after a process pause.
 
 use std::pin::pin;
 use std::sync::{Arc, mpsc};
@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::util::lock::locked;
 use ringpost_messaging::conversations::Call;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::api::user::Removal;
@@ -22,19 +21,19 @@ use crate::service::BackendService;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Lets time pass in which the node does not run.
-fn stand_still(clock: &ManualClock, time: Duration) {
-    *locked(&clock.1) += time;
+/// Advances the clock without running the node.
+fn stall(clock: &ManualClock, time: Duration) {
+    clock.advance(time);
 }
 
 fn beat_for(router: &Router, clock: &ManualClock, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
-        stand_still(clock, BEAT);
+        stall(clock, BEAT);
         router.pause_detector.beat();
     }
 }
 
-/// Runs both nodes, of which the first one beats.
+/// Runs both nodes, with beats on the first.
 fn run(pair: &mut Pair, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
         pair.nodes[0].pause_detector.beat();
@@ -44,16 +43,16 @@ fn run(pair: &mut Pair, time: Duration) {
 
 fn running() -> (Arc<Router>, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
-    router.cluster.found();
+    router.cluster.bootstrap();
     router.pause_detector.beat();
     (Arc::new(router), clock)
 }
 
 #[test]
-fn calls_are_stale_from_before_a_pause_until_its_backlog_is_read() {
+fn requests_are_stale_until_the_backlog_of_a_pause_is_read() {
     let (router, clock) = running();
     let before = router.since_start();
-    stand_still(&clock, DELAY_MAX);
+    stall(&clock, DELAY_MAX);
     assert!(
         router.pause_detector.has_just_woken(),
         "before the overdue beat"
@@ -71,39 +70,39 @@ fn calls_are_stale_from_before_a_pause_until_its_backlog_is_read() {
 fn beats_are_fast_only_in_the_backlog_of_a_pause() {
     let (router, clock) = running();
     assert!(router.pause_detector.beat() > BEAT);
-    stand_still(&clock, DELAY_MAX);
+    stall(&clock, DELAY_MAX);
     assert_eq!(router.pause_detector.beat(), BEAT);
     beat_for(&router, &clock, SECOND);
     assert!(router.pause_detector.beat() > BEAT);
 }
 
 #[test]
-fn beats_that_are_only_late_are_no_pause() {
+fn late_beats_are_not_a_pause() {
     let (router, clock) = running();
     let before = router.since_start();
     for _ in 0..10 {
-        stand_still(&clock, DELAY_MAX * 9 / 10);
+        stall(&clock, DELAY_MAX * 9 / 10);
         assert!(!router.pause_detector.is_stale(before));
         router.pause_detector.beat();
     }
 }
 
 #[test]
-fn a_pause_that_only_the_wall_clock_shows_counts() {
+fn detects_a_pause_from_the_wall_clock_alone() {
     let (router, clock) = running();
     clock.advance_wall_clock(60_000);
     assert!(router.pause_detector.has_just_woken());
 }
 
 #[test]
-fn a_call_that_waits_during_a_pause_takes_no_further_step() {
+fn pause_aborts_a_pending_request() {
     let (router, clock) = running();
     let service = BackendService::new(Arc::clone(&router));
     let (answer, answered) = oneshot::channel::<()>();
     let steps = async { answered.await.map(|()| "the next step") };
     let mut call = pin!(service.unless_stale(router.since_start(), steps));
     assert!(call.as_mut().now_or_never().is_none());
-    stand_still(&clock, DELAY_MAX);
+    stall(&clock, DELAY_MAX);
     beat_for(&router, &clock, 5 * SECOND);
     answer.send(()).unwrap();
     let ended = call.now_or_never().unwrap();
@@ -111,7 +110,7 @@ fn a_call_that_waits_during_a_pause_takes_no_further_step() {
     assert_eq!(router.counters().api_stale_calls.get(), 1);
 }
 
-/// Returns two nodes that serve, and a room of the second one.
+/// Returns two serving nodes and a room that the second one owns.
 fn pair_with_room() -> (Pair, RoomName) {
     let mut pair = Pair::new(1 << 20);
     pair.latency = 2;
@@ -122,21 +121,21 @@ fn pair_with_room() -> (Pair, RoomName) {
 }
 
 #[test]
-fn an_erasure_that_was_called_before_a_pause_is_not_sent_after_it() {
+fn erasure_requested_before_a_pause_is_not_sent_after_it() {
     for (pause, is_erased) in [(Duration::ZERO, true), (DELAY_MAX, false)] {
         let (mut pair, room) = pair_with_room();
         let (done, result) = mpsc::channel();
         let caller = Caller::new(move |erased: Result<_, _>| done.send(erased.is_ok()).unwrap());
         pair.nodes[0].call_conversations(Call::EraseRoom(room, None, caller), None);
-        stand_still(&pair.clock, pause);
+        stall(&pair.clock, pause);
         run(&mut pair, 3 * SECOND);
         assert_eq!(result.try_recv(), Ok(is_erased));
     }
 }
 
 #[test]
-fn a_message_that_waits_for_its_owner_is_given_up_after_a_pause_unless_it_is_the_programs() {
-    // Nodes that have not met yet accept nothing, so the messages wait in their send queue.
+fn pause_drops_pending_messages_from_backends_but_not_from_the_application() {
+    // Nodes that have not met yet accept nothing, so the messages stay in their send queue.
     let mut pair = Pair::new(1 << 20);
     pair.nodes[0].pause_detector.beat();
     let service = BackendService::new(Arc::clone(&pair.nodes[0]));
@@ -150,24 +149,24 @@ fn a_message_that_waits_for_its_owner_is_given_up_after_a_pause_unless_it_is_the
         echo: true,
         meta: SendMeta::default(),
     };
-    let mut of_backend = service.send(&from, &message("1"), None);
-    let mut of_program = service.send_for_program(&from, &message("2"));
-    assert!(of_backend.try_recv().is_err(), "the message waits");
-    stand_still(&pair.clock, DELAY_MAX);
+    let mut backend_receipt = service.send(&from, &message("1"), None);
+    let mut application_receipt = service.send_for_program(&from, &message("2"));
+    assert!(backend_receipt.try_recv().is_err(), "the message is still pending");
+    stall(&pair.clock, DELAY_MAX);
     run(&mut pair, 5 * SECOND);
-    let rejected = of_backend.try_recv().unwrap().receipt;
+    let rejected = backend_receipt.try_recv().unwrap().receipt;
     assert_eq!(rejected, ErrorCode::Unreachable.into());
-    let accepted = of_program.try_recv().unwrap().receipt;
+    let accepted = application_receipt.try_recv().unwrap().receipt;
     assert!(matches!(accepted, Receipt::Accepted { .. }), "{accepted:?}");
 }
 
 #[tokio::test]
-async fn an_owner_that_stood_still_does_not_begin_a_removal_that_waited_on_its_link() {
+async fn paused_owner_skips_a_removal_delayed_on_its_link() {
     let (mut pair, room) = pair_with_room();
     let service = BackendService::new(Arc::clone(&pair.nodes[0]));
     let removal = Removal::AllIn(StreamKey::Room(room));
     let mut call = pin!(service.remove(&removal, None));
-    // The first poll asks for the owner's clock, and the second sends the removal.
+    // The first poll queries the owner's clock, and the second sends the removal.
     assert!(call.as_mut().now_or_never().is_none());
     run(&mut pair, SECOND / 2);
     assert!(call.as_mut().now_or_never().is_none());

@@ -1,4 +1,4 @@
-//! What a session gets that recovers all that it has missed, or nothing.
+//! Sessions that use all-or-nothing recovery.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -13,12 +13,12 @@ use ringpost_protocol::client::{
     Event, Join, JoinRoom, Outgoing, Qos, Recipient, Reply, SendMeta, SendRequest,
 };
 
-use super::{ManualClock, found, later, session, starting_with};
+use super::{ManualClock, bootstrap, later, session, starting_with};
 use crate::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
 
 fn started() -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
-    found(&router);
+    bootstrap(&router);
     later(&router, &clock, Duration::from_millis(250));
     (router, clock)
 }
@@ -51,7 +51,7 @@ fn read(session: &Session) -> Vec<Outgoing> {
     }
 }
 
-/// Returns the ids and positions of the stored messages that wait for a session.
+/// Returns the IDs and positions of the stored messages queued for a session.
 fn messages(session: &Session) -> Vec<(String, Position)> {
     let mut all = Vec::new();
     for outgoing in read(session) {
@@ -64,7 +64,7 @@ fn messages(session: &Session) -> Vec<(String, Position)> {
 }
 
 #[test]
-fn after_an_unknown_position_only_the_unread_messages_of_the_inbox_come() {
+fn unknown_position_replays_only_unread_inbox_messages() {
     let (router, clock) = started();
     let (bob, first) = (
         session(&router, &user("bob")),
@@ -99,7 +99,7 @@ fn after_an_unknown_position_only_the_unread_messages_of_the_inbox_come() {
 }
 
 #[test]
-fn only_such_a_session_is_told_its_position_in_quiet_streams() {
+fn only_all_or_nothing_sessions_receive_positions_for_quiet_streams() {
     let (router, clock) = started();
     let lobby = RoomName::new("lobby").unwrap();
     let sessions = [
@@ -110,12 +110,12 @@ fn only_such_a_session_is_told_its_position_in_quiet_streams() {
         let join = Join::list("j".into(), vec![JoinRoom::new(lobby.clone(), None)]);
         router.join_next(&mut router.begin_join(session, join, false).unwrap());
     }
-    // A position is valid for an hour here, so a period has 225 s.
+    // Positions are valid for an hour here, so the refresh period is 225 s.
     for _ in 0..3 {
-        *ringpost_base::util::lock::locked(&clock.1) += Duration::from_secs(225);
+        clock.advance(Duration::from_secs(225));
         router.tick();
     }
-    let [mut told, others] = sessions.map(|session| {
+    let [mut notified, others] = sessions.map(|session| {
         let streams = read(&session)
             .into_iter()
             .filter_map(|outgoing| match outgoing {
@@ -127,23 +127,23 @@ fn only_such_a_session_is_told_its_position_in_quiet_streams() {
             });
         streams.collect::<Vec<_>>()
     });
-    told.sort();
-    told.dedup();
+    notified.sort();
+    notified.dedup();
     assert_eq!(
-        told,
+        notified,
         [StreamKey::Inbox(user("alice")), StreamKey::Room(lobby)]
     );
     assert_eq!(others, []);
 }
 
-/// Returns a join that recovers the rooms `a` and `b`.
+/// Returns a join that recovers rooms `a` and `b`.
 fn recovering_join() -> Join<'static> {
     let rooms =
         ["a", "b"].map(|name| JoinRoom::new(RoomName::new(name).unwrap(), Some(Resume::Unknown)));
     Join::list("j".into(), rooms.into())
 }
 
-/// Returns the error of each room in the answers to joins that wait for a session.
+/// Returns each room's error, if any, from the join replies queued for a session.
 fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
     let mut errors = Vec::new();
     let batches = std::iter::repeat_with(|| read(session)).take_while(|batch| !batch.is_empty());
@@ -162,7 +162,7 @@ fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
 }
 
 #[test]
-fn only_the_rooms_of_a_token_are_joined_while_the_outbox_is_full() {
+fn only_token_rooms_are_joined_while_the_outbox_is_full() {
     for (is_claimed, expected) in [(true, &[None, None][..]), (false, &[])] {
         let (router, clock) = started();
         let alice = open(&router, "alice", Resume::Unread);
@@ -178,7 +178,7 @@ fn only_the_rooms_of_a_token_are_joined_while_the_outbox_is_full() {
 }
 
 #[test]
-fn a_room_of_a_token_that_is_lost_before_the_answer_has_a_temporary_error() {
+fn token_room_lost_before_the_reply_has_a_retryable_error() {
     for (is_claimed, first) in [(true, Some(ErrorCode::Unreachable)), (false, None)] {
         let (router, clock) = started();
         let alice = open(&router, "alice", Resume::Unread);

@@ -1,4 +1,4 @@
-//! The removal of stored messages.
+//! Removal of stored messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::link::{Answer, Remove, Request};
 use tokio::sync::oneshot;
 
-use super::{ask_as, ask_self, found, session, starting_with};
+use super::{ask_as, ask_self, bootstrap, session, starting_with};
 use crate::router::Router;
 use crate::router::removal::RemovalPart;
 use crate::router::replies::ReplyTo;
@@ -21,11 +21,11 @@ use crate::runtime::clock::NodeClock;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::service::BackendService;
 
-/// A clock that advances by a millisecond with each call.
+/// A clock that advances by one millisecond each time it is read.
 #[derive(Debug)]
-struct Looked(Instant, AtomicU64);
+struct SteppingClock(Instant, AtomicU64);
 
-impl Clock for Looked {
+impl Clock for SteppingClock {
     fn now(&self) -> Instant {
         self.0 + Duration::from_millis(self.1.fetch_add(1, Ordering::Relaxed))
     }
@@ -37,11 +37,11 @@ impl Clock for Looked {
 
 const INBOXES: u64 = 100;
 
-/// Returns a node with a message of one sender in each of [`INBOXES`] inboxes, after the first step of their removal; the
-/// mark of that removal; and the number of messages that the step has removed.
+/// Stores one sender's message in each of [`INBOXES`] inboxes and runs the first step of their
+/// removal. Returns the node, the tombstone, and the number of messages removed so far.
 fn after_the_first_step() -> (Router, SentMark, u64) {
     let (mut router, _) = starting_with(1 << 20);
-    found(&router);
+    bootstrap(&router);
     let spammer = UserId::new("spammer").unwrap();
     let sender = session(&router, &spammer);
     for number in 0..INBOXES {
@@ -58,7 +58,7 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
         router.send(&sender, &send);
     }
     router.removals.clock =
-        NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
+        NodeClock::start(Arc::new(SteppingClock(SystemClock.now(), AtomicU64::new(0))));
     let version = Version::at_ms(router.unix_ms() + 1);
     let mark = SentMark {
         sender: spammer,
@@ -79,7 +79,7 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
     )
     .try_recv();
     let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first else {
-        panic!("the first step has failed");
+        panic!("the first step failed");
     };
     assert!(messages < INBOXES && next > 0);
     (router, mark, messages)
@@ -95,19 +95,19 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
 }
 
 #[test]
-fn a_node_finishes_a_search_that_nobody_continues() {
+fn node_finishes_an_abandoned_search() {
     let (router, ..) = after_the_first_step();
     router.tick();
     assert_ne!(router.stats().stream_counts().held, 0);
-    // Each look moves this clock on.
-    let later = router.removals.clock.now() + Duration::from_secs(6);
-    while router.removals.clock.now() < later {}
+    // Every read advances this clock.
+    let deadline = router.removals.clock.now() + Duration::from_secs(6);
+    while router.removals.clock.now() < deadline {}
     router.tick();
     assert_eq!(router.stats().stream_counts().held, 0);
 }
 
 #[test]
-fn a_node_finishes_an_open_search_when_another_one_passes_its_mark_on() {
+fn node_finishes_an_open_search_when_a_peer_sends_its_tombstone() {
     let (router, mark, _) = after_the_first_step();
     ask_as(&router, "n2", Request::SentMarks(vec![mark]));
     assert_eq!(router.stats().stream_counts().held, 0);

@@ -1,4 +1,5 @@
-//! Concurrent joins and leaves of one session. In the end, the members of a room match the session's own rooms.
+//! Concurrent joins and leaves by one session. A room's listeners must end up consistent with the
+//! session's own subscriptions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::router::sessions::ROOM_BYTES;
 use crate::router::{Router, Session};
 use crate::session::Permissions;
 
-/// More time than another thread needs to wait for the lock of a shard.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// A generous upper bound on the time another thread needs to reach the shard lock.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn join_for_handler(
     router: &Arc<Router>,
@@ -33,7 +34,7 @@ fn join_for_handler(
     Permissions::new(Arc::clone(router)).join_for_handler(session, room)
 }
 
-/// Adds rooms to the subscriptions of a session, without joining them.
+/// Adds rooms to a session's subscriptions without joining them.
 fn enter(router: &Router, session: &Arc<Session>, rooms: &[RoomName]) -> Result<(), Rejection> {
     let joins = rooms.iter().map(|room| JoinRoom::new(room.clone(), None));
     let answer = JoinAnswer::Program(oneshot::channel().0);
@@ -45,10 +46,10 @@ fn lobby() -> RoomName {
 }
 
 /// Returns a room whose owner is unreachable.
-fn room_elsewhere(router: &Router) -> RoomName {
+fn remote_room(router: &Router) -> RoomName {
     let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
-    let mut theirs = rooms.filter(|room| !router.topology().is_mine(room.as_str()));
-    theirs.next().unwrap()
+    let mut remote = rooms.filter(|room| !router.topology().is_mine(room.as_str()));
+    remote.next().unwrap()
 }
 
 fn members(router: &Router, room: &RoomName) -> Vec<SessionId> {
@@ -56,21 +57,21 @@ fn members(router: &Router, room: &RoomName) -> Vec<SessionId> {
     reports.remove(room).unwrap_or_default().members
 }
 
-/// Runs `does` while the test holds the lock of the room's shard. Calls `meanwhile` as soon as the session itself
-/// reports that it `is_in` the room, or not.
-fn held_up<T: std::marker::Send>(
+/// Runs `action` on another thread while holding the room's shard lock. Calls `meanwhile` as soon
+/// as the session's own view of being in the room equals `is_in`.
+fn with_shard_blocked<T: std::marker::Send>(
     router: &Router,
-    (session, room): (&Session, &RoomName),
-    does: impl FnOnce() -> T + std::marker::Send,
+    session: &Session, room: &RoomName,
+    action: impl FnOnce() -> T + std::marker::Send,
     is_in: bool,
     meanwhile: impl FnOnce(),
 ) -> T {
     thread::scope(|scope| {
         let shard = router.lock(&StreamKey::Room(room.clone()));
-        let other = scope.spawn(does);
+        let other = scope.spawn(action);
         let start = std::time::Instant::now();
         while session.is_in(room) != is_in {
-            assert!(start.elapsed() < PATIENCE, "the session does not change");
+            assert!(start.elapsed() < TIMEOUT, "the session did not change");
             thread::yield_now();
         }
         meanwhile();
@@ -85,7 +86,7 @@ fn a_leave_during_a_join_wins() {
     let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
     let join = || join_for_handler(&router, &alice, &room).unwrap();
-    let mut joined = held_up(&router, (&alice, &room), join, true, || {
+    let mut joined = with_shard_blocked(&router, &alice, &room, join, true, || {
         assert!(alice.leave(&room));
     });
     assert_eq!(joined.try_recv(), Ok(Err(ErrorCode::Unknown)));
@@ -99,7 +100,7 @@ fn a_join_during_a_leave_wins() {
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
-    let was_there = held_up(&router, (&alice, &room), leave, false, || {
+    let was_there = with_shard_blocked(&router, &alice, &room, leave, false, || {
         assert!(alice.change_subscriptions(|all| all.enter(&[lobby()], 1)));
     });
     assert!(was_there);
@@ -109,14 +110,14 @@ fn a_join_during_a_leave_wins() {
 }
 
 #[test]
-fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
+fn closing_session_leaves_despite_a_concurrent_join() {
     let (router, _) = doubtful();
     let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let close = || router.close(&alice);
-    held_up(&router, (&alice, &room), close, false, || {
-        // A handler may do this. It has no effect.
+    with_shard_blocked(&router, &alice, &room, close, false, || {
+        // A handler could do this, and it must have no effect.
         alice.change_subscriptions(|all| all.enter(&[lobby()], 1));
     });
     assert_eq!(members(&router, &room), []);
@@ -125,16 +126,16 @@ fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
 }
 
 #[test]
-fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
+fn node_drops_its_users_from_a_roster_it_no_longer_holds() {
     let (router, _) = starting_with(1 << 20);
     let router = Arc::new(router);
     let all = view(&["n1", "n2", "n3", "n4", "n5"]);
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
-    let is_theirs = |room: &RoomName| {
-        let mut incarnations = all.preference(room.as_str()).take(2);
-        incarnations.all(|member| member.id != *router.me())
+    let is_remote = |room: &RoomName| {
+        let mut replicas = all.preference(room.as_str()).take(2);
+        replicas.all(|member| member.id != *router.me())
     };
-    let room = rooms.find(is_theirs).unwrap();
+    let room = rooms.find(is_remote).unwrap();
     let alice = session(&router, &user_of(&router));
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     router.apply_view(all);
@@ -149,7 +150,7 @@ fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
 }
 
 #[test]
-fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
+fn room_limit_spans_all_sessions_of_a_user() {
     let (mut router, _) = doubtful();
     router.config.node.limits.sessions_per_user_max = 3;
     router.config.node.room.per_session_max = 2;
@@ -162,8 +163,8 @@ fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
     let rejected = |message| Err(Rejection::new(ErrorCode::NotAllowed, message));
     assert_eq!(enter(&first, 3), rejected("at most 2 rooms in one session"));
     assert_eq!(enter(&second, 1), Ok(()));
-    let of_user = "at most 3 rooms in all sessions of one user at a node";
-    assert_eq!(enter(&second, 2), rejected(of_user));
+    let user_limit = "at most 3 rooms in all sessions of one user at a node";
+    assert_eq!(enter(&second, 2), rejected(user_limit));
     assert_eq!(
         enter(&second, 1),
         Ok(()),
@@ -177,7 +178,7 @@ fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
 }
 
 #[test]
-fn presence_subscriptions_and_rooms_count_in_one_share_of_the_user() {
+fn presence_subscriptions_and_rooms_share_one_quota() {
     let (mut router, _) = doubtful();
     router.config.node.room.per_session_max = 2;
     router.config.streams.node_bytes_max = 1502 * ROOM_BYTES;
@@ -198,14 +199,14 @@ fn presence_subscriptions_and_rooms_count_in_one_share_of_the_user() {
     assert_eq!(router.watch(&second, &keys, true), Ok(()));
 }
 
-/// Checks whether the session has left the room when it learns the outcome of its `join`.
-struct Hears {
+/// A waker that records whether the session had left the room when its `join` completed.
+struct JoinWaker {
     session: Arc<Session>,
     room: RoomName,
     has_left: AtomicBool,
 }
 
-impl Wake for Hears {
+impl Wake for JoinWaker {
     fn wake(self: Arc<Self>) {
         let has_left = !self.session.is_in(&self.room);
         self.has_left.store(has_left, Ordering::SeqCst);
@@ -213,44 +214,44 @@ impl Wake for Hears {
 }
 
 #[test]
-fn after_a_late_join_the_session_may_join_again_at_once() {
+fn session_can_rejoin_immediately_after_a_join_times_out() {
     let (router, clock) = doubtful();
     let router = Arc::new(router);
-    let room = room_elsewhere(&router);
+    let room = remote_room(&router);
     let alice = session(&router, &user_of(&router));
     let mut joined = join_for_handler(&router, &alice, &room).unwrap();
-    let hears = Arc::new(Hears {
+    let join_waker = Arc::new(JoinWaker {
         session: Arc::clone(&alice),
         room: room.clone(),
         has_left: AtomicBool::new(false),
     });
-    let waker = Waker::from(Arc::clone(&hears));
+    let waker = Waker::from(Arc::clone(&join_waker));
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut joined).poll(&mut cx), Poll::Pending);
-    *locked(&clock.1) = Duration::from_secs(60);
+    clock.advance(Duration::from_secs(60));
     router.tick();
     let late = Poll::Ready(Ok(Err(ErrorCode::Unreachable)));
     assert_eq!(Pin::new(&mut joined).poll(&mut cx), late);
-    assert!(hears.has_left.load(Ordering::SeqCst));
+    assert!(join_waker.has_left.load(Ordering::SeqCst));
     assert_eq!(members(&router, &room), []);
     let _again = join_for_handler(&router, &alice, &room).unwrap();
     assert_eq!(members(&router, &room), [alice.id()]);
 }
 
 #[test]
-fn joins_that_wait_together_end_at_the_deadline_of_the_first_one() {
+fn concurrent_joins_share_the_first_deadline() {
     let (router, clock) = doubtful();
     let router = Arc::new(router);
-    let room = room_elsewhere(&router);
+    let room = remote_room(&router);
     let alice = session(&router, &user_of(&router));
     let join = || join_for_handler(&router, &alice, &room).unwrap();
     let timeout = router.config.node.limits.request_timeout;
     let mut joined = vec![join()];
-    *locked(&clock.1) += timeout / 2;
+    clock.advance(timeout / 2);
     joined.extend([join(), join()]);
     router.tick();
     assert!(joined.iter_mut().all(|answer| answer.try_recv().is_err()));
-    *locked(&clock.1) += timeout / 2;
+    clock.advance(timeout / 2);
     router.tick();
     let late = Ok(Err(ErrorCode::Unreachable));
     assert!(joined.iter_mut().all(|answer| answer.try_recv() == late));
@@ -258,7 +259,7 @@ fn joins_that_wait_together_end_at_the_deadline_of_the_first_one() {
 }
 
 #[test]
-fn a_join_that_waits_with_one_of_several_rooms_lets_no_message_in_before_its_answer() {
+fn join_merged_with_a_multi_room_join_delivers_nothing_before_its_reply() {
     let (router, _) = doubtful();
     let alice = session(&router, &user_of(&router));
     let begin = |rooms: &[&str]| {

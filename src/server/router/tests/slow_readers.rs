@@ -1,4 +1,4 @@
-//! What others send to a session whose client reads slowly: it is dropped or held back, and the session stays open.
+//! Traffic to a slow client is dropped or held back, and the session stays open.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -13,7 +13,7 @@ use ringpost_protocol::client::{Join, JoinRoom, Page, Qos, Recipient, SendMeta, 
 use ringpost_protocol::websocket::frame;
 use serde_json::Value;
 
-use super::{ManualClock, found, later, session, starting_with};
+use super::{ManualClock, bootstrap, later, session, starting_with};
 use crate::router::{Router, Session};
 
 const OUTBOX_BYTES: usize = 128 * 1024;
@@ -23,7 +23,7 @@ struct Node {
     router: Router,
     clock: Arc<ManualClock>,
     sender: Arc<Session>,
-    /// A listener of the lobby.
+    /// A session that has joined the lobby.
     reader: Arc<Session>,
 }
 
@@ -31,7 +31,7 @@ fn lobby() -> RoomName {
     RoomName::new("lobby").unwrap()
 }
 
-/// Reads all that is queued for a session.
+/// Drains a session's outbox.
 pub(super) fn read(session: &Session) -> Vec<Value> {
     let mut replies = Vec::new();
     while let Poll::Ready(taken) = session
@@ -43,10 +43,10 @@ pub(super) fn read(session: &Session) -> Vec<Value> {
             .into_outgoing()
             .map(|outgoing| json::encode(&outgoing))
         {
-            let texts = frame::each(&frames).map(|whole| frame::parts(whole).1);
+            let texts = frame::each(&frames).map(|bytes| frame::parts(bytes).1);
             replies.extend(texts.map(|text| {
                 serde_json::from_slice::<Value>(text)
-                    .unwrap_or_else(|_| panic!("no JSON: {}", text.escape_ascii()))
+                    .unwrap_or_else(|_| panic!("invalid JSON: {}", text.escape_ascii()))
             }));
         }
     }
@@ -57,7 +57,7 @@ impl Node {
     fn new() -> Self {
         let (mut router, clock) = starting_with(1 << 20);
         router.config.node.limits.outbound_bytes_max = OUTBOX_BYTES;
-        found(&router);
+        bootstrap(&router);
         later(&router, &clock, Duration::from_millis(250));
         let [sender, reader] =
             ["sender", "reader"].map(|name| session(&router, &UserId::new(name).unwrap()));
@@ -92,7 +92,7 @@ impl Node {
         while self.router.join_next(&mut joining) {}
     }
 
-    /// Sends large messages with the ids 0, 1 and so on. Returns their receipts.
+    /// Sends large messages with IDs counting up from 0. Returns their receipts.
     fn send(&self, count: usize, to: &Recipient, qos: Qos) -> Vec<Value> {
         let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
         for id in 0..count {
@@ -111,7 +111,7 @@ impl Node {
         read(&self.sender)
     }
 
-    /// Reads and lets time pass, until nothing more comes.
+    /// Alternates between reading and advancing the clock until nothing more arrives.
     fn catch_up(&self) -> Vec<Value> {
         let mut all = read(&self.reader);
         loop {
@@ -134,7 +134,7 @@ fn transient_messages_are_dropped_and_counted_and_leave_space_for_stored_ones() 
         Recipient::Everyone,
     ] {
         let node = Node::new();
-        // A message to everyone would also be dropped for the sender.
+        // A broadcast would also be dropped for the sender.
         if to == Recipient::Everyone {
             node.router.close(&node.sender);
         }
@@ -150,7 +150,7 @@ fn transient_messages_are_dropped_and_counted_and_leave_space_for_stored_ones() 
 }
 
 #[test]
-fn only_transient_messages_that_the_user_gets_count_as_sent() {
+fn only_delivered_transient_messages_count_as_sent() {
     let node = Node::new();
     let receipts = node.send(50, &node.reader.user().into(), Qos::AtMostOnce);
     let (sent, failed) = receipts.split_at(read(&node.reader).len());
@@ -164,7 +164,7 @@ fn only_transient_messages_that_the_user_gets_count_as_sent() {
 }
 
 #[test]
-fn a_listener_that_lags_gets_all_stored_messages_from_the_history() {
+fn lagging_listener_catches_up_from_history() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     assert!(node.reader.outbox().bytes() < 2 * OUTBOX_BYTES);
@@ -179,7 +179,7 @@ fn a_listener_that_lags_gets_all_stored_messages_from_the_history() {
 }
 
 #[test]
-fn a_listener_that_lags_behind_the_history_is_told_of_the_gap_and_stays() {
+fn listener_behind_the_history_sees_a_gap_and_stays_joined() {
     let node = Node::new();
     node.send(200, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     let got = node.catch_up();
@@ -191,7 +191,7 @@ fn a_listener_that_lags_behind_the_history_is_told_of_the_gap_and_stays() {
 }
 
 #[test]
-fn events_are_dropped_only_for_other_events_and_the_client_is_told() {
+fn only_events_displace_events_and_the_client_is_notified() {
     let node = Node::new();
     node.send(50, &Recipient::from(&lobby()), Qos::AtMostOnce);
     let visitor = session(&node.router, &UserId::new(&"v".repeat(250)).unwrap());
@@ -213,7 +213,7 @@ fn events_are_dropped_only_for_other_events_and_the_client_is_told() {
 }
 
 #[test]
-fn a_client_that_has_stopped_reading_is_closed_only_after_frames_were_dropped() {
+fn stalled_client_is_closed_only_after_frames_were_dropped() {
     let node = Node::new();
     let is_closed_after = |count| {
         node.send(count, &Recipient::from(&lobby()), Qos::AtMostOnce);
@@ -237,7 +237,7 @@ fn pages_that_arrive_together_are_all_queued() {
 }
 
 #[test]
-fn a_user_who_has_caused_too_much_work_catches_up_later() {
+fn user_over_budget_catches_up_later() {
     let node = Node::new();
     node.send(3, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     read(&node.reader);
@@ -275,7 +275,8 @@ fn messages(replies: &[Value]) -> usize {
         .count()
 }
 
-/// Reads like a connection, which resumes the delivery when its outbox has drained. No time passes.
+/// Reads like a connection does, resuming delivery whenever the outbox drains. The clock does not
+/// advance.
 fn drain(node: &Node) -> Vec<Value> {
     let mut all = read(&node.reader);
     while node.reader.take_delivery_paused() {
@@ -286,7 +287,7 @@ fn drain(node: &Node) -> Vec<Value> {
 }
 
 #[test]
-fn a_listener_that_lags_catches_up_whatever_work_its_user_has_caused() {
+fn lagging_listener_catches_up_regardless_of_its_budget() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     node.reader.charge(u32::MAX);
@@ -294,7 +295,7 @@ fn a_listener_that_lags_catches_up_whatever_work_its_user_has_caused() {
 }
 
 #[test]
-fn a_replay_goes_on_while_its_user_is_always_in_debt() {
+fn replay_progresses_while_the_user_stays_in_debt() {
     let node = Node::new();
     node.send(20, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     node.catch_up();
@@ -309,7 +310,7 @@ fn a_replay_goes_on_while_its_user_is_always_in_debt() {
 }
 
 #[test]
-fn first_pages_that_are_fetched_again_do_not_hold_up_a_join_of_many_rooms() {
+fn refetched_first_pages_do_not_block_a_large_join() {
     let node = Node::new();
     let rooms: Vec<_> = (0..100)
         .map(|n| RoomName::new(&format!("r{n}")).unwrap())
@@ -328,7 +329,7 @@ fn first_pages_that_are_fetched_again_do_not_hold_up_a_join_of_many_rooms() {
 }
 
 #[test]
-fn the_rooms_and_the_inbox_of_a_session_take_turns_when_its_outbox_drains() {
+fn rooms_and_inbox_take_turns_when_the_outbox_drains() {
     let node = Node::new();
     let quiet = RoomName::new("quiet").unwrap();
     node.join_all(&node.reader, std::slice::from_ref(&quiet), None);
@@ -347,7 +348,7 @@ fn the_rooms_and_the_inbox_of_a_session_take_turns_when_its_outbox_drains() {
 }
 
 #[test]
-fn listeners_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
+fn lagging_listeners_share_a_page_budget_per_tick() {
     let node = Node::new();
     let listener = |n| session(&node.router, &UserId::new(&format!("m{n}")).unwrap());
     let listeners: Vec<_> = (0..150).map(listener).collect();
@@ -371,14 +372,14 @@ fn listeners_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
         for (listener, pages) in listeners.iter().zip(&mut pages) {
             *pages += usize::from(take(listener));
         }
-        // The first tick also has the unused budget of the one before.
+        // The first tick also has the previous tick's unused budget.
         assert!(pages.iter().sum::<usize>() - before <= if before == 0 { 128 } else { 64 });
     }
     assert!(pages.iter().all(|pages| *pages > 0), "{pages:?}");
 }
 
 #[test]
-fn messages_of_a_handler_are_dropped_for_a_slow_reader() {
+fn handler_messages_are_dropped_for_a_slow_reader() {
     let node = Node::new();
     let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
     let say = |_: &usize| {

@@ -1,4 +1,4 @@
-//! Routing without a majority, between nodes whose maps differ.
+//! Routing without a quorum, between nodes whose partition maps differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use super::{ask_self, map_of, publish, session, view_of, written};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns two nodes without leases. Only the second knows that it owns all partitions now. The
-/// first has the map from before that, or none.
+/// Returns two nodes without leases. Only the second knows that it now owns all partitions. The
+/// first has the previous map, or none at all.
 fn diverged(first_has_map: bool) -> Pair {
     let mut pair = Pair::new(1 << 20);
     pair.run_until_settled();
@@ -65,7 +65,7 @@ fn transient_messages_presence_and_redirects_work_with_an_old_map_or_none() {
 }
 
 #[test]
-fn a_node_reports_nobody_as_offline_while_it_waits_for_newer_owners() {
+fn node_reports_no_user_offline_while_fetching_newer_owners() {
     let mut pair = diverged(true);
     pair.drops = |request| matches!(request, Request::Ask(Question::Owners));
     for _ in 0..24 {
@@ -80,14 +80,14 @@ fn a_node_reports_nobody_as_offline_while_it_waits_for_newer_owners() {
 }
 
 #[test]
-fn a_node_returns_to_its_own_map_when_that_catches_up_or_a_rival_one_has_a_majority() {
-    for is_rival in [false, true] {
+fn node_returns_to_its_own_map_once_it_catches_up_or_a_competing_map_has_quorum() {
+    for is_competing in [false, true] {
         let mut pair = diverged(true);
         pair.run(SECOND);
         let first = &pair.nodes[0];
         assert!(first.topology().placement.newer_owners.is_some());
         let mut map = map_of(&pair.nodes[1]);
-        map.stamp.map.name -= u64::from(is_rival);
+        map.stamp.map.name -= u64::from(is_competing);
         publish(map, &[first]);
         first.tick();
         assert_eq!(first.topology().placement.newer_owners, None);

@@ -1,4 +1,5 @@
-//! Answers that no commit stands behind. An owner gives them only once its replica has confirmed that it still is the owner.
+//! Responses that are not backed by a commit. An owner only sends them after its replica confirms
+//! that it is still the owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +20,16 @@ use crate::router::Session;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The requests of [`Asked::new`].
+/// The requests that [`Requests::new`] makes.
 const ALL: [&str; 4] = ["page", "not_found", "members", "rooms"];
 
-/// Requests to the first node, about streams that it takes for its own.
-struct Asked {
+/// Requests to the first node for streams that it believes it owns.
+struct Requests {
     session: Arc<Session>,
     lists: [(&'static str, oneshot::Receiver<bool>); 2],
 }
 
-impl Asked {
+impl Requests {
     fn new(pair: &Pair, session: Arc<Session>) -> Self {
         let (node, user) = (&pair.nodes[0], session.user());
         let room = RoomName::new(user.as_str()).unwrap();
@@ -54,24 +55,24 @@ impl Asked {
         Self { session, lists }
     }
 
-    /// Returns the requests that have got a final answer since the last call.
-    fn answered(&mut self) -> Vec<&'static str> {
+    /// Returns the requests that have received a final response since the last call.
+    fn completed(&mut self) -> Vec<&'static str> {
         let frames = read(&self.session);
-        let mut answered = Vec::new();
+        let mut completed = Vec::new();
         let has_page = frames.iter().any(|frame| frame["type"] == "history");
         let is_rejected = frames
             .iter()
             .any(|frame| frame["error"]["code"] == "not_found");
-        answered.extend(has_page.then_some("page"));
-        answered.extend(is_rejected.then_some("not_found"));
+        completed.extend(has_page.then_some("page"));
+        completed.extend(is_rejected.then_some("not_found"));
         for (name, list) in &mut self.lists {
-            answered.extend((list.try_recv() == Ok(true)).then_some(*name));
+            completed.extend((list.try_recv() == Ok(true)).then_some(*name));
         }
-        answered
+        completed
     }
 }
 
-/// Returns two nodes with all their copies, and a session of the first one at home.
+/// Returns two fully replicated nodes, and a session on the first one for a user that it owns.
 fn settled() -> (Pair, Arc<Session>) {
     let mut pair = Pair::new(1 << 20);
     pair.run_until_settled();
@@ -81,25 +82,25 @@ fn settled() -> (Pair, Arc<Session>) {
 }
 
 #[test]
-fn an_owner_gives_no_page_list_or_final_rejection_before_its_replica_has_confirmed_it() {
+fn reads_and_final_rejections_wait_for_replica_confirmation() {
     let (mut pair, session) = settled();
-    let mut asked = Asked::new(&pair, session);
+    let mut requests = Requests::new(&pair, session);
     // A round trip takes 300 ms.
     pair.run(SECOND / 4);
-    assert_eq!(asked.answered(), [""; 0]);
+    assert_eq!(requests.completed(), [""; 0]);
     pair.run(SECOND / 4);
-    assert_eq!(asked.answered(), ALL);
+    assert_eq!(requests.completed(), ALL);
 }
 
 #[test]
-fn an_owner_that_was_replaced_unnoticed_gives_no_page_list_or_final_rejection() {
+fn stale_owner_serves_no_reads_or_final_rejections() {
     let (mut pair, session) = settled();
     (pair.is_silent, pair.is_first_stale) = (true, true);
     let second = Arc::clone(&pair.nodes[1]);
     let mut map = map_of(&second);
     fixture::elect(&mut map, &view_of("n2", &["n2"])).unwrap();
     publish(map, &[&second]);
-    // The second node goes on alone, and stores the message that the first one will not find.
+    // The second node continues alone, and stores a message that the first will not find.
     pair.run(3 * SECOND);
     let room = RoomName::new(session.user().as_str()).unwrap();
     let sender = super::session(&second, &pair.users[1]);
@@ -111,7 +112,7 @@ fn an_owner_that_was_replaced_unnoticed_gives_no_page_list_or_final_rejection() 
 
     pair.is_silent = false;
     assert!(pair.nodes[0].topology().is_mine(room.as_str()));
-    let mut asked = Asked::new(&pair, session);
+    let mut requests = Requests::new(&pair, session);
     pair.run(10 * SECOND);
-    assert_eq!(asked.answered(), [""; 0]);
+    assert_eq!(requests.completed(), [""; 0]);
 }

@@ -1,4 +1,4 @@
-//! Two nodes with a slow connection: their readiness, and the copies of messages.
+//! Readiness and replication between two nodes on a slow connection.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use std::time::Duration;
 use ringpost_base::config::Config;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey, UserId};
-use ringpost_base::util::lock::locked;
 use ringpost_chat::SendCondition;
 use ringpost_cluster::map::fixture;
 use ringpost_protocol::client::{Qos, Recipient};
@@ -25,8 +24,8 @@ use crate::service::Readiness;
 
 const STEP: Duration = Duration::from_millis(10);
 
-/// A request or reply on its way to a node.
-enum Parcel {
+/// A request or reply in flight to a node.
+enum Packet {
     Request(u64, Request),
     Reply(Reply),
 }
@@ -34,25 +33,25 @@ enum Parcel {
 pub(super) struct Pair {
     pub nodes: [Arc<Router>; 2],
     pub clock: Arc<ManualClock>,
-    /// Replies of each node to the other one.
+    /// Each node's replies to the other.
     replies: [Arc<ReplyQueue>; 2],
-    /// Parcels in transit: the step of arrival, the index of the receiver, and the content.
-    under_way: VecDeque<(u64, usize, Parcel)>,
-    /// True if the network drops everything.
+    /// Packets in flight, each with its arrival step and the receiver's index.
+    in_flight: VecDeque<(u64, usize, Packet)>,
+    /// Whether the network drops everything.
     pub is_silent: bool,
-    /// The requests that the network drops in any case.
+    /// Selects requests that the network always drops.
     pub drops: fn(&Request) -> bool,
-    /// The requests that their receiver answers with `Busy`.
+    /// Selects requests that the receiver rejects with `Busy`.
     pub rejects: fn(&Request) -> bool,
-    /// True if the first node neither reaches the map nor hears of its changes.
+    /// Whether the first node is cut off from the partition map, in both directions.
     pub is_first_stale: bool,
-    /// Latency in each direction, in steps.
+    /// One-way latency, in steps.
     pub latency: u64,
-    /// The CPU time that each measurement takes while the second node handles a parcel.
+    /// The CPU time that each measurement reports while the second node handles a packet.
     pub cpu_of_second: Duration,
     steps: u64,
     pub sender: Arc<Session>,
-    /// Users of the first node who have no message yet.
+    /// Users owned by the first node that have not received a message yet.
     pub users: VecDeque<UserId>,
 }
 
@@ -62,7 +61,7 @@ impl Pair {
         Self::with(queue_bytes_max, |_| {})
     }
 
-    /// Like [`Self::new`], with a change of the settings.
+    /// Like [`Self::new`], with modified settings.
     pub fn with(queue_bytes_max: usize, change: impl Fn(&mut Config)) -> Self {
         Self::of(queue_bytes_max, |mut node| {
             change(&mut node.config.node);
@@ -70,7 +69,7 @@ impl Pair {
         })
     }
 
-    /// Like [`Self::new`], with a change of each node before it starts.
+    /// Like [`Self::new`], but modifies each node before it starts.
     pub fn of(queue_bytes_max: usize, change: impl Fn(Router) -> Router) -> Self {
         let clock = Arc::new(ManualClock::new());
         let nodes = ["n1", "n2"].map(|me| {
@@ -93,7 +92,7 @@ impl Pair {
             nodes,
             clock,
             replies: [(); 2].map(|()| Arc::default()),
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             is_silent: false,
             drops: |_| false,
             rejects: |_| false,
@@ -105,48 +104,49 @@ impl Pair {
         }
     }
 
-    /// Advances the time. Both nodes tick and exchange parcels, and the map takes their proposals.
+    /// Advances the clock. Both nodes tick and exchange packets, and their proposals are applied to
+    /// the map.
     pub fn run(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
             self.steps += 1;
-            *locked(&self.clock.1) += STEP;
+            self.clock.advance(STEP);
             let nodes = self.nodes.each_ref().map(Arc::as_ref);
             agree(&nodes[usize::from(self.is_first_stale)..]);
-            for place in 0..2 {
+            for index in 0..2 {
                 if self.steps.is_multiple_of(5) {
-                    self.nodes[place].tick();
+                    self.nodes[index].tick();
                 }
-                let requests = link(&self.nodes[place]).take_batch(10_000, 1 << 20);
+                let requests = link(&self.nodes[index]).take_batch(10_000, 1 << 20);
                 let requests = requests
                     .into_iter()
-                    .map(|(seq, request)| Parcel::Request(seq, request));
-                let replies = self.replies[place].take();
-                let parcels = requests.chain(replies.into_iter().map(Parcel::Reply));
+                    .map(|(seq, request)| Packet::Request(seq, request));
+                let replies = self.replies[index].take();
+                let packets = requests.chain(replies.into_iter().map(Packet::Reply));
                 let arrives = self.steps + self.latency;
-                self.under_way
-                    .extend(parcels.map(|parcel| (arrives, 1 - place, parcel)));
+                self.in_flight
+                    .extend(packets.map(|packet| (arrives, 1 - index, packet)));
             }
-            while let Some((arrives, ..)) = self.under_way.front()
+            while let Some((arrives, ..)) = self.in_flight.front()
                 && *arrives <= self.steps
-                && let Some((_, place, parcel)) = self.under_way.pop_front()
+                && let Some((_, index, packet)) = self.in_flight.pop_front()
             {
                 if self.is_silent {
                     continue;
                 }
-                let node = &self.nodes[place];
+                let node = &self.nodes[index];
                 let peer = link(node);
-                super::CPU_PER_READING.set([Duration::ZERO, self.cpu_of_second][place]);
-                match parcel {
-                    Parcel::Request(_, request) if (self.drops)(&request) => {}
-                    Parcel::Request(seq, request) if (self.rejects)(&request) => {
-                        self.replies[place]
+                super::CPU_PER_READING.set([Duration::ZERO, self.cpu_of_second][index]);
+                match packet {
+                    Packet::Request(_, request) if (self.drops)(&request) => {}
+                    Packet::Request(seq, request) if (self.rejects)(&request) => {
+                        self.replies[index]
                             .push(Reply::new(seq, Outcome::Busy, Answer::None), None);
                     }
-                    Parcel::Request(seq, request) => {
+                    Packet::Request(seq, request) => {
                         let batch = [(seq, request)];
-                        node.peer_requests(&peer.member, batch, &self.replies[place]);
+                        node.peer_requests(&peer.member, batch, &self.replies[index]);
                     }
-                    Parcel::Reply(reply) => node.link_reply(&peer, reply),
+                    Packet::Reply(reply) => node.link_reply(&peer, reply),
                 }
                 super::CPU_PER_READING.take();
             }
@@ -155,12 +155,12 @@ impl Pair {
 
     pub fn run_until_settled(&mut self) {
         while self.nodes.iter().any(|node| node.under_replicated() > 0) {
-            assert!(self.steps < 3000, "the nodes do not settle in 30 s");
+            assert!(self.steps < 3000, "the nodes did not settle within 30 s");
             self.run(Duration::from_millis(50));
         }
     }
 
-    /// Sends a message to a user who had none before.
+    /// Sends a message to a user with an empty inbox.
     fn send(&mut self) {
         let to = Recipient::Stream(StreamKey::Inbox(self.users.pop_front().unwrap()));
         let id = format!("m{}", self.users.len());
@@ -170,14 +170,14 @@ impl Pair {
 }
 
 #[test]
-fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
+fn nodes_become_ready_once_replicated_and_stay_ready() {
     let mut pair = Pair::new(1 << 20);
     pair.run(Duration::from_millis(200));
     let readiness = pair.nodes.clone().map(Readiness::new);
     let why = readiness[0].why_not_ready();
     assert_eq!(why, Some("streams are being taken over"));
     pair.run_until_settled();
-    // A node counts its missing copies in every fourth tick.
+    // A node counts its missing replicas on every fourth tick.
     pair.run(4 * TICK);
     assert_eq!(
         readiness.each_ref().map(Readiness::why_not_ready),
@@ -198,21 +198,21 @@ fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
 }
 
 #[test]
-fn nodes_settle_even_if_answers_take_seconds() {
+fn nodes_settle_even_if_replies_take_seconds() {
     let mut pair = Pair::new(1 << 20);
     pair.latency = 120;
     pair.run_until_settled();
 }
 
 #[test]
-fn a_report_of_missing_copies_counts_only_for_its_own_ring() {
+fn under_replication_report_only_applies_to_its_ring() {
     let mut pair = Pair::new(1 << 20);
     pair.run_until_settled();
     pair.run(Duration::from_secs(3));
     let n2 = NodeId::new("n2").unwrap();
     assert_eq!(pair.nodes[0].under_replicated_at(&n2), 0);
     pair.nodes[0].apply_view(view_of("n1", &["n1", "n2", "n3"]));
-    // n2 does not know n3 yet, and reports again that no copy is missing.
+    // n2 does not know about n3 yet, and keeps reporting that no replica is missing.
     pair.run(Duration::from_secs(3));
     assert_eq!(pair.nodes[0].under_replicated_at(&n2), 1);
 }
@@ -228,7 +228,7 @@ fn inboxes_with_a_silent_replica_count_as_under_replicated() {
 }
 
 #[test]
-fn a_full_queue_does_not_keep_messages_from_the_replica() {
+fn full_queue_does_not_block_replication() {
     let mut pair = Pair::new(4096);
     pair.run_until_settled();
     let (peer, far) = (
@@ -256,7 +256,7 @@ impl Wake for Woken {
 }
 
 #[test]
-fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
+fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
     let pair = Pair::new(1 << 20);
     let (node, woken) = (&pair.nodes[0], Arc::<Woken>::default());
     let (link, waker) = (link(node), Waker::from(Arc::clone(&woken)));
@@ -299,11 +299,12 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
         },
     );
     assert!(was_woken(), "after a reply");
-    // Ticks send requests of their own. Those are due before the timeout, so that they do not wake the sender then.
-    *locked(&pair.clock.1) += timeout.saturating_sub(STEP);
+    // Ticks send their own requests. Get those out before the timeout, so that they are not what
+    // wakes the sender.
+    pair.clock.advance(timeout.saturating_sub(STEP));
     (0..10).for_each(|_| node.tick());
     fill();
-    *locked(&pair.clock.1) += STEP;
+    pair.clock.advance(STEP);
     node.tick();
     assert!(was_woken(), "after a timeout");
 }

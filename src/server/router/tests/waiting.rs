@@ -1,4 +1,5 @@
-//! Sessions, rooms and lists while their partitions wait. Here they do because the node has lost its majority.
+//! Sessions, rooms and lists while their partitions are unavailable, here because the node has lost
+//! its quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +7,6 @@ use std::time::Duration;
 use ringpost_base::error::Rejection;
 use ringpost_base::error::{CloseCode, ErrorCode};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
-use ringpost_base::util::lock::locked;
 use ringpost_chat::{Position, Resume, SendCondition};
 use ringpost_cluster::map::Standing;
 use ringpost_messaging::auth::login::Principal;
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::counting::message;
 use super::slow_readers::read;
-use super::{ManualClock, found, later, map_of, publish, session, starting_with};
+use super::{ManualClock, bootstrap, later, map_of, publish, session, starting_with};
 use crate::router::{Recovery, Router, Session, SessionConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let (router, clock) = starting_with(1 << 20);
-        found(&router);
+        bootstrap(&router);
         later(&router, &clock, SECOND);
         Self { router, clock }
     }
@@ -62,10 +62,10 @@ impl Node {
     }
 
     fn join(&self, session: &Arc<Session>, rooms: &[&RoomName], since: Option<Resume>) {
-        let wanted = |room: &&RoomName| JoinRoom::new((*room).clone(), since);
+        let to_join = |room: &&RoomName| JoinRoom::new((*room).clone(), since);
         let join = Join {
             id: "j".into(),
-            rooms: rooms.iter().map(wanted).collect(),
+            rooms: rooms.iter().map(to_join).collect(),
             single: rooms.len() == 1,
             expires_at: None,
             token_data: None,
@@ -74,7 +74,7 @@ impl Node {
         while self.router.join_next(&mut joining) {}
     }
 
-    /// Returns the number of the last registration of a session.
+    /// Returns the nonce of a session's latest registration.
     fn nonce(&self, session: &Session) -> u64 {
         let shard = self.router.lock(session.inbox());
         shard.inboxes.registration(session).unwrap()
@@ -89,14 +89,14 @@ fn to_bob() -> Recipient {
     Recipient::Stream(StreamKey::Inbox(user("bob")))
 }
 
-/// Takes what was written to a session, and returns one field of each frame.
+/// Drains a session's outbox and returns one field from each frame.
 fn fields(session: &Session, pointer: &str) -> Vec<Value> {
     let field = |frame: &Value| frame.pointer(pointer).cloned().unwrap_or_default();
     read(session).iter().map(field).collect()
 }
 
 #[test]
-fn a_node_that_loses_its_majority_closes_its_sessions_once() {
+fn quorum_loss_closes_existing_sessions_once() {
     let node = Node::new();
     let before = node.session("alice");
     node.lose_majority();
@@ -111,7 +111,7 @@ fn a_node_that_loses_its_majority_closes_its_sessions_once() {
 }
 
 #[test]
-fn a_session_whose_inbox_waits_gets_transient_messages_at_once_and_stored_ones_later() {
+fn unavailable_inbox_delivers_transient_messages_now_and_stored_ones_later() {
     let node = Node::new();
     let stored = message("stored", to_bob(), Qos::AtLeastOnce);
     node.router.send(&node.session("alice"), &stored);
@@ -129,7 +129,7 @@ fn a_session_whose_inbox_waits_gets_transient_messages_at_once_and_stored_ones_l
 }
 
 #[test]
-fn a_session_that_has_waited_with_an_unknown_position_has_to_connect_again() {
+fn session_with_an_unknown_position_must_reconnect_after_an_outage() {
     for recovery in [Recovery::Partial, Recovery::AllOrNothing] {
         let node = Node::new();
         node.lose_majority();
@@ -151,7 +151,7 @@ fn a_session_that_has_waited_with_an_unknown_position_has_to_connect_again() {
 }
 
 #[test]
-fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait() {
+fn replays_lists_and_member_sends_fail_fast_while_unavailable() {
     let node = Node::new();
     node.lose_majority();
     let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
@@ -175,7 +175,7 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
 }
 
 #[test]
-fn a_new_subscriber_of_a_room_that_waits_gets_transient_messages_and_later_hears_of_a_gap() {
+fn subscriber_to_an_unavailable_room_receives_transient_messages_then_a_gap() {
     let node = Node::new();
     node.lose_majority();
     let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
@@ -198,14 +198,14 @@ fn a_new_subscriber_of_a_room_that_waits_gets_transient_messages_and_later_hears
 }
 
 #[test]
-fn a_room_that_waits_stays_joined_if_the_rest_of_its_list_takes_until_the_deadline() {
+fn unavailable_room_stays_joined_if_other_rooms_take_until_the_deadline() {
     let node = Node::new();
     node.lose_majority();
     let bob = node.session("bob");
     let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     node.join(&bob, &rooms.each_ref(), None);
     node.router.tick();
-    *locked(&node.clock.1) += node.router.config.node.limits.request_timeout;
+    node.clock.advance(node.router.config.node.limits.request_timeout);
     node.run(SECOND);
     assert_eq!(fields(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
     let reports = node.router.stats().room_reports();
@@ -213,7 +213,7 @@ fn a_room_that_waits_stays_joined_if_the_rest_of_its_list_takes_until_the_deadli
 }
 
 #[test]
-fn each_room_of_a_list_tells_of_its_gap_if_it_is_back_right_after_the_receipt() {
+fn each_room_reports_its_gap_if_it_recovers_right_after_the_receipt() {
     let node = Node::new();
     node.lose_majority();
     let bob = node.session("bob");
@@ -228,16 +228,17 @@ fn each_room_of_a_list_tells_of_its_gap_if_it_is_back_right_after_the_receipt() 
     assert_eq!(fields(&bob, "/code"), ["unknown"; 2]);
 }
 
-/// Otherwise it would take the first reports of its peers for news, and announce clients that have been in their rooms all along.
+/// Otherwise, it would mistake its peers' first reports for new joins, and announce clients that
+/// were in their rooms all along.
 #[test]
-fn a_starting_node_does_not_know_its_readers_before_it_has_looked_for_its_cluster() {
+fn starting_node_does_not_know_its_readers_before_it_finds_its_cluster() {
     let (router, clock) = starting_with(1 << 20);
     let inbox = StreamKey::from(&UserId::new("ann").unwrap());
     router.with_shard(&inbox, |shard, ctx| shard.streams.update(ctx, true));
     let knows_readers = || router.with_shard(&inbox, |_, ctx| ctx.may_serve(&inbox));
     later(&router, &clock, SECOND);
     assert!(!knows_readers());
-    router.cluster.found();
+    router.cluster.bootstrap();
     router.tick();
     assert!(knows_readers());
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::router::tests::counting::link;
 use crate::router::tests::{map_of, publish, view_of};
 
-/// Breaks the connection between the nodes, and opens a new one.
+/// Breaks the connection between the nodes and opens a new one.
 fn reconnect(pair: &mut Pair) {
     pair.is_silent = false;
     pair.drops = |_| false;
@@ -18,7 +18,7 @@ fn reconnect(pair: &mut Pair) {
     }
 }
 
-/// Cuts off the first node, and gives its partitions to the second one without telling it.
+/// Cuts off the first node and reassigns its partitions to the second without its knowledge.
 fn replace_owner(pair: &mut Pair) {
     (pair.is_silent, pair.is_first_stale) = (true, true);
     let mut map = map_of(&pair.nodes[1]);
@@ -39,7 +39,7 @@ fn adding(user: &UserId, permissions: Permissions) -> MemberUpdate {
     }
 }
 
-/// Opens a session on the first node, and joins the room without a membership.
+/// Opens a session on the first node and joins the room as a non-member.
 fn subscriber(chat: &mut Chat, user: usize) -> Arc<Session> {
     let node = Arc::clone(&chat.pair.nodes[0]);
     let session = session(&node, &chat.pair.users[user]);
@@ -50,7 +50,7 @@ fn subscriber(chat: &mut Chat, user: usize) -> Arc<Session> {
     session
 }
 
-/// Takes a session's frames, and returns the values at a JSON pointer.
+/// Takes a session's frames and returns the values at a JSON pointer.
 fn values(session: &Session, pointer: &str) -> Vec<Value> {
     let frames = read(session);
     frames
@@ -60,7 +60,7 @@ fn values(session: &Session, pointer: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_replaced_owner_passes_no_transient_message_to_or_from_a_removed_member() {
+fn replaced_owner_relays_no_transient_messages_to_or_from_a_removed_member() {
     let mut chat = Chat::new();
     chat.add(false);
     let member = session(&chat.pair.nodes[0], &chat.user);
@@ -116,7 +116,7 @@ fn transient_messages_keep_their_order_across_confirmations() {
 }
 
 #[test]
-fn a_session_that_has_missed_its_addition_can_retry() {
+fn session_that_missed_its_addition_can_retry() {
     let mut chat = Chat::new();
     let session = chat.connect();
     assert_eq!(chat.say(&session, 1), "not_allowed");
@@ -147,7 +147,7 @@ fn a_session_that_has_missed_its_addition_can_retry() {
 }
 
 #[test]
-fn a_reader_that_has_missed_its_promotion_can_retry() {
+fn reader_that_missed_its_promotion_can_retry() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
     chat.write(&adding(&chat.user, Permissions::Read));
     chat.pair.run(SECOND);
@@ -159,7 +159,7 @@ fn a_reader_that_has_missed_its_promotion_can_retry() {
 }
 
 #[test]
-fn a_rejection_needs_the_replicas_unless_no_membership_could_lift_it() {
+fn rejection_needs_replica_confirmation_if_a_membership_could_overturn_it() {
     for (access, code) in [
         (Arc::default(), "unreachable"),
         (rule("send = 'nobody'"), "not_allowed"),
@@ -173,7 +173,7 @@ fn a_rejection_needs_the_replicas_unless_no_membership_could_lift_it() {
 }
 
 #[test]
-fn a_member_is_told_when_its_node_has_missed_member_events() {
+fn member_is_notified_of_missed_member_events() {
     for recover in [reconnect, replace_owner] {
         let (mut chat, session) = Chat::with_member(Arc::default(), false);
         chat.pair.drops = |request| matches!(request, Request::Deliver(_));
@@ -194,7 +194,7 @@ fn a_member_is_told_when_its_node_has_missed_member_events() {
 #[test]
 fn a_failover_reports_no_missed_events_if_there_were_none() {
     let (mut chat, session) = Chat::with_member(Arc::default(), false);
-    // This write changes nothing, so it has no event.
+    // This write changes nothing, so it emits no event.
     chat.write(&adding(&chat.user, Permissions::ReadWrite));
     chat.pair.run(8 * SECOND);
     replace_owner(&mut chat.pair);
@@ -203,7 +203,7 @@ fn a_failover_reports_no_missed_events_if_there_were_none() {
 }
 
 #[test]
-fn subscribers_and_watchers_get_the_joins_and_leaves_that_their_node_has_missed() {
+fn subscribers_and_watchers_recover_missed_joins_and_leaves() {
     for kind in ["join", "presence"] {
         let mut chat = Chat::new();
         chat.pair.nodes[1]
@@ -220,7 +220,7 @@ fn subscribers_and_watchers_get_the_joins_and_leaves_that_their_node_has_missed(
         chat.pair.run(8 * SECOND);
         assert_eq!(values(&session, "/error"), [""; 0]);
 
-        // The count stays the same.
+        // One user leaves and another joins, so the count stays the same.
         chat.pair.drops = |request| matches!(request, Request::Presence { .. });
         chat.pair.nodes[0].leave(&leaver, &chat.room);
         let joiner = subscriber(&mut chat, 4);
