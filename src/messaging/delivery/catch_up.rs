@@ -1,8 +1,10 @@
-//! When a listener that is behind may fetch its next page, and who pays for it.
+//! Pacing for listeners that are catching up: when they may fetch a page, and who is charged for
+//! it.
 //!
-//! A page that a client has asked for with `since` is a *replay*, and counts for its user. Other pages are needed because
-//! of what others send. They count against one budget of the node, which each tick refills. The rooms of a session take
-//! turns, and so do the sessions that wait for the node's budget.
+//! A page that the client requested with `since` is a *replay*, and is charged to its user. Any
+//! other page is needed because of other users' traffic, so it is charged to a node-wide budget
+//! that refills on every tick. A session's rooms are served round-robin, as are the sessions
+//! waiting for the node's budget.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,101 +20,107 @@ use super::subscriber::DELIVERY_BYTES;
 use crate::limits::work;
 use crate::subsystem::SessionHandle;
 
-/// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
-/// them, it gets no stored messages of its inbox.
+/// Outbox size, in bytes, at which room catch-up pauses until the client has read more. Inbox
+/// delivery pauses at half this size.
 pub const PACED_BYTES: usize = 2 * DELIVERY_BYTES;
-/// The node's budget for one tick, in [estimated](work) microseconds: 4 MiB of large messages, or
-/// about 6,000 small ones.
+/// The node's budget per tick, in [estimated](work) microseconds. It covers 4 MiB of large
+/// messages, or about 6,000 small ones.
 const TICK_WORK: u64 = 20 * 1024;
-/// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.
+/// Provisional charge for a fetch until its page arrives. Most pages are nearly empty.
 const FETCH_WORK: u32 = 4 * work::PAGE_US;
-/// Pages for one session that may be under way. Its queue has space for all of them.
+/// Maximum number of pages in flight per session. The outbox is large enough for all of them.
 const PAGES_MAX: usize = 8;
-/// Pages for one session while its `join` is not answered. Most of them are empty, and a client may return to 1,000 rooms.
+/// Replaces [`PAGES_MAX`] while a `join` is pending. Most of these pages are empty, and a
+/// reconnecting client may rejoin 1,000 rooms.
 const JOINING_PAGES_MAX: usize = 64;
-/// A user's debt of work up to which a `join` fetches its first pages at once, because it has a deadline.
+/// CPU debt up to which a `join` still fetches its first pages immediately. Unlike other fetches, a
+/// `join` has a deadline.
 const JOINING_DEBT_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a listener may fetch a page now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Permission {
+pub(super) enum FetchDecision {
     Granted,
-    /// It tries again when the client has read more, when a page has arrived, or with the next tick.
+    /// Retry when the client has read more, when a page arrives, or on the next tick.
     Later,
-    /// Its session has space, so it should get a turn in the [`CatchUpQueue`].
+    /// The session has capacity, so it should wait for its turn in the [`CatchUpQueue`].
     Queue,
 }
 
-/// The work for pages that is charged to the node and not yet paid by a tick. All shards share it.
+/// Catch-up work that has been charged to the node and not yet paid off by a tick. Shared by all
+/// shards.
 #[derive(Debug, Default)]
 pub struct CatchUpBudget(AtomicU64);
 
 impl CatchUpBudget {
-    /// Pays the work of one tick.
+    /// Pays off one tick's worth of work.
     pub fn refill(&self) {
         self.refund(TICK_WORK);
     }
 
-    /// Returns whether further pages may be fetched in this tick.
+    /// Returns whether more pages may be fetched during this tick.
     pub fn lasts(&self) -> bool {
         self.0.load(Ordering::Relaxed) < TICK_WORK
     }
 
-    /// Decides whether a session may fetch a page of a room now. If not, the room waits for its turn.
+    /// Decides whether `session` may fetch a page of `room` now. If not, the room waits for its
+    /// turn.
     ///
-    /// The join of a token's rooms (`is_claimed`) must not wait for space in the outbox, which drains only after its answer. It
-    /// adds at most one page there: that of the last room.
-    pub(super) fn ask(
+    /// A join of the rooms listed in the token (`is_token_join`) must not wait for outbox space,
+    /// because the outbox only starts to drain after that join's reply. It adds at most one page to
+    /// the outbox, for the last room.
+    pub(super) fn request_fetch(
         &self,
         now: Duration,
-        (session, room): (&impl SessionHandle, &RoomName),
+        session: &impl SessionHandle,
+        room: &RoomName,
         purpose: Purpose,
         is_claimed: bool,
-    ) -> Permission {
+    ) -> FetchDecision {
         if purpose == Purpose::Check {
-            return Permission::Granted;
+            return FetchDecision::Granted;
         }
         let pages = session.pending_bytes() / PAGE_BYTES;
         let is_full = session.queued_bytes() >= PACED_BYTES;
         let debt = session.charge(0);
         if purpose == Purpose::Join {
-            let may =
+            let allowed =
                 (is_claimed || !is_full) && pages < JOINING_PAGES_MAX && debt <= JOINING_DEBT_MAX;
-            return if may {
-                Permission::Granted
+            return if allowed {
+                FetchDecision::Granted
             } else {
-                Permission::Later
+                FetchDecision::Later
             };
         }
-        let has_space = pages < PAGES_MAX && !is_full;
-        let may = session.change_subscriptions(|all| {
-            let may = all.queue_for_turn(room)
-                && has_space
+        let has_capacity = pages < PAGES_MAX && !is_full;
+        let allowed = session.change_subscriptions(|all| {
+            let allowed = all.queue_for_turn(room)
+                && has_capacity
                 && match purpose {
                     Purpose::Replay => all.may_replay(debt, now),
                     _ => self.lasts(),
                 };
-            if may {
+            if allowed {
                 all.give_up_turn(room);
             }
-            may
+            allowed
         });
-        if may {
+        if allowed {
             session.let_inbox_go_next();
-            return Permission::Granted;
+            return FetchDecision::Granted;
         }
         if is_full {
-            // If the outbox has drained meanwhile, the next tick goes on.
+            // If the outbox has drained in the meantime, the next tick resumes catch-up.
             session.pause_delivery();
         }
-        if has_space {
-            Permission::Queue
+        if has_capacity {
+            FetchDecision::Queue
         } else {
-            Permission::Later
+            FetchDecision::Later
         }
     }
 
-    /// Charges an estimate for a page. Returns it for [`Self::end_fetch`].
+    /// Charges the estimated cost of a page. Returns the amount to pass to [`Self::end_fetch`].
     pub(super) fn begin_fetch(&self, session: &impl SessionHandle, purpose: Purpose) -> u32 {
         match purpose {
             Purpose::Check => 0,
@@ -124,7 +132,7 @@ impl CatchUpBudget {
         }
     }
 
-    /// Takes back the estimate of [`Self::begin_fetch`].
+    /// Refunds the estimate charged by [`Self::begin_fetch`].
     pub(super) fn end_fetch(&self, session: &impl SessionHandle, purpose: Purpose, charged: u32) {
         if purpose == Purpose::Lag {
             self.refund(FETCH_WORK.into());
@@ -134,19 +142,22 @@ impl CatchUpBudget {
         }
     }
 
-    /// Charges a page to the user or the node. A page that the client does not get costs its user at most as much as a
-    /// request for one. That leaves time for a `join` of many rooms, and still limits a user who repeats it.
+    /// Charges the cost of a page to the user or the node.
+    ///
+    /// If the page is discarded instead of delivered, the user is charged no more than the cost of
+    /// requesting it. This leaves enough budget to join many rooms, but still throttles a user who
+    /// does so repeatedly.
     pub(super) fn charge_page(
         &self,
         session: &impl SessionHandle,
         purpose: Purpose,
         cost: u32,
-        is_taken: bool,
+        is_delivered: bool,
     ) {
         if purpose == Purpose::Lag {
             self.spend(cost);
         } else {
-            session.charge(if is_taken {
+            session.charge(if is_delivered {
                 cost
             } else {
                 cost.min(work::PAGE_US)
@@ -159,15 +170,16 @@ impl CatchUpBudget {
     }
 
     fn refund(&self, cost: u64) {
-        let less = |spent: u64| Some(spent.saturating_sub(cost));
-        // `less` never fails.
+        let subtract = |spent: u64| Some(spent.saturating_sub(cost));
+        // The closure always returns `Some`, so the update cannot fail.
         let _ = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 }
 
-/// The sessions that have space in their outbox and a room that waits for a page, each once. An ended one leaves at its turn.
+/// A queue of sessions that have outbox space and a room waiting for a page. Each session appears
+/// at most once. Closed sessions are dropped when they reach the front.
 #[derive(Debug)]
 pub struct CatchUpQueue<S> {
     sessions: VecDeque<Arc<S>>,
@@ -190,7 +202,7 @@ impl<S: SessionHandle> CatchUpQueue<S> {
         }
     }
 
-    /// Takes the session that has waited longest.
+    /// Removes and returns the session that has waited longest.
     pub fn pop(&mut self) -> Option<Arc<S>> {
         let session = self.sessions.pop_front()?;
         self.ids.swap_remove(&session.id());

@@ -1,4 +1,4 @@
-//! What one listener gets of an entry in the queue of its room.
+//! Delivers entries from a room's queue to individual listeners.
 
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages};
@@ -8,15 +8,16 @@ use super::room::{Content, Posted};
 use crate::auth::access::Subject;
 use crate::subsystem::{Context, Queued, SessionHandle};
 
-/// Gives entries to the listeners of one room, and counts them once in the end, because many threads share the counters.
-pub(super) struct Giver<'a> {
+/// Delivers entries to one room's listeners. Metrics are accumulated locally and recorded in
+/// [`Self::finish`], because many threads contend for the counters.
+pub(super) struct Distributor<'a> {
     ctx: &'a Context<'a>,
     room: &'a RoomName,
     messages: u64,
     body_bytes: usize,
 }
 
-impl<'a> Giver<'a> {
+impl<'a> Distributor<'a> {
     pub fn new(ctx: &'a Context<'a>, room: &'a RoomName) -> Self {
         Self {
             ctx,
@@ -26,7 +27,7 @@ impl<'a> Giver<'a> {
         }
     }
 
-    pub fn give<R>(&mut self, session: &impl SessionHandle, posted: &mut Posted<R>) {
+    pub fn deliver<R>(&mut self, session: &impl SessionHandle, posted: &mut Posted<R>) {
         match &mut posted.content {
             Content::Stored(message, shared) => {
                 let shared = shared.get_or_insert_with(|| {
@@ -46,7 +47,8 @@ impl<'a> Giver<'a> {
         }
     }
 
-    /// Gives a listener the `messages` of an envelope, unless it has sent them or reads too slowly.
+    /// Offers an envelope containing `messages` messages to a listener. The sending session is
+    /// skipped, and a slow listener drops the envelope.
     pub fn offer(&mut self, session: &impl SessionHandle, envelope: &Envelope, messages: u64) {
         let is_skipped = envelope.skips_members && !session.has_own_right(self.room);
         if !is_skipped
@@ -58,8 +60,8 @@ impl<'a> Giver<'a> {
         }
     }
 
-    /// Gives a listener an event about another `user`, unless a rule hides the users of the room from it. The data of the room
-    /// is only for members.
+    /// Offers a listener an event about another `user`, unless an access rule hides the room's
+    /// users from it. Room data events go only to members.
     pub fn offer_member_event(
         &self,
         session: &impl SessionHandle,
@@ -68,16 +70,16 @@ impl<'a> Giver<'a> {
     ) {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
-        let may_know = match **event {
+        let is_visible = match **event {
             Event::RoomData { .. } => session.member_status(self.room).grant().is_some(),
             _ => session.user() != user && !self.ctx.access.load().hides_users(&subject, self.room),
         };
-        if may_know {
+        if is_visible {
             session.offer_event(event.clone());
         }
     }
 
-    /// Counts what the listeners have taken.
+    /// Records the delivered messages in the node's metrics.
     pub fn finish(self) {
         if self.messages > 0 {
             self.ctx.counters.handed(1, self.messages, self.body_bytes);

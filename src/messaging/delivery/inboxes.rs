@@ -1,59 +1,64 @@
-//! The sessions of this node. Each is a reader of its user's inbox, and the node admits it once the user's owner has.
+//! Inbox delivery on the session's node.
+//!
+//! Each session is a reader of its user's inbox. A session is *admitted* once the user's owner has
+//! accepted its registration.
 
 use std::sync::Arc;
 
 use ringpost_base::config::millis;
 use ringpost_base::error::{CloseCode, ErrorCode, Outcome};
 use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
-use ringpost_chat::{Message, Position, Resume};
+use ringpost_chat::{Position, Resume};
 use ringpost_protocol::client::presence::Clients;
 use ringpost_protocol::client::{
     Close, Event, Outgoing, Shared, StoredMessage, StoredMessages, Welcome,
 };
 use ringpost_protocol::link::{Answer, Delivery, Envelope};
 
-use super::readers::{Accepted, Departure, Reader, Readers, SentRegistration, tell_position};
+use super::readers::{Accepted, Departure, Reader, Readers, SentRegistration, send_position};
 use crate::limits::work;
 use crate::subsystem::{Context, Effects, PeerRequest, Queued, Recovery, Response, SessionHandle};
 
-/// The sessions of the users of one shard.
+/// The local sessions of one shard's users.
 #[derive(Debug)]
 pub struct Inboxes<S> {
     readers: Readers<Arc<S>>,
     effects: Effects<Effect<S>>,
 }
 
-/// A registration without a response yet.
+/// A registration that is awaiting its response.
 pub type Awaited = SentRegistration;
 
-/// What the inboxes want from others.
+/// Actions for the router to perform on behalf of [`Inboxes`].
 #[derive(Debug)]
 pub enum Effect<S> {
     Request(PeerRequest<Awaited>),
-    /// Give this to [`MemberSessions::registered`](super::MemberSessions::registered), which welcomes a new session.
+    /// Pass this to [`MemberSessions::registered`](super::MemberSessions::registered), which
+    /// welcomes new sessions.
     Registered(Registered<S>),
-    /// Another node owns the session's user. The session should move there in a while.
+    /// The session's user is owned by another node, so the session should eventually move there.
     Guest(Arc<S>),
-    /// Tell the client to move now, and call [`Inboxes::note_redirected`] if that was possible.
+    /// Redirect the client now, and call [`Inboxes::note_redirected`] on success.
     Redirect(Arc<S>),
 }
 
-/// A session that the owner of its user has accepted, for the first time or again.
+/// A session whose registration or re-registration was accepted by its user's owner.
 #[derive(Debug)]
 pub struct Registered<S> {
     pub session: Arc<S>,
-    /// Names the registration; see [`Inboxes::registration`].
+    /// Identifies the registration. See [`Inboxes::registration`].
     pub nonce: u64,
-    /// When the session began, in milliseconds since the Unix epoch.
+    /// When the session started, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// `None` if the client has had its welcome.
+    /// The `welcome` to send, or `None` if the client has already received one.
     pub welcome: Option<Outgoing>,
-    /// Whether the user is a member of any room. `None` if the owner cannot tell, because the inbox is not served.
+    /// Whether the user is a member of any room. `None` if the inbox is unavailable, so that the
+    /// owner cannot tell.
     pub has_rooms: Option<bool>,
 }
 
 impl<S: SessionHandle> Inboxes<S> {
-    /// Creates the inboxes of a node in this generation.
+    /// Creates an empty set of inboxes for a node running as `generation`.
     pub fn new(generation: Generation) -> Self {
         Self {
             readers: Readers::new(generation),
@@ -65,7 +70,8 @@ impl<S: SessionHandle> Inboxes<S> {
         self.effects.pop()
     }
 
-    /// Adds a session that reads its inbox after `resume`. Without that it gets only transient messages.
+    /// Adds a session that reads its inbox starting from `resume`. With `None`, it receives only
+    /// transient messages.
     pub fn open(&mut self, ctx: &Context<'_>, session: &Arc<S>, resume: Option<Resume>) {
         let (inbox, id) = (session.inbox(), session.id());
         self.readers
@@ -76,7 +82,8 @@ impl<S: SessionHandle> Inboxes<S> {
         }
     }
 
-    /// Removes a session, here and at its owner. Returns whether it was admitted, so that others may have heard of it.
+    /// Removes a session and unregisters it from its owner. Returns whether it had been admitted,
+    /// in which case it may have been announced to others.
     pub fn close(&mut self, ctx: &Context<'_>, session: &S) -> bool {
         let (inbox, id) = (session.inbox(), session.id());
         let was_admitted = self.readers.get(inbox, id).is_some_and(Reader::is_admitted);
@@ -85,7 +92,7 @@ impl<S: SessionHandle> Inboxes<S> {
         was_admitted
     }
 
-    /// Closes a session because a newer one of the same user replaces it.
+    /// Closes a session that is being replaced by a newer session of the same user.
     pub fn replace(&self, inbox: &StreamKey, id: SessionId) {
         if let Some(reader) = self.readers.get(inbox, id) {
             let reason = "replaced by a newer session";
@@ -95,7 +102,8 @@ impl<S: SessionHandle> Inboxes<S> {
         }
     }
 
-    /// Begins to move a session to another node. [`Effect::Redirect`] follows when the owner knows.
+    /// Starts moving a session to another node. [`Effect::Redirect`] follows once the owner has
+    /// acknowledged the move.
     pub fn plan_move(&mut self, ctx: &Context<'_>, session: &S) {
         if let Some(reader) = self.readers.get_mut(session.inbox(), session.id()) {
             reader.departure = Departure::Planned;
@@ -103,40 +111,41 @@ impl<S: SessionHandle> Inboxes<S> {
         }
     }
 
-    /// Records that a client was told to move.
+    /// Records that the client has been redirected.
     pub fn note_redirected(&mut self, session: &S) {
         if let Some(reader) = self.readers.get_mut(session.inbox(), session.id()) {
-            reader.departure = Departure::Told;
+            reader.departure = Departure::Redirected;
         }
     }
 
-    /// Returns whether a session was told to move, or will be when its owner answers.
+    /// Returns whether a session has been redirected, or will be once its owner responds.
     pub fn is_moving(&self, session: &S) -> bool {
         let reader = self.readers.get(session.inbox(), session.id());
         reader.is_some_and(|reader| match reader.departure {
-            Departure::Stays => false,
+            Departure::Staying => false,
             Departure::Planned => !reader.is_registered(),
-            Departure::Told => true,
+            Departure::Redirected => true,
         })
     }
 
-    /// Registers the sessions whose users have another owner now.
+    /// Re-registers the sessions whose users have a new owner.
     pub fn follow_owners(&mut self, ctx: &Context<'_>) {
         for (inbox, id) in self.readers.with_new_owner(ctx) {
             self.register(ctx, &inbox, id);
         }
     }
 
-    /// Registers again at a peer, which may have forgotten all sessions.
+    /// Re-registers sessions with `peer`, which may have lost all its registrations.
     pub fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (inbox, id) in self.readers.registered_at(peer) {
             self.register(ctx, &inbox, id);
         }
     }
 
-    /// Repeats the registrations that have failed. `has_news` if partitions may have got an owner.
-    pub fn tick(&mut self, ctx: &Context<'_>, has_news: bool) {
-        let mut due = self.readers.take_due(ctx, has_news);
+    /// Retries failed registrations. Set `owners_changed` if any partition may have gained an
+    /// owner.
+    pub fn tick(&mut self, ctx: &Context<'_>, owners_changed: bool) {
+        let mut due = self.readers.take_due(ctx, owners_changed);
         let wants_positions = |session: &Arc<S>| session.needs().recovery == Recovery::AllOrNothing;
         due.extend(self.readers.next_quiet(ctx, wants_positions));
         for (inbox, id) in due {
@@ -157,7 +166,7 @@ impl<S: SessionHandle> Inboxes<S> {
         self.effects.push(Effect::Request(requests.register));
     }
 
-    /// Takes an owner's response to a registration.
+    /// Handles the owner's response to a registration.
     pub fn resume(&mut self, ctx: &Context<'_>, sent: &Awaited, response: &Response) {
         let Some(reader) = self.readers.awaiting(sent) else {
             return;
@@ -166,11 +175,12 @@ impl<S: SessionHandle> Inboxes<S> {
         if response.outcome == Outcome::TooMany {
             ctx.counters.sessions_over_limit.inc();
             ctx.counters.handshakes_refused.inc();
-            let message = "the user has as many sessions as are allowed";
+            let message = "the user already has as many sessions as allowed";
             session.reject(ErrorCode::NotAllowed, message, CloseCode::TooManySessions);
-            // Others have heard of a session that was admitted before, so that one ends like any other.
+            // A session that was admitted earlier has been announced, so it must go through the
+            // normal close path.
             if is_first {
-                // The owner has not taken the session, and needs no request.
+                // The owner never added the session, so there is nothing to unregister.
                 drop(self.readers.close::<()>(ctx, &sent.key, sent.id));
             }
             return;
@@ -183,16 +193,17 @@ impl<S: SessionHandle> Inboxes<S> {
             }
         );
         if is_first && has_gap && session.needs().recovery == Recovery::AllOrNothing {
-            // The client recognises no repeats, and may have seen the messages that were acknowledged.
+            // This client cannot detect duplicates, and may already have seen the acknowledged
+            // messages.
             reader.resume = Some(Resume::Unread);
             return self.register(ctx, &sent.key, sent.id);
         }
-        if let Some(accepted) = self.readers.answered(ctx, sent, response) {
-            self.accepted(ctx, session, accepted);
+        if let Some(accepted) = self.readers.handle_response(ctx, sent, response) {
+            self.handle_accepted(ctx, session, accepted);
         }
     }
 
-    fn accepted(&mut self, ctx: &Context<'_>, session: Arc<S>, accepted: Accepted) {
+    fn handle_accepted(&mut self, ctx: &Context<'_>, session: Arc<S>, accepted: Accepted) {
         let Some(reader) = self.readers.get_mut(session.inbox(), session.id()) else {
             return;
         };
@@ -200,7 +211,8 @@ impl<S: SessionHandle> Inboxes<S> {
             self.effects.push(Effect::Redirect(Arc::clone(&session)));
         }
         if reader.resume == Some(Resume::Now) {
-            // The inbox is not served. Other nodes may store messages meanwhile, and a later "now" would skip them.
+            // The inbox is unavailable. Other nodes may store messages in the meantime, which a
+            // later `Resume::Now` would skip.
             reader.resume = Some(Resume::Unread);
         }
         let mut welcome = None;
@@ -220,12 +232,13 @@ impl<S: SessionHandle> Inboxes<S> {
                 welcome = Some(event.into());
             }
             Some((_, Some(false))) => {
-                // Messages are missing. The client learns of the gap when it reconnects with its position.
+                // Messages were lost. The client discovers the gap when it reconnects with its
+                // position.
                 let reason = "reconnect with your position";
                 session.close(Close::new(CloseCode::Restart.number(), reason));
                 return;
             }
-            Some((position, _)) => tell_position(ctx, session.inbox(), position, [&*session]),
+            Some((position, _)) => send_position(ctx, session.inbox(), position, [&*session]),
             None => {}
         }
         self.effects.push(Effect::Registered(Registered {
@@ -237,65 +250,74 @@ impl<S: SessionHandle> Inboxes<S> {
         }));
     }
 
-    /// Gives stored messages to a session. Returns the outcome for the owner.
+    /// Passes stored messages to a session. Returns the outcome to report to the owner.
     pub fn take_delivery(&mut self, ctx: &Context<'_>, delivery: &Delivery) -> Outcome {
-        let taken = self
+        let result = self
             .readers
             .take_delivery(delivery, |session| session.has_space_for_inbox());
-        let (reader, had) = match taken {
-            Ok(taken) => taken,
+        let (reader, previous) = match result {
+            Ok(accepted) => accepted,
             Err(outcome) => return outcome,
         };
         let epoch = delivery.position.epoch;
-        let new = delivery
+        let messages: Vec<_> = delivery
             .messages
             .iter()
-            .filter(|(offset, _)| *offset > had.offset);
-        let messages = new.map(|&(offset, ref message)| StoredMessage {
-            position: Position { epoch, offset },
-            message: message.clone(),
-        });
-        let messages: Vec<_> = messages.collect();
-        let each = messages.iter().map(|stored| &stored.message);
-        let (count, bytes) = (each.len() as u64, each.clone().map(Message::body_len).sum());
-        let replayed = each
-            .filter(|message| message.ts_ms < reader.since_ms)
+            .filter(|(offset, _)| *offset > previous.offset)
+            .map(|&(offset, ref message)| StoredMessage {
+                position: Position { epoch, offset },
+                message: message.clone(),
+            })
+            .collect();
+        let count = messages.len() as u64;
+        let bytes: usize = messages
+            .iter()
+            .map(|stored| stored.message.body_len())
+            .sum();
+        let replayed = messages
+            .iter()
+            .filter(|stored| stored.message.ts_ms < reader.since_ms)
             .count();
         if replayed > 0 {
-            // The user has asked for these by connecting. New messages count for their senders.
+            // The user requested these by connecting. New messages are charged to their senders.
             reader.handle.charge(work::of_stored(replayed, bytes));
         }
         let stream = delivery.key.clone();
         let stored = || Outgoing::Stored(Shared::new(StoredMessages { stream, messages }));
-        let is_taken = count > 0 && reader.handle.push_paced(stored());
-        ctx.counters.handed(u64::from(is_taken), count, bytes);
+        let is_queued = count > 0 && reader.handle.push_paced(stored());
+        ctx.counters.handed(u64::from(is_queued), count, bytes);
         Outcome::Done
     }
 
-    /// Offers an envelope to the sessions of its user. Returns `Done` if one has taken it, `Busy` if they read too slowly, and
-    /// else `Offline`.
+    /// Offers an envelope to its recipient's local sessions. Returns `Done` if any of them queued
+    /// it, `Busy` if they are too slow, and `Offline` otherwise.
     pub fn offer(&self, ctx: &Context<'_>, envelope: &Envelope) -> Outcome {
-        let (mut takers, mut failure) = (0, Outcome::Offline);
+        let (mut recipients, mut failure) = (0, Outcome::Offline);
         for session in self.sessions_of(&envelope.to) {
             match session.offer(&envelope.payload) {
-                Queued::Yes => takers += 1,
+                Queued::Yes => recipients += 1,
                 Queued::Dropped => failure = Outcome::Busy,
                 Queued::Closed => {}
             }
         }
         ctx.counters
-            .handed(takers, envelope.messages(), envelope.body_bytes());
-        if takers > 0 { Outcome::Done } else { failure }
+            .handed(recipients, envelope.messages(), envelope.body_bytes());
+        if recipients > 0 {
+            Outcome::Done
+        } else {
+            failure
+        }
     }
 
-    /// Returns all sessions with their start, in milliseconds since the Unix epoch. Those of one user follow each other.
+    /// Returns every session with its start time, in milliseconds since the Unix epoch. A user's
+    /// sessions are adjacent.
     pub fn all(&self) -> impl Iterator<Item = (&Arc<S>, u64)> {
         self.readers
             .all()
             .map(|reader| (&reader.handle, reader.since_ms))
     }
 
-    /// Like [`Self::all`], for one user.
+    /// Like [`Self::all`], but for a single user.
     pub fn of(&self, inbox: &StreamKey) -> impl Iterator<Item = (&Arc<S>, u64)> {
         self.readers
             .of(inbox)
@@ -303,36 +325,39 @@ impl<S: SessionHandle> Inboxes<S> {
             .map(|reader| (&reader.handle, reader.since_ms))
     }
 
-    /// Like [`Self::of`], without the sessions that read no stored messages. Those have no memberships either.
-    pub(super) fn reading(&self, inbox: &StreamKey) -> impl Iterator<Item = (&Arc<S>, u64)> {
-        let reading = self
-            .readers
+    /// Like [`Self::of`], but omits sessions that do not read stored messages. Such sessions do not
+    /// track memberships either.
+    pub(super) fn with_stored_messages(
+        &self,
+        inbox: &StreamKey,
+    ) -> impl Iterator<Item = (&Arc<S>, u64)> {
+        self.readers
             .of(inbox)
             .iter()
-            .filter(|reader| reader.resume.is_some());
-        reading.map(|reader| (&reader.handle, reader.since_ms))
+            .filter(|reader| reader.resume.is_some())
+            .map(|reader| (&reader.handle, reader.since_ms))
     }
 
-    /// Returns the sessions of a user.
+    /// Returns a user's local sessions.
     pub fn sessions_of(&self, inbox: &StreamKey) -> impl Iterator<Item = &Arc<S>> {
         self.of(inbox).map(|(session, _)| session)
     }
 
-    /// Returns whether a session is here, and is not closing.
+    /// Returns whether a session exists on this node and is not closing.
     pub fn is_open(&self, inbox: &StreamKey, id: SessionId) -> bool {
         self.readers
             .get(inbox, id)
             .is_some_and(|reader| !reader.handle.is_closing())
     }
 
-    /// Returns the number of a session's last registration, or `None` if it has ended.
+    /// Returns the nonce of a session's latest registration, or `None` if the session has closed.
     pub fn registration(&self, session: &S) -> Option<u64> {
         self.readers
             .get(session.inbox(), session.id())
             .map(Reader::nonce)
     }
 
-    /// Returns the admitted sessions of a user, and lists as many as fit into `bytes_max` bytes.
+    /// Counts a user's admitted sessions, and lists as many as fit in `bytes_max`.
     pub fn clients(&self, inbox: &StreamKey, bytes_max: u32) -> Clients {
         let readers = self.readers.of(inbox).iter();
         let open = readers.filter(|reader| reader.is_admitted() && !reader.handle.is_closing());

@@ -1,4 +1,7 @@
-//! Counts the listeners whose users are members, or may be, for `--max-member-listeners` and each user's share of it.
+//! Enforces `--max-member-listeners`, both per node and as a per-user quota.
+//!
+//! A *member listener* is a session that listens to a room because its user is, or may be, a
+//! member.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -7,27 +10,29 @@ use ringpost_chat::share;
 
 use crate::subsystem::{Context, SessionHandle, Subscriptions};
 
-/// Open sessions may exceed the limits by this fraction of them, so that a full node turns away new ones first.
+/// Established sessions may exceed the limits by `1 / RESERVE`, so that a full node rejects new
+/// sessions first.
 const RESERVE: usize = 8;
 
-/// Why a session may not listen in more rooms. It may connect again later.
+/// The limit that stops a session from listening to more rooms. The client may reconnect later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MemberLimit {
-    #[error("the sessions of this node are in as many rooms as --max-member-listeners allows")]
+    #[error("this node has reached --max-member-listeners")]
     Node,
-    #[error("the sessions of this user have filled its share of --max-member-listeners")]
-    Share,
-    #[error("the sessions of this user enter their rooms faster than its CPU budget allows")]
+    #[error("this user has reached the per-user quota of --max-member-listeners")]
+    UserQuota,
+    #[error("this user's sessions are entering rooms faster than the CPU budget allows")]
     Work,
 }
 
 impl MemberLimit {
-    /// Closes a session that has met this limit, because it would miss the messages of its rooms.
-    pub fn turn_away(self, ctx: &Context<'_>, session: &impl SessionHandle) {
+    /// Closes a session that has hit this limit, since it would otherwise miss messages from its
+    /// rooms.
+    pub fn close_session(self, ctx: &Context<'_>, session: &impl SessionHandle) {
         ctx.counters.sessions_over_limit.inc();
-        ctx.counters
-            .handshakes_refused
-            .inc_by((!session.is_welcomed()).into());
+        if !session.is_welcomed() {
+            ctx.counters.handshakes_refused.inc();
+        }
         session.reject(
             ErrorCode::RateLimited,
             &self.to_string(),
@@ -36,17 +41,18 @@ impl MemberLimit {
     }
 }
 
-/// The number of such listeners in all rooms of this node; all shards share it. That of each user is in the user's budget.
+/// The number of member listeners on this node, shared by all shards. Per-user counts are kept in
+/// each user's budget.
 #[derive(Debug, Default)]
 pub struct MemberListeners(AtomicUsize);
 
 impl MemberListeners {
-    /// Returns the number on this node.
+    /// Returns the node-wide count.
     pub fn count(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts a new listener of a session.
+    /// Counts a new listener for `session`.
     pub(super) fn add(&self, session: &impl SessionHandle) {
         self.0.fetch_add(1, Ordering::Relaxed);
         session.budget().count_member_listeners(1);
@@ -58,8 +64,8 @@ impl MemberListeners {
         session.budget().count_member_listeners(-1);
     }
 
-    /// Returns whether a session may have `more` listeners. If not, it is closed. The only session of a user may exceed the
-    /// user's share.
+    /// Returns whether `session` may add `more` listeners, and closes it if not. A user's only
+    /// session may exceed the per-user quota.
     pub(super) fn admit(
         &self,
         ctx: &Context<'_>,
@@ -73,17 +79,17 @@ impl MemberListeners {
         if session.is_welcomed() {
             max = max.saturating_add(max / RESERVE);
         }
-        let of_user = session.budget().member_listeners();
-        let limit = if of_user + more > share(max, ctx.config.shares.user_of_node)
-            && of_user > session.subscriptions(Subscriptions::member_room_count)
+        let user_count = session.budget().member_listeners();
+        let limit = if user_count + more > share(max, ctx.config.shares.user_of_node)
+            && user_count > session.subscriptions(Subscriptions::member_room_count)
         {
-            MemberLimit::Share
+            MemberLimit::UserQuota
         } else if self.count() + more > max {
             MemberLimit::Node
         } else {
             return true;
         };
-        limit.turn_away(ctx, session);
+        limit.close_session(ctx, session);
         false
     }
 }

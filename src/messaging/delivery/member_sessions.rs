@@ -1,8 +1,14 @@
-//! The sessions of members find their rooms: in the user's index when they register, and by announcements of the user's
-//! owner afterwards. Both are only *hints*, which make the node ask the room's owner; see [`super::room::members`].
+//! Discovers the rooms that a session's user is a member of.
 //!
-//! A welcome, and the answer to an announcement, wait until the owners have been asked. So a client gets each message that is
-//! sent after its welcome, or after the call that has added its user.
+//! A session reads its user's room index whenever it registers, and learns of later changes from
+//! announcements by the user's owner. Both sources are only *hints*. They prompt the node to
+//! *check* the membership with the room's owner, which has the final say. See
+//! [`super::room::members`].
+//!
+//! The `welcome` and the response to an announcement both wait for these checks, for up to
+//! [`CHECK_TIME`]. A client therefore receives every message sent after its `welcome`, or after the
+//! request that added its user has returned. If a room's owner responds later than that, the
+//! listener starts at the first message that is newer than both the session and the membership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,27 +29,29 @@ use crate::subsystem::{
     Context, Effects, GatherId, Gathers, MemberStatus, PeerRequest, Response, SessionHandle,
 };
 
-/// Longest time for which a welcome or an announcement waits for the owners of rooms.
+/// Maximum time that a welcome or an announcement waits for membership checks.
 pub(super) const CHECK_TIME: Duration = Duration::from_secs(1);
-/// Time after which an owner that has not answered is asked for the index again.
+/// Delay before retrying a failed index read.
 const INDEX_RETRY: Duration = Duration::from_millis(100);
-/// Tolerated difference between the clocks of a session's node and of a room's owner, in milliseconds.
-const CLOCKS_DIFFER_MS: u64 = 1000;
-/// A session enters up to so many rooms on the thread that serves clients, which takes some milliseconds. It leaves more to the tick.
-const ROOMS_AT_ONCE: usize = 1000;
+/// Tolerated clock skew between a session's node and a room's owner, in milliseconds.
+const CLOCK_SKEW_MS: u64 = 1000;
+/// Maximum number of rooms that a session enters inline on the thread serving clients, which takes
+/// a few milliseconds. Sessions with more rooms are deferred to the tick.
+const INLINE_ROOMS_MAX: usize = 1000;
 
-/// The sessions of the users of one shard that are looking for their rooms.
+/// Room discovery in progress for the sessions of one shard's users.
 #[derive(Debug)]
 pub struct MemberSessions<S, C> {
-    /// Each belongs to a handshake or to a request of a node, which bounds their number.
+    /// Bounded because each wait belongs to a handshake or a peer's request.
     waits: Gathers<Wait<S, C>>,
-    /// Reads of indexes that go on at some time. Each waits for at most `--handshake-timeout`.
+    /// Suspended index reads, keyed by when they resume. None waits longer than
+    /// `--handshake-timeout`.
     paused: BTreeMap<Duration, Vec<Paused<S>>>,
     listeners: Arc<MemberListeners>,
     effects: Effects<Effect<S, C>>,
 }
 
-/// What waits for the owners of rooms.
+/// An operation that is waiting for membership checks.
 #[derive(Debug)]
 enum Wait<S, C> {
     Welcome(Arc<S>, Outgoing),
@@ -52,49 +60,49 @@ enum Wait<S, C> {
 
 #[derive(Debug)]
 enum Paused<S> {
-    /// The owner has not answered.
+    /// The request to the user's owner failed.
     Retry(IndexRead<S>),
-    /// The index is read, but the user has to pay for earlier work first.
+    /// The index has been read, but the user's CPU budget must first cover earlier work.
     Enter(IndexRead<S>),
 }
 
-/// The reading of a user's index for one session.
+/// The state of one session's read of its user's room index.
 #[derive(Debug)]
 pub struct IndexRead<S> {
     session: Arc<S>,
-    /// The session's registration that has asked for it. A later one reads the index anew.
+    /// The registration that triggered the read. A later registration starts its own.
     nonce: u64,
     not_before: Version,
-    /// The last room so far.
+    /// The pagination cursor, which is the last room read so far.
     after: Option<RoomName>,
-    /// The rooms so far in which the session is not known to be a member.
+    /// The rooms read so far for which the session has no confirmed membership.
     rooms: Vec<RoomName>,
-    /// The read is one part of the wait for this welcome.
+    /// The welcome that is waiting for this read, if any.
     welcome: Option<GatherId>,
 }
 
-/// What the sessions of members want from others.
+/// Actions for the router to perform on behalf of [`MemberSessions`].
 #[derive(Debug)]
 pub enum Effect<S, C> {
     Request(PeerRequest<Awaited<S>>),
     Answer(C, Response),
-    /// The session is admitted, so others may hear of it.
+    /// The session has been admitted, and may now be announced to others.
     Began(Arc<S>),
     Hints(Hints<S>),
 }
 
-/// Something without a response yet.
+/// An operation that is awaiting its response.
 #[derive(Debug)]
 pub enum Awaited<S> {
     Index(Box<IndexRead<S>>),
-    /// One part of a wait.
+    /// One part of the wait for a welcome or an announcement.
     Part(GatherId),
 }
 
-/// Rooms of which the user of a session may be a member, or may have ceased to be one.
+/// Rooms in which a session's user may have gained or lost a membership.
 ///
-/// The router gives each room to [`Rooms::take_hint`](super::Rooms::take_hint), and then calls [`Self::finish`]. Each of these
-/// calls is a part of the wait.
+/// The router passes each room to [`Rooms::handle_hint`](super::Rooms::handle_hint) and then calls
+/// [`Self::finish`]. Each of these calls completes one part of the wait.
 #[derive(Debug)]
 pub struct Hints<S> {
     pub session: Arc<S>,
@@ -103,29 +111,30 @@ pub struct Hints<S> {
     wait: Option<GatherId>,
 }
 
-/// Why a session should ask the owner of a room for its user's membership.
+/// A reason to check a session's membership with the room's owner.
 #[derive(Debug, Clone, Copy)]
 pub struct Hint {
-    /// When the session began. Older messages are not replayed; the client asks for them with `history`.
+    /// When the session started. Older messages are not replayed, but the client can request them
+    /// with `history`.
     pub not_before: Version,
     pub source: HintSource,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub enum HintSource {
-    /// The room is in the user's index.
+    /// The room appears in the user's index.
     Index,
-    /// The membership has these rights since this version, or has ended with it.
+    /// As of this version, the membership has these permissions, or has ended if they are `None`.
     Change(Option<Permissions>, Version),
 }
 
 impl<S: SessionHandle> Hints<S> {
-    /// Returns what has to be resumed when the owner of one of the rooms has answered.
+    /// Returns the continuation to resume once one room's owner has responded.
     pub fn part(&self) -> Option<Awaited<S>> {
         self.wait.map(Awaited::Part)
     }
 
-    /// Records that each room has got the hint. Returns what has to be resumed now.
+    /// Records that every room has received the hint. Returns the continuation to resume now.
     pub fn finish(self) -> Option<Awaited<S>> {
         if matches!(self.hint.source, HintSource::Index) {
             self.session.note_index_read();
@@ -148,7 +157,8 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         self.effects.pop()
     }
 
-    /// Lets a session that has registered read its user's index. A new session gets its welcome when it listens in all these rooms.
+    /// Starts reading the room index for a session that has just registered. A new session is
+    /// welcomed once it is listening to all those rooms.
     pub fn registered(
         &mut self,
         ctx: &Context<'_>,
@@ -174,26 +184,27 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         let mut read = IndexRead {
             session: Arc::clone(&session),
             nonce,
-            not_before: long_before(since_ms),
+            not_before: not_before_with_skew(since_ms),
             after: None,
             rooms: Vec::new(),
             welcome: None,
         };
         if let Some(welcome) = welcome {
-            // A full node refuses most sessions here, before anybody has heard of them.
+            // A full node rejects most sessions here, before they have been announced.
             if !self.listeners.admit(ctx, &*session, 1) || book(ctx, &*session, 0).is_none() {
                 return;
             }
             let wait = Wait::Welcome(Arc::clone(&session), welcome);
             read.welcome = Some(self.waits.begin(1, ctx.now + CHECK_TIME, wait));
-            // These rooms need no margin for the clocks, because the welcome waits for them.
+            // No allowance for clock skew is needed, because the welcome waits for these rooms.
             read.not_before = Version::at_ms(since_ms);
             self.effects.push(Effect::Began(session));
         }
-        self.ask_for_index(ctx, inboxes, read);
+        self.request_index(ctx, inboxes, read);
     }
 
-    /// Tells the sessions of a user on this node of a changed membership. `reply_to` gets `Done` when they have the change.
+    /// Notifies a user's local sessions of a membership change. `reply_to` receives `Done` once
+    /// they have applied it.
     pub fn take_announcement(
         &mut self,
         ctx: &Context<'_>,
@@ -204,13 +215,15 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         let wait = self
             .waits
             .begin(1, ctx.now + CHECK_TIME, Wait::Announcement(reply_to));
-        for (session, since_ms) in inboxes.reading(&StreamKey::from(&announcement.user)) {
+        for (session, since_ms) in
+            inboxes.with_stored_messages(&StreamKey::from(&announcement.user))
+        {
             let hint = Hint {
-                not_before: long_before(since_ms),
+                not_before: not_before_with_skew(since_ms),
                 source: HintSource::Change(announcement.permissions, announcement.version),
             };
             let rooms = vec![announcement.room.clone()];
-            self.give_hints(Arc::clone(session), rooms, hint, Some(wait));
+            self.emit_hints(Arc::clone(session), rooms, hint, Some(wait));
         }
         self.end_part(Some(wait));
     }
@@ -219,10 +232,10 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         &mut self,
         ctx: &Context<'_>,
         inboxes: &Inboxes<S>,
-        awaited: Awaited<S>,
+        pending: Awaited<S>,
         answer: Answer,
     ) {
-        let (mut read, mut page) = match (awaited, answer) {
+        let (mut read, mut page) = match (pending, answer) {
             (Awaited::Part(wait), _) => return self.end_part(Some(wait)),
             (Awaited::Index(read), Answer::IndexNames(page)) => (*read, page),
             (Awaited::Index(read), _) => {
@@ -230,12 +243,12 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             }
         };
         read.after = page.rooms.last().cloned();
-        // The room itself tells a member of each change.
+        // Skip confirmed memberships, since the room itself reports any change to them.
         page.rooms
             .retain(|room| read.session.member_status(room).grant().is_none());
         read.rooms.append(&mut page.rooms);
         if page.more {
-            self.ask_for_index(ctx, inboxes, read);
+            self.request_index(ctx, inboxes, read);
         } else if read.rooms.is_empty() {
             self.enter(ctx, read);
         } else {
@@ -243,7 +256,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         }
     }
 
-    /// Goes on with the reads that are due, and ends the waits that are late.
+    /// Resumes the index reads that are due, and times out overdue waits.
     pub fn tick(&mut self, ctx: &Context<'_>, inboxes: &Inboxes<S>) {
         while let Some(due) = self
             .paused
@@ -252,7 +265,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         {
             for paused in due.remove() {
                 match paused {
-                    Paused::Retry(read) => self.ask_for_index(ctx, inboxes, read),
+                    Paused::Retry(read) => self.request_index(ctx, inboxes, read),
                     Paused::Enter(read) => self.enter(ctx, read),
                 }
             }
@@ -263,13 +276,14 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         }
     }
 
-    /// Returns true if the next ticks have nothing to do.
+    /// Returns `true` if upcoming ticks have nothing to do.
     pub fn is_idle(&self) -> bool {
         self.waits.is_empty() && self.paused.is_empty()
     }
 
-    fn ask_for_index(&mut self, ctx: &Context<'_>, inboxes: &Inboxes<S>, read: IndexRead<S>) {
-        // The next registration reads the index anew. The welcome waits for that as long as it may.
+    fn request_index(&mut self, ctx: &Context<'_>, inboxes: &Inboxes<S>, read: IndexRead<S>) {
+        // A newer registration reads the index again. The welcome waits for that until its
+        // deadline.
         if inboxes.registration(&read.session) != Some(read.nonce) {
             return;
         }
@@ -278,17 +292,19 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             user: read.session.user().clone(),
             after: read.after.clone(),
         });
-        let awaited = Some(Awaited::Index(Box::new(read)));
+        let pending = Some(Awaited::Index(Box::new(read)));
         self.effects.push(Effect::Request(PeerRequest::new(
-            ctx, owner, request, awaited,
+            ctx, owner, request, pending,
         )));
     }
 
-    /// Lets a session enter the rooms of the index as soon as its user's CPU budget allows that. It enters all in one turn:
-    /// many sessions that each entered some at a time would all be too late for their welcome.
+    /// Enters the rooms from the index as soon as the user's CPU budget allows.
+    ///
+    /// All rooms are entered in one turn. If many sessions each entered a few at a time, they would
+    /// all miss their welcome deadline.
     fn await_turn(&mut self, ctx: &Context<'_>, read: IndexRead<S>) {
-        // A session that needs subscriptions joins each room, too.
-        let times = if read.session.needs().needs_subscriptions {
+        // A session that needs subscriptions also joins each room, which doubles the work.
+        let factor = if read.session.needs().needs_subscriptions {
             2
         } else {
             1
@@ -296,16 +312,17 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         let Some(pause) = book(
             ctx,
             &*read.session,
-            work::of_rooms(times * read.rooms.len()),
+            work::of_rooms(factor * read.rooms.len()),
         ) else {
             return self.end_part(read.welcome);
         };
         if pause >= PAUSE_MIN {
             ctx.counters.reads_put_off.inc();
-        } else if read.rooms.len() <= ROOMS_AT_ONCE {
+        } else if read.rooms.len() <= INLINE_ROOMS_MAX {
             return self.enter(ctx, read);
         }
-        // The time of the welcome is for the owners of the rooms, which are not asked before the turn.
+        // The welcome's timeout is meant for the checks, which do not start until the session's
+        // turn.
         if let Some(welcome) = read.welcome {
             self.waits
                 .set_deadline(welcome, ctx.now + pause + CHECK_TIME);
@@ -313,7 +330,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         self.pause(ctx.now + pause, Paused::Enter(read));
     }
 
-    /// Makes a session a listener in the rooms that it has found in the index.
+    /// Adds a session as a listener to the rooms found in its index.
     fn enter(&mut self, ctx: &Context<'_>, read: IndexRead<S>) {
         let session = read.session;
         let is_new = |room: &&RoomName| session.member_status(room) == MemberStatus::NoMember;
@@ -324,12 +341,12 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
                 not_before: read.not_before,
                 source: HintSource::Index,
             };
-            self.give_hints(session, read.rooms, hint, read.welcome);
+            self.emit_hints(session, read.rooms, hint, read.welcome);
         }
         self.end_part(read.welcome);
     }
 
-    fn give_hints(
+    fn emit_hints(
         &mut self,
         session: Arc<S>,
         rooms: Vec<RoomName>,
@@ -365,18 +382,18 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
     }
 }
 
-/// Returns [`Hint::not_before`] for a room that a session finds after its welcome.
-fn long_before(since_ms: u64) -> Version {
-    Version::at_ms(since_ms.saturating_sub(CLOCKS_DIFFER_MS))
+/// Returns [`Hint::not_before`] for a room discovered after the welcome, allowing for clock skew.
+fn not_before_with_skew(since_ms: u64) -> Version {
+    Version::at_ms(since_ms.saturating_sub(CLOCK_SKEW_MS))
 }
 
-/// Books the work of entering rooms, and returns the time until its turn. Closes the session instead if that would come
-/// too late for a handshake.
+/// Reserves CPU budget for entering rooms, and returns the delay until the session's turn. If that
+/// would exceed the handshake timeout, closes the session and returns `None`.
 fn book(ctx: &Context<'_>, session: &impl SessionHandle, cost: u32) -> Option<Duration> {
     let timeout = ctx.settings.limits.handshake_timeout;
     let pause = session.book(cost, timeout.saturating_sub(CHECK_TIME).max(PAUSE_MAX));
     if pause.is_none() {
-        MemberLimit::Work.turn_away(ctx, session);
+        MemberLimit::Work.close_session(ctx, session);
     }
     pause
 }

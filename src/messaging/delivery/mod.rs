@@ -1,19 +1,25 @@
-//! Delivery: the way of a message from the owner of its stream to the sessions that read it.
+//! The delivery path, from a stream's owner to the sessions that read the stream.
 //!
-//! A *reader* is a session that reads its inbox, or all listeners of a room on one node together. It registers at the owner of
-//! its stream, which keeps it as a *subscriber* and sends it the messages. Both sides talk only by requests, also on one node.
+//! A *reader* is either one session reading its inbox, or one node reading a room on behalf of all
+//! its local sessions. Each reader registers with the stream's owner, which tracks it as a
+//! *subscriber* and pushes messages to it. The two sides communicate only through requests, even
+//! when they are on the same node.
 //!
-//! Five types share the work. Each has its own effects, and exists once in each shard.
+//! Every shard has one instance of each of these types, each with its own effects:
 //!
-//! | type | on which node | subject |
-//! | --- | --- | --- |
-//! | [`Subscribers`] | the owner | the readers of each stream on all nodes, and their next deliveries |
-//! | [`Inboxes`] | that of the session | the sessions, which read the inboxes of their users |
-//! | [`Rooms`] | that of the session | the listeners of rooms: they join, catch up, and get each message |
-//! | [`MemberSessions`] | that of the session | finds the rooms of which a session's user is a member |
-//! | [`Transients`] | both | messages with `qos` 0, which are delivered at once or not at all |
+//! - [`Subscribers`] runs on the owner. It tracks each stream's readers across the cluster and
+//!   builds their deliveries.
+//! - [`Inboxes`] runs on the session's node. It registers sessions and passes them their inbox
+//!   messages.
+//! - [`Rooms`] runs on the session's node. It handles joins, catch-up and fan-out for the sessions
+//!   that listen to a room.
+//! - [`MemberSessions`] runs on the session's node. It discovers the rooms that a session's user is
+//!   a member of.
+//! - [`Transients`] runs on both sides. It delivers `qos` 0 messages, either immediately or not at
+//!   all.
 //!
-//! [`pages`] has what an owner reads for one client: pages of history, and its membership.
+//! [`pages`] contains the reads that an owner performs for a single client, such as history pages
+//! and membership checks.
 
 mod catch_up;
 mod fan_out;

@@ -1,4 +1,5 @@
-//! Pages of history: a client's request for one, and what an owner reads for one client.
+//! Reads that an owner performs for a single client: history pages, membership checks and the room
+//! index. [`begin_history_request`] is the requesting side of a history read.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,13 +19,14 @@ use ringpost_replication::PartitionSet;
 use crate::limits::work;
 use crate::subsystem::{Caller, Context, OpenRequest, Response, SessionHandle};
 
-/// The size that a request for a page books. A page has at least one message, which may have grown
-/// to the default of `--max-open-message-bytes`.
+/// Page size assumed when reserving CPU budget for a request. A page contains at least one message,
+/// which may be as large as the default `--max-open-message-bytes`.
 const LARGE_PAGE_BYTES: usize = 512 * 1024;
-/// Maximum number of rooms in a page of a user's index.
+/// Maximum number of rooms per page of a user's index.
 const INDEX_PAGE_ROOMS: usize = 500;
 
-/// What a [`Question::History`](ringpost_protocol::link::Question::History) asks for. The fields mean the same as there.
+/// The paging parameters of a [`Question::History`](ringpost_protocol::link::Question::History),
+/// which documents the fields.
 #[derive(Debug)]
 pub struct Wanted {
     pub at: Option<Position>,
@@ -32,13 +34,15 @@ pub struct Wanted {
     pub latest: u32,
 }
 
-/// Begins a client's request for a page of a stream. Returns the caller that passes the owner's response on to the client.
+/// Starts a client's history request. Returns a [`Caller`] that forwards the owner's response to
+/// the client.
 pub fn request_of<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
-    (key, page): (StreamKey, Page),
+    key: StreamKey,
+    page: Page,
 ) -> Caller<Response> {
-    // After a position the owner sends a whole page, whatever the limit is.
+    // When paging forward from a position, the owner ignores the limit and sends a full page.
     let messages = page.latest().unwrap_or(PAGE_MESSAGES_MAX);
     let request = OpenRequest::begin(
         session,
@@ -49,30 +53,33 @@ pub fn request_of<S: SessionHandle>(
         let Some(page) = answer.page(&page) else {
             return match (answer, key) {
                 (Answer::Membership(check), StreamKey::Room(room)) => match *check {
-                    MemberCheck::Removed => request.fail(no_member(&room)),
+                    MemberCheck::Removed => request.fail(not_a_member(&room)),
                     _ => request.unanswered("the membership has just changed"),
                 },
                 _ if outcome == Outcome::NotFound => request.fail(ErrorCode::NotFound.into()),
-                _ if outcome == Outcome::Done => request.unanswered("the archive did not answer"),
-                _ => request.unanswered("the node that owns the messages did not answer"),
+                _ if outcome == Outcome::Done => request.unanswered("the archive did not respond"),
+                _ => request.unanswered("the node that owns the messages did not respond"),
             };
         };
         let (id, stream) = (request.id.clone(), key);
         let reply = Reply::History { id, stream, page };
-        // A link carries the pages of all users together, so its work cannot be measured per user.
+        // Pages for all users share a link, so their cost cannot be measured per user and is
+        // estimated instead.
         request.session.charge(work::of_stored(0, reply.size()));
         request.answer(reply);
     })
 }
 
-/// Returns the refusal for a user who has lost a membership.
-pub(super) fn no_member(room: &RoomName) -> Rejection {
+/// Returns the error for a user who is no longer a member of `room`.
+pub(super) fn not_a_member(room: &RoomName) -> Rejection {
     let message = format!("the user is no longer a member of the room {room}");
     Rejection::new(ErrorCode::NotAllowed, message)
 }
 
-/// Returns the messages after a position, the `latest` ones before it or those around a message, without those that are hidden from `reader`. Returns
-/// a [`MemberCheck`] instead if the reader relies on a membership that has changed.
+/// Reads a page of history: the messages after a position, the `latest` ones before it, or those
+/// around a given message. Messages hidden from `reader` are omitted.
+///
+/// Returns a [`MemberCheck`] instead if the reader relies on a membership that has since changed.
 pub fn read<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
@@ -97,7 +104,8 @@ pub fn read<W>(
     Ok(Answer::History(Box::new(page?)))
 }
 
-/// Like [`read`], for a page that the archive may complete. Continues with the page, and with how much of it the stream has had.
+/// Like [`read`], but for a page that may need to be completed from the archive. `Continue` carries
+/// the page so far, and how much of it the in-memory stream covered.
 pub fn begin_archive_page<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
@@ -124,10 +132,11 @@ pub fn begin_archive_page<W>(
     Ok(visible_from(ctx, streams, key, reader)?.map_continue(begin))
 }
 
-/// Returns the answer for such a page as it is. [`Answer::None`] with [`Outcome::Done`] says that only the archive is missing.
+/// Converts an [`ArchivePage`] into a response, complete or not. [`Answer::None`] with
+/// [`Outcome::Done`] means that the owner responded but the archive did not.
 ///
 /// # Errors
-/// [`Outcome::NotFound`] if the page lacks the message that it should be around.
+/// Returns [`Outcome::NotFound`] if the page lacks the message that it should be centered on.
 pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<Answer, Outcome> {
     if coverage == Coverage::Lacking {
         return Ok(Answer::None);
@@ -140,7 +149,8 @@ pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<Answer, 
     Ok(Answer::Page(messages))
 }
 
-/// Returns the lowest version that a reader may see, or the answer for a reader that is wrong about its membership.
+/// Returns the oldest version visible to `reader`, or breaks with a membership check if the
+/// reader's grant is stale.
 fn visible_from<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
@@ -152,8 +162,8 @@ fn visible_from<W>(
         && let Some(conversation) = streams.live_conversation(ctx, room)
     {
         let known = conversation.member(&reader.user).map(MemberGrant::from);
-        let knows_better = known.is_some() || conversation.is_removed(&reader.user);
-        if knows_better && reader.grant.is_some() && reader.grant != known {
+        let has_record = known.is_some() || conversation.is_removed(&reader.user);
+        if has_record && reader.grant.is_some() && reader.grant != known {
             return check_member(ctx, streams, room, &reader.user, version).map(ControlFlow::Break);
         }
         version = known
@@ -163,7 +173,8 @@ fn visible_from<W>(
     Ok(ControlFlow::Continue(version))
 }
 
-/// Returns whether a user is a member, and from where a session reads that wants no message up to `not_before`.
+/// Checks whether `user` is a member of `room`. For a member, the result includes the starting
+/// position of a session that skips all messages up to `not_before`.
 pub fn check_member<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
@@ -195,7 +206,7 @@ pub fn check_member<W>(
     Ok(Answer::Membership(Box::new(check)))
 }
 
-/// Returns the rooms of a user's index that follow `after`.
+/// Returns the next page of a user's room index, starting after `after`.
 pub fn index_names<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,

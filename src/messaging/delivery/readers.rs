@@ -1,7 +1,8 @@
-//! The readers of this node, and their registrations at the owners of their streams.
+//! This node's readers and their registrations with stream owners.
 //!
-//! *Invariant:* each reader is a subscriber at its owner, is registering, or is due to register again. A reader whose stream is
-//! not served is a subscriber without a position: it *waits*.
+//! *Invariant:* every reader is either subscribed at its owner, has a registration in flight, or is
+//! scheduled to register again. If its stream is unavailable, the reader is subscribed without a
+//! position, and is said to be *waiting*.
 
 use std::time::Duration;
 
@@ -16,35 +17,37 @@ use ringpost_protocol::link::{Answer, Delivery, Registration, Request};
 
 use crate::subsystem::{Context, PeerRequest, Recovery, Response, SessionHandle};
 
-/// Time that a client has for its move to another node, with a slow handshake and another try.
+/// Time allowed for a client to move to another node, including a slow handshake and one retry.
 const MOVE_TIME_MS: u64 = 11_000;
-/// Time after which a waiting reader may register again without any news.
+/// How often waiting readers are reconsidered when ownership has not changed.
 const WAITING_RETRY: Duration = Duration::from_secs(1);
-/// Number of times that a quiet reader registers while a position stays valid. A client that joins a room gets the position of
-/// the node, which is up to two such periods old.
+/// How many times a quiet reader re-registers during a position's lifetime. A client that joins a
+/// room inherits the node's position, which can be up to two such periods old.
 const QUIET_PERIODS: u32 = 16;
-/// Minimum time between two such registrations.
+/// Minimum interval between a quiet reader's registrations.
 const QUIET_PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// Names a reader.
+/// Identifies a reader.
 pub type ReaderId = (StreamKey, SessionId);
 
-/// Readers of the streams of one shard. `T` is what the caller keeps with each.
+/// The readers of one shard's streams. `T` is a handle that the caller attaches to each.
 #[derive(Debug)]
 pub struct Readers<T> {
     by_key: Map<StreamKey, Vec<Reader<T>>>,
-    /// Readers that have to register again.
+    /// Readers that need to register again.
     due: Set<ReaderId>,
-    /// Readers whose partitions are not served. That can last for hours, so they cost nothing but a look at each partition.
+    /// Readers whose partitions are unavailable. An outage can last for hours, so they are grouped
+    /// to cost only one check per partition.
     waiting: Map<PartitionId, Set<ReaderId>>,
-    /// The time of the next such look.
+    /// When to check those partitions next.
     waiting_due: Duration,
-    /// The last nonce. They begin at the node's generation, which counts milliseconds, so that a delivery for an earlier
-    /// process fits no registration of this one. All processes subscribe to a room under the same session id.
+    /// The most recent nonce. Nonces start at the node's generation, a millisecond timestamp, so a
+    /// delivery meant for a previous process never matches a current registration. The session ID
+    /// is not enough, because every process subscribes to rooms under the same one.
     last_nonce: u64,
-    /// When the present round of [`Self::next_quiet`] began.
-    round_began: Duration,
-    /// The number of streams that this round has visited.
+    /// When the current round of [`Self::next_quiet`] started.
+    round_started_at: Duration,
+    /// Number of streams visited in the current round.
     visited: usize,
 }
 
@@ -53,45 +56,49 @@ pub struct Readers<T> {
 pub struct Reader<T> {
     pub id: SessionId,
     pub handle: T,
-    /// When it began, in milliseconds since the Unix epoch.
+    /// When the reader was opened, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// Place after which the reader continues. `None` if it only wants transient messages.
+    /// Where the reader resumes, or `None` if it only wants transient messages.
     pub resume: Option<Resume>,
     /// Whether the session is moving to another node.
     pub departure: Departure,
-    /// The owner at which the reader has registered last, which may be this node.
+    /// The owner that the reader last registered with, possibly this node.
     owner: Option<NodeId>,
-    /// Number of that registration. Deliveries and answers with another one are outdated.
+    /// Identifies the latest registration. Deliveries and responses with any other nonce are stale.
     nonce: u64,
-    /// The owner has confirmed that registration, with a position if the reader wants one.
+    /// Whether the owner has confirmed the latest registration, including a position if the reader
+    /// wants one.
     is_registered: bool,
-    /// The owner's last answer was that the stream is not served.
+    /// Whether the owner last responded that the stream is unavailable.
     is_waiting: bool,
     admission: Admission,
-    /// The reader has got no delivery since [`Readers::next_quiet`] visited it.
+    /// Whether the reader has had no delivery since [`Readers::next_quiet`] last visited it.
     is_quiet: bool,
 }
 
-/// How far any owner has ever accepted a reader.
+/// The fullest admission that any owner has granted a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Admission {
     None,
-    /// Its stream was not served. Its user is online, but the limit of sessions still applies to it.
+    /// Admitted while the stream was unavailable. The user counts as online, but the session limit
+    /// can still reject the reader.
     WithoutPosition,
     Full,
 }
 
-/// How far the move of a session to another node is. The owner has to know of the move before the client: its limit of sessions
-/// ignores the session for a while, because the replacement connects before the session ends.
+/// The progress of a session's move to another node.
+///
+/// The owner must learn of the move before the client does. The replacement session connects before
+/// this one closes, so the owner temporarily exempts this one from the session limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
-    Stays,
-    /// The client is told when the owner has confirmed the next registration.
+    Staying,
+    /// The client will be redirected once the owner confirms the next registration.
     Planned,
-    Told,
+    Redirected,
 }
 
-/// A registration without a response yet.
+/// A registration that is awaiting its response.
 #[derive(Debug)]
 pub struct SentRegistration {
     pub key: StreamKey,
@@ -99,22 +106,22 @@ pub struct SentRegistration {
     nonce: u64,
 }
 
-/// The requests for a new registration, in the order in which they have to be sent.
+/// The requests that make up a registration, in the order they must be sent.
 #[derive(Debug)]
-pub struct Registering {
-    /// For the former owner, if that is another node.
+pub struct RegistrationRequests {
+    /// Addressed to the previous owner, if ownership has changed.
     pub unregister: Option<PeerRequest<SentRegistration>>,
     pub register: PeerRequest<SentRegistration>,
 }
 
-/// What an owner has answered to a registration that it has accepted.
+/// The result of a successful registration.
 #[derive(Debug, Clone, Copy)]
 pub struct Accepted {
-    /// No owner has accepted the reader before.
+    /// Whether this is the first time any owner has accepted the reader.
     pub is_first: bool,
-    /// The place that the reader has asked for.
-    pub asked: Option<Resume>,
-    /// `None` if the reader wants no position, or the stream is not served.
+    /// Where the reader asked to resume.
+    pub requested: Option<Resume>,
+    /// `None` if the reader wants no position, or if the stream is unavailable.
     pub start: Option<Start>,
     /// See [`Answer::Registered`].
     pub checks_members: bool,
@@ -134,28 +141,28 @@ impl<T> Reader<T> {
         self.is_waiting
     }
 
-    /// Returns the number of the last registration.
+    /// Returns the nonce of the latest registration.
     pub fn nonce(&self) -> u64 {
         self.nonce
     }
 }
 
 impl<T> Readers<T> {
-    /// Creates the readers of a node in this generation.
+    /// Creates an empty set of readers for a node running as `generation`.
     pub fn new(generation: Generation) -> Self {
         Self {
             by_key: Map::default(),
             due: Set::default(),
             waiting: Map::default(),
             waiting_due: Duration::ZERO,
-            // The remainder leaves space below the greatest number that a link carries.
+            // Leave headroom below the largest number that a link can carry.
             last_nonce: generation.0 % (1 << 48),
-            round_began: Duration::ZERO,
+            round_started_at: Duration::ZERO,
             visited: 0,
         }
     }
 
-    /// Adds a reader, which has to [register](Self::register) next.
+    /// Adds a reader. The caller must [register](Self::register) it next.
     pub fn open(
         &mut self,
         ctx: &Context<'_>,
@@ -164,14 +171,14 @@ impl<T> Readers<T> {
         resume: Option<Resume>,
     ) {
         let readers = self.by_key.entry(key).or_default();
-        // Nearly every user has one session, and `Vec` would allocate four places.
+        // Almost every user has a single session, but `Vec` would allocate room for four.
         readers.reserve_exact(1);
         readers.push(Reader {
             id,
             handle,
             since_ms: ctx.unix_ms(),
             resume,
-            departure: Departure::Stays,
+            departure: Departure::Staying,
             owner: None,
             nonce: 0,
             is_registered: false,
@@ -181,7 +188,7 @@ impl<T> Readers<T> {
         });
     }
 
-    /// Removes a reader. Returns the request that removes it at its owner.
+    /// Removes a reader. Returns the request that unregisters it from its owner.
     pub fn close<A>(
         &mut self,
         ctx: &Context<'_>,
@@ -214,23 +221,24 @@ impl<T> Readers<T> {
         self.by_key.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns all readers. Those of one stream follow each other.
+    /// Returns all readers, grouped by stream.
     pub fn all(&self) -> impl Iterator<Item = &Reader<T>> {
         self.by_key.values().flatten()
     }
 
-    /// Begins a new registration of a reader at the present owner of its stream.
+    /// Starts a new registration with the stream's current owner.
     pub fn register(
         &mut self,
         ctx: &Context<'_>,
         key: &StreamKey,
         id: SessionId,
-    ) -> Option<Registering> {
+    ) -> Option<RegistrationRequests> {
         self.last_nonce += 1;
         let (nonce, owner) = (self.last_nonce, ctx.owner_of(key));
         let reader = self.get_mut(key, id)?;
         let former = reader.owner.replace(owner.clone());
-        (reader.is_registered, reader.nonce) = (false, nonce);
+        reader.is_registered = false;
+        reader.nonce = nonce;
         let request = Request::Register(Registration {
             key: key.clone(),
             session: id,
@@ -240,8 +248,8 @@ impl<T> Readers<T> {
             new: reader.admission != Admission::Full,
             is_admitted: reader.is_admitted(),
             leaving_ms: match reader.departure {
-                Departure::Stays => 0,
-                Departure::Planned | Departure::Told => MOVE_TIME_MS,
+                Departure::Staying => 0,
+                Departure::Planned | Departure::Redirected => MOVE_TIME_MS,
             },
         });
         let former = former.filter(|former| former != owner);
@@ -250,20 +258,21 @@ impl<T> Readers<T> {
             id,
             nonce,
         };
-        Some(Registering {
+        Some(RegistrationRequests {
             unregister: former.map(|former| unregister(ctx, &former, key, id)),
             register: PeerRequest::new(ctx, owner, request, Some(sent)),
         })
     }
 
-    /// Returns the reader that waits for the response to this registration, unless it has ended or has registered again.
+    /// Returns the reader that sent this registration, unless it has since closed or registered
+    /// again.
     pub fn awaiting(&mut self, sent: &SentRegistration) -> Option<&mut Reader<T>> {
         let reader = self.get_mut(&sent.key, sent.id);
         reader.filter(|reader| !reader.is_registered && reader.nonce == sent.nonce)
     }
 
-    /// Takes the response to a registration. After a failure the reader registers again with the next tick.
-    pub fn answered(
+    /// Handles the response to a registration. A failed registration is retried on the next tick.
+    pub fn handle_response(
         &mut self,
         ctx: &Context<'_>,
         sent: &SentRegistration,
@@ -278,7 +287,7 @@ impl<T> Readers<T> {
         }
         let mut accepted = Accepted {
             is_first: !reader.is_admitted(),
-            asked: reader.resume,
+            requested: reader.resume,
             start: None,
             checks_members: false,
         };
@@ -288,11 +297,11 @@ impl<T> Readers<T> {
             checks_members,
         } = response.answer
         {
-            (accepted.start, accepted.checks_members) =
-                (Some((position, recovered)), checks_members);
+            accepted.start = Some((position, recovered));
+            accepted.checks_members = checks_members;
             reader.resume = Some(Resume::After(position));
         }
-        reader.is_waiting = accepted.asked.is_some() && accepted.start.is_none();
+        reader.is_waiting = accepted.requested.is_some() && accepted.start.is_none();
         reader.is_registered = !reader.is_waiting;
         if reader.is_registered {
             reader.admission = Admission::Full;
@@ -306,67 +315,71 @@ impl<T> Readers<T> {
         Some(accepted)
     }
 
-    /// Moves a reader to the end of a delivery. Returns it with the position that it had, up to which the messages are repeats.
+    /// Advances a reader to the end of a delivery. Returns the reader and its previous position.
+    /// Messages up to that position are duplicates.
     ///
     /// # Errors
-    /// The outcome for the owner. The reader stays where it is.
+    /// Returns the outcome to report to the owner. The reader's position is unchanged.
     pub fn take_delivery(
         &mut self,
         delivery: &Delivery,
-        has_space: impl FnOnce(&T) -> bool,
+        has_capacity: impl FnOnce(&T) -> bool,
     ) -> Result<(&Reader<T>, Position), Outcome> {
         let readers = self.by_key.get_mut(&delivery.key).into_iter().flatten();
         let mut readers = readers.filter(|reader| reader.id == delivery.session);
         let reader = readers.find(|reader| reader.nonce == delivery.nonce);
         let reader = reader.ok_or(Outcome::NotOwner)?;
         if !reader.is_registered {
-            // The owner's answer to the registration has not arrived yet.
+            // The delivery overtook the response to the registration.
             return Err(Outcome::Busy);
         }
-        // All offsets of one registration belong to the same history, so they can be compared.
-        let had = reader.resume.and_then(Resume::position);
-        let Some(had) = had.filter(|had| delivery.after.offset <= had.offset) else {
-            // Messages in between are missing here, so the reader registers again from its position.
+        // Offsets within one registration belong to the same history, so they are comparable.
+        let previous = reader.resume.and_then(Resume::position);
+        let Some(previous) = previous.filter(|previous| delivery.after.offset <= previous.offset)
+        else {
+            // There is a gap before this delivery, so register again from the reader's position.
             reader.is_registered = false;
             self.due.insert((delivery.key.clone(), reader.id));
             return Err(Outcome::OutOfOrder);
         };
-        if !has_space(&reader.handle) {
+        if !has_capacity(&reader.handle) {
             return Err(Outcome::Busy);
         }
         reader.resume = Some(Resume::After(delivery.position));
         reader.is_quiet = false;
-        Ok((reader, had))
+        Ok((reader, previous))
     }
 
-    /// Returns the readers that have last registered at this node.
+    /// Returns the readers that last registered with `node`.
     pub fn registered_at(&self, node: &NodeId) -> Vec<ReaderId> {
         self.find(|_, owner| owner == Some(node))
     }
 
-    /// Returns the readers whose streams have another owner than at their last registration.
+    /// Returns the readers whose stream has changed owners since they last registered.
     pub fn with_new_owner(&self, ctx: &Context<'_>) -> Vec<ReaderId> {
         self.find(|key, owner| owner != Some(ctx.owner_of(key)))
     }
 
-    fn find(&self, is_wanted: impl Fn(&StreamKey, Option<&NodeId>) -> bool) -> Vec<ReaderId> {
+    fn find(&self, predicate: impl Fn(&StreamKey, Option<&NodeId>) -> bool) -> Vec<ReaderId> {
         let mut found = Vec::new();
         for (key, readers) in &self.by_key {
-            let wanted = readers
+            let matching = readers
                 .iter()
-                .filter(|reader| is_wanted(key, reader.owner.as_ref()));
-            found.extend(wanted.map(|reader| (key.clone(), reader.id)));
+                .filter(|reader| predicate(key, reader.owner.as_ref()));
+            found.extend(matching.map(|reader| (key.clone(), reader.id)));
         }
         found
     }
 
-    /// Takes the readers whose registration has failed, and the waiting ones whose partitions may be served by now. Those are
-    /// looked at about once a second, and at once if the caller `has_news` of the cluster.
-    pub fn take_due(&mut self, ctx: &Context<'_>, has_news: bool) -> Vec<ReaderId> {
-        if has_news || ctx.now >= self.waiting_due {
+    /// Takes the readers that should register again: those whose registration failed, and waiting
+    /// readers whose partition may have become available. The latter are checked about once per
+    /// second, or immediately if `owners_changed`.
+    pub fn take_due(&mut self, ctx: &Context<'_>, owners_changed: bool) -> Vec<ReaderId> {
+        if owners_changed || ctx.now >= self.waiting_due {
             self.waiting_due = ctx.now + WAITING_RETRY;
             self.waiting.retain(|&partition, readers| {
-                // The map of a node without a majority may be old, so only the owner knows.
+                // Without a quorum this node's partition map may be stale, so only the owner can
+                // tell.
                 let may_be_served = !ctx.is_waiting(partition)
                     || ctx.is_cut_off && ctx.owner_elsewhere(partition).is_some();
                 if may_be_served {
@@ -375,34 +388,38 @@ impl<T> Readers<T> {
                 !readers.is_empty()
             });
         }
-        let due = std::mem::take(&mut self.due).into_iter();
-        due.filter(|(key, id)| {
-            self.get(key, *id)
-                .is_some_and(|reader| !reader.is_registered)
-        })
-        .collect()
+        std::mem::take(&mut self.due)
+            .into_iter()
+            .filter(|(key, id)| {
+                self.get(key, *id)
+                    .is_some_and(|reader| !reader.is_registered)
+            })
+            .collect()
     }
 
-    /// Returns the next few readers that have to register again only to keep their positions valid.
+    /// Returns the next few idle readers that must re-register to keep their positions valid.
     ///
-    /// Some time after a stream is empty, its partition forgets what it has dropped. From then on it cannot tell a client with an
-    /// older position that nothing is missing. A registration moves the position to the end of the partition. So each reader is
-    /// visited once in a period, and is returned if it has got no delivery since the last visit, and `is_wanted`.
+    /// Some time after a stream becomes empty, its partition stops tracking what it dropped. It can
+    /// then no longer assure a client with an older position that nothing was missed. Registering
+    /// moves the position to the end of the partition, which avoids this.
+    ///
+    /// Each reader is visited once per period. It is returned if it has had no delivery since the
+    /// previous visit and satisfies `predicate`.
     pub fn next_quiet(
         &mut self,
         ctx: &Context<'_>,
-        is_wanted: impl Fn(&T) -> bool,
+        predicate: impl Fn(&T) -> bool,
     ) -> Vec<ReaderId> {
         let period =
             (Duration::from_millis(ctx.position_ms()) / QUIET_PERIODS).max(QUIET_PERIOD_MIN);
-        let (first, all) = (self.visited, self.by_key.len());
-        let elapsed = ctx.now.saturating_sub(self.round_began).min(period);
-        let end = all as u128 * elapsed.as_millis() / period.as_millis();
-        let end = usize::try_from(end).unwrap_or(all);
+        let (first, total) = (self.visited, self.by_key.len());
+        let elapsed = ctx.now.saturating_sub(self.round_started_at).min(period);
+        let end = total as u128 * elapsed.as_millis() / period.as_millis();
+        let end = usize::try_from(end).unwrap_or(total);
         if elapsed < period {
             self.visited = first.max(end);
         } else {
-            (self.round_began, self.visited) = (ctx.now, 0);
+            (self.round_started_at, self.visited) = (ctx.now, 0);
         }
         let mut quiet = Vec::new();
         for index in first..end {
@@ -413,7 +430,7 @@ impl<T> Readers<T> {
                 if std::mem::replace(&mut reader.is_quiet, true)
                     && reader.is_registered
                     && reader.resume.is_some()
-                    && is_wanted(&reader.handle)
+                    && predicate(&reader.handle)
                 {
                     quiet.push((key.clone(), reader.id));
                 }
@@ -423,7 +440,8 @@ impl<T> Readers<T> {
     }
 }
 
-/// Returns the request that removes a subscriber. If it is lost, the owner keeps the subscriber until the next connection.
+/// Returns a request that removes a subscriber. If the request is lost, the owner keeps the
+/// subscriber until the link reconnects.
 fn unregister<A>(
     ctx: &Context<'_>,
     owner: &NodeId,
@@ -433,8 +451,9 @@ fn unregister<A>(
     PeerRequest::new(ctx, owner, Request::Unregister(key.clone(), id), None)
 }
 
-/// Tells sessions that have all messages of a stream up to a position of that position, if they want to know.
-pub fn tell_position<'a, S: SessionHandle>(
+/// Sends a position update to the `sessions` whose protocol uses them. They must already have all
+/// of the stream's messages up to `position`.
+pub fn send_position<'a, S: SessionHandle>(
     ctx: &Context<'_>,
     stream: &StreamKey,
     position: Position,

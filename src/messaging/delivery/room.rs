@@ -1,17 +1,28 @@
-//! One room on this node: its listeners here, and the messages that they still have to get.
+//! A room's state on one node: its local listeners, and the messages queued for them.
 //!
-//! A *listener* is a session of this node that gets the messages of a room: because it has joined (a *subscriber*), because its
-//! user is a member ([`members`]), or both.
+//! A *listener* is a local session that receives a room's messages, because it has joined the room
+//! (a *subscriber*), because its user is a member (see [`members`]), or both.
 //!
-//! A listener is first *joining*, until the node is registered at the room's owner, and the owner knows the session. If the
-//! client wants older messages, it then *catches up* page by page. In the end it is *live*. A listener gets no message of the
-//! room before the answer to its `join`. A listener that reads too slowly catches up again, from the room's history.
+//! # Listener stages
 //!
-//! Messages wait in the queue of the room until all listeners have them (*fan-out*). A round gives the first batch of them
-//! to every listener, in small steps. It goes through the map from the end, since the last listener takes the place of one
-//! that leaves, so no listener is skipped. Listeners know the number of their next message, so none gets a message twice.
+//! 1. *Joining*, until this node has registered with the room's owner and the owner knows about the
+//!    session. A listener receives nothing from the room before the reply to its `join`.
+//! 2. *Catching up*, page by page, if the client asked for older messages.
+//! 3. *Live*, receiving messages from the queue. A listener that reads too slowly drops back to
+//!    catching up from the room's history.
 //!
-//! `H` is the handle by which the shell reaches a session, `J` answers its `join`, and `R` is the receipt of a message.
+//! # Fan-out
+//!
+//! A message stays in the room's queue until every listener has it. Each *round* delivers the batch
+//! at the front of the queue to all listeners, a few at a time. Rounds iterate over the listener
+//! map backward: removing a listener swaps the last one into its slot, so this order never skips
+//! anyone. Each listener tracks the sequence number of its next message, so it never receives one
+//! twice.
+//!
+//! # Type parameters
+//!
+//! `H` is a session handle, `J` is the ticket used to reply to a `join`, and `R` is a message's
+//! receipt.
 
 pub mod members;
 
@@ -26,33 +37,35 @@ use ringpost_protocol::client::{Event, Shared, StoredMessages};
 use ringpost_protocol::link::{Envelope, MemberGrant};
 use smallvec::SmallVec;
 
-/// The work of one turn, about 0.1 ms. Then the lock is released.
+/// Units of fan-out work per turn, about 0.1 ms. The shard's lock is released between turns.
 pub const FAN_OUT_WORK: usize = 1024;
-/// Maximum number of messages in a batch, which is the number of frames that a session writes at once.
-const BATCH: usize = 64;
-/// Maximum size of a batch without its last message, in bytes.
-const BATCH_BYTES: usize = 64 * 1024;
-/// Maximum size of the queue, in bytes. Transient messages may use half of it, so that stored ones always have
-/// space. A guess: a burst of one sender.
-const WAITING_BYTES: usize = 1024 * 1024;
-/// Maximum number of stored messages in the queue. For the owner they count as delivered, so the stream may drop them.
-/// It must be far below `--max-room-messages`, or a listener that reconnects would miss some.
-const WAITING_STORED: usize = 256;
-/// The work to wake up a listener, in addition to 1 for each message.
-const LISTENER: usize = 16;
+/// Maximum number of messages per batch. This matches the number of frames that a session writes in
+/// one go.
+const BATCH_MESSAGES_MAX: usize = 64;
+/// Maximum size of a batch in bytes, not counting its last message.
+const BATCH_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of the queue in bytes, a rough estimate of one sender's burst. Transient messages
+/// may fill only half of it, so that stored messages always fit.
+const QUEUE_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum number of stored messages in the queue. The owner considers them delivered, so the
+/// stream is free to drop them. This must stay well below `--max-room-messages`, or a reconnecting
+/// listener would miss messages.
+const QUEUE_STORED_MAX: usize = 256;
+/// Cost of waking a listener, in work units. Each message costs one more unit.
+const LISTENER_WORK: usize = 16;
 
-/// One room on this node: its listeners here, and the messages that they still have to get.
+/// A room's local listeners, and the messages queued for them.
 #[derive(Debug)]
 pub struct Room<H, J, R = ()> {
     listeners: Map<SessionId, Listener<H, J>>,
     /// Listeners that are not live.
     waiting: Set<SessionId>,
-    /// Number of the listeners that are subscribers.
+    /// Number of listeners that are subscribers.
     subscribers: usize,
-    /// The listeners that have a [`Member`], by user.
+    /// Listeners that have [`Member`] state, by user.
     members: Map<UserId, SmallVec<[SessionId; 1]>>,
     fetches: u64,
-    /// Messages that some listeners still need.
+    /// Messages that have not yet reached every listener.
     queue: VecDeque<Posted<R>>,
     fan_out: FanOut,
 }
@@ -61,31 +74,32 @@ pub struct Room<H, J, R = ()> {
 struct Listener<H, J> {
     handle: H,
     user: UserId,
-    /// The session has joined, or is joining.
+    /// Whether the session has joined or is joining.
     is_subscriber: bool,
-    /// Set if the user is a member, or may be one.
+    /// Set if the user is, or may be, a member.
     member: Option<Box<Member>>,
-    /// The owner of the room knows that the session has joined. Only then is the `join` answered, so that the client is in
-    /// each list of the room's users that it asks for.
+    /// Whether the room's owner knows that the session has joined. The reply to `join` waits for
+    /// this, so the client appears in any user list that it requests afterward.
     is_reported: bool,
     stage: Stage,
-    /// The `join`, until it is answered.
+    /// The pending `join`, until it has been replied to.
     join: Option<J>,
-    /// Number of the fetch in flight, or 0.
+    /// Sequence number of the fetch in flight, or 0 if there is none.
     fetch: u64,
-    /// The listener has fetched a page since it was last live. A page that ends early leaves each later changed message to
-    /// its last change, for which a delivery may have only an append or a reaction. So only a last page lets it go live.
+    /// Whether the listener has fetched a page since it was last live. If so, it can only go live
+    /// after a final page. A truncated page defers a message that was changed later to the offset
+    /// of its last change, and a delivery may carry only an append or a reaction for that offset.
     needs_last_page: bool,
-    /// The position of the node when the client asked for earlier messages, until the listener is live.
+    /// The node's position when the client requested a replay. Cleared when the listener goes live.
     replay_until: Option<Position>,
 }
 
-/// When a session has found a room of its user.
+/// When a session discovered one of its user's rooms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// Before the client's `welcome`, so each list that the client asks for names the room.
+    /// Before `welcome`, so every room list that the client requests includes the room.
     AtStart,
-    /// The client may have got a list without the room.
+    /// After `welcome`, so the client may have received a room list without it.
     Later,
 }
 
@@ -93,106 +107,110 @@ pub enum Found {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Events {
     Complete,
-    /// The client is told after the next check. Until then it can miss further ones.
+    /// The client will be notified after the next check, and may miss more events until then.
     Missed,
 }
 
-/// What a listener knows of its user's membership.
+/// A listener's view of its user's membership.
 #[derive(Debug)]
 struct Member {
     /// `None` until an owner has confirmed the membership.
     grant: Option<MemberGrant>,
-    /// The membership is in doubt. The listener is not live.
+    /// Whether the membership is in doubt. If so, the listener is not live.
     needs_check: bool,
-    /// The owner has known the membership at the last check. Otherwise `grant` is from before the room began again.
+    /// Whether the owner knew of the membership at the last check. If not, `grant` predates the
+    /// loss of the room's state.
     is_known: bool,
-    /// The membership brings the session no messages, although it gives rights and events.
+    /// If set, the membership provides permissions and events, but no messages.
     is_muted: bool,
     events: Events,
     found: Found,
-    /// When the session began. Older messages are not replayed; the client asks for them with `history`.
+    /// When the session started. Older messages are not replayed, but the client can request them
+    /// with `history`.
     not_before: Version,
-    /// Where the member goes on after a `join` without a position, or when a replay ends early.
+    /// Where the member resumes after a `join` without a position, or after a replay is cut short.
     start: Option<Position>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    /// The `join` has no outcome for this room, or a member has no position yet. The client wants all messages after `since`.
+    /// The `join` has no outcome for this room yet, or a member has no position yet. The client
+    /// wants all messages after `since`.
     Joining { since: Option<Resume> },
-    /// The listener has all messages up to this position. It gets the others once its `join` is answered for all rooms.
+    /// The listener has every message up to `at`. It fetches the rest once its `join` has completed
+    /// for all rooms.
     CatchingUp { at: Position },
     Live {
-        /// The listener already has the waiting messages up to this position.
+        /// The listener already has any queued messages up to this position.
         after: Option<Position>,
-        /// Number of the next message for the listener.
+        /// Sequence number of the next entry to deliver.
         next: u64,
     },
 }
 
-/// An entry in the queue of a room.
+/// An entry in a room's queue.
 #[derive(Debug)]
 pub struct Posted<R> {
     pub content: Content,
     pub at: Option<Position>,
     number: u64,
-    /// The version of a stored message, if it may be hidden from members.
+    /// A stored message's version, if the message may be hidden from some members.
     version: Option<Version>,
-    /// Returned when all listeners have the message.
+    /// Handed back once every listener has the message.
     receipt: Option<R>,
 }
 
-/// The messages of an entry in the queue.
+/// The payload of a queue entry.
 #[derive(Debug)]
 pub enum Content {
-    /// A stored message, and the form that all listeners share, which is made on first use.
+    /// A stored message, and a lazily built copy that all listeners share.
     Stored(Message, Option<Shared<StoredMessages>>),
-    /// Transient messages, and their number.
+    /// An envelope of transient messages, and how many it contains.
     Transient(Envelope, u64),
-    /// An event about a member, for the sessions of all other users.
+    /// An event about a member, addressed to all other users' sessions.
     Event(UserId, Shared<Event>),
 }
 
-/// The state of a room's queue.
+/// Queue accounting, and the progress of the current fan-out round.
 #[derive(Debug, Default)]
 struct FanOut {
     bytes: usize,
     stored: usize,
     next: u64,
     batch: usize,
-    /// The listeners before this index still need the batch.
-    left: usize,
+    /// Listeners below this index have yet to receive the batch.
+    remaining: usize,
 }
 
-/// A task for the shell: fetch messages that a listener has missed.
+/// Instructs the caller to fetch messages that a listener has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fetch {
     pub session: SessionId,
-    /// Unique among the fetches of the room.
+    /// Unique within the room.
     pub number: u64,
     pub from: Resume,
-    /// The position of this node in the stream at the start of the fetch.
+    /// This node's position in the stream when the fetch started.
     pub live: Position,
     pub purpose: Purpose,
 }
 
-/// Why a listener needs a page.
+/// The reason for a [`Fetch`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// The first page after the client's position, which decides the outcome of its `join`.
+    /// The first page after the client's position, which determines the outcome of its `join`.
     Join,
-    /// More of the messages that were sent before the `join`.
+    /// A further page of messages sent before the `join`.
     Replay,
-    /// Messages that were sent after the `join`, while the listener was not live.
+    /// Messages sent after the `join`, while the listener was not live.
     Lag,
-    /// No page, but the owner's word on the user's membership; see [`Room::checked`].
+    /// A membership check rather than a page. See [`Room::apply_check`].
     Check,
 }
 
 impl<H, J, R> Default for Room<H, J, R> {
     fn default() -> Self {
         Self {
-            // Many rooms have one listener, and a map would allocate three places.
+            // Many rooms have a single listener, but a map would allocate room for three.
             listeners: Map::with_capacity_and_hasher(1, RandomState::new()),
             waiting: Set::default(),
             subscribers: 0,
@@ -205,22 +223,26 @@ impl<H, J, R> Default for Room<H, J, R> {
 }
 
 impl<H: Clone, J, R> Room<H, J, R> {
-    /// Makes a session a subscriber, or lets one join again. It gets all messages after `since`, if given. If an earlier `join`
-    /// has no outcome yet, and wants no other position, `join` takes it over.
+    /// Subscribes a session, or rejoins an existing subscriber. If `since` is set, the session
+    /// receives every message after it.
     ///
-    /// The caller first [pauses](Self::pause) the session of a member, which goes on from where it is.
+    /// If an earlier `join` is still pending and does not ask for a different position, it is
+    /// passed to `join` to be taken over. If the session belongs to a member, the caller must
+    /// [pause](Self::pause) it first, so that it continues from its current position.
     pub fn join(
         &mut self,
-        (id, handle, user): (SessionId, H, &UserId),
+        id: SessionId,
+        handle: H,
+        user: &UserId,
         since: Option<Resume>,
         join: impl FnOnce(Option<J>) -> J,
     ) {
-        let had = self.had_by(id);
+        let reached = self.position_of(id);
         let listener = self
             .listeners
             .entry(id)
             .or_insert_with(|| Listener::new(handle, user));
-        let had = listener.note_join(had);
+        let reached = listener.note_join(reached);
         if !std::mem::replace(&mut listener.is_subscriber, true) {
             self.subscribers += 1;
         }
@@ -232,16 +254,16 @@ impl<H: Clone, J, R> Room<H, J, R> {
             listener.join = Some(join(listener.join.take()));
             return;
         }
-        // A listener that joins again still needs the messages that it has not got.
-        let since = since.or(had.map(Resume::After));
+        // A listener that rejoins still needs the messages that it has not yet received.
+        let since = since.or(reached.map(Resume::After));
         listener.stage = Stage::Joining { since };
         listener.join = Some(join(None));
         listener.fetch = 0;
         listener.replay_until = None;
     }
 
-    /// Ends a subscription, and returns whether there was one. The session of a member stays a listener, and the caller
-    /// advances it.
+    /// Ends a subscription, and returns whether there was one. A member's session remains a
+    /// listener, and the caller must advance it.
     pub fn leave(&mut self, id: SessionId) -> bool {
         let listener = self.listeners.get_mut(&id);
         let Some(listener) = listener.filter(|listener| listener.is_subscriber) else {
@@ -257,19 +279,22 @@ impl<H: Clone, J, R> Room<H, J, R> {
         true
     }
 
-    /// Records that the owner of the room knows a subscriber, or all of them.
-    pub fn mark_reported(&mut self, one: Option<SessionId>) {
+    /// Records that the room's owner knows about the subscriber `only`, or about all subscribers if
+    /// it is `None`.
+    pub fn mark_reported(&mut self, only: Option<SessionId>) {
         let mark = |listener: &mut Listener<H, J>| listener.is_reported = listener.is_subscriber;
-        match one {
+        match only {
             None => self.listeners.values_mut().for_each(mark),
             Some(id) => self.listeners.get_mut(&id).into_iter().for_each(mark),
         }
     }
 
-    /// Handles that the node has left the epoch of the stream in which it was at `from`. A listener that was further must fetch
-    /// from its own position, since only the owner can compare positions of different epochs.
-    pub fn node_moved(&mut self, from: Position) {
-        // All listeners have the messages before the queue.
+    /// Handles the node's move to a new epoch, having reached `from` in the old one.
+    ///
+    /// A listener that was ahead of the node must fetch from its own position, since only the owner
+    /// can compare positions across epochs.
+    pub fn handle_epoch_change(&mut self, from: Position) {
+        // Every listener has the messages that precede the queue.
         let from = self.before_first(|_| true).unwrap_or(from);
         for (id, listener) in &mut self.listeners {
             if let Stage::Live { after, .. } = &mut listener.stage
@@ -282,7 +307,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
     }
 
-    /// Returns whether all listeners are live. If so, frees the memory for those that were not.
+    /// Returns whether all listeners are live, and if so frees the memory of the waiting set.
     pub fn are_all_live(&mut self) -> bool {
         if self.waiting.is_empty() {
             self.waiting.shrink_to_fit();
@@ -296,42 +321,52 @@ impl<H: Clone, J, R> Room<H, J, R> {
             .filter(|listener| listener.is_subscriber)
     }
 
-    /// The listeners whose `join` has waited too long, as `give_up` decides. That is also told whether the `join` needs stored data.
-    pub fn late(&self, give_up: impl Fn(&J, bool) -> bool) -> Vec<H> {
-        let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
-        let joining = waiting.filter(|listener| matches!(listener.stage, Stage::Joining { .. }));
-        let late = joining.filter(|listener| {
-            listener
-                .join
-                .as_ref()
-                .is_some_and(|join| give_up(join, listener.needs_past()))
-        });
-        late.map(|listener| listener.handle.clone()).collect()
+    /// Applies `fail_if_late` to each pending `join`, and returns the listeners for which it
+    /// returned `true`. Its second argument is whether the `join` needs stored data.
+    pub fn expire_joins(&self, give_up: impl Fn(&J, bool) -> bool) -> Vec<H> {
+        self.waiting
+            .iter()
+            .filter_map(|id| self.listeners.get(id))
+            .filter(|listener| matches!(listener.stage, Stage::Joining { .. }))
+            .filter(|listener| {
+                listener
+                    .join
+                    .as_ref()
+                    .is_some_and(|join| give_up(join, listener.needs_history()))
+            })
+            .map(|listener| listener.handle.clone())
+            .collect()
     }
 
-    /// Lets in the subscribers that need no stored data, because the room's is unavailable. Nobody knows its position, so they
-    /// get [`Position::START`]. Returns true if some of them still wait: for the holders, or for other rooms of their `join`.
-    pub fn let_in_without_past(&mut self, let_in: impl Fn(&J, Option<Start>) -> bool) -> bool {
+    /// Admits the subscribers that need no stored data, for use while the room's data is
+    /// unavailable. The room's position is unknown, so they are given [`Position::START`].
+    ///
+    /// Returns `true` if any of them are still waiting, either for their presence report to be
+    /// confirmed or for other rooms in the same `join`.
+    pub fn admit_without_history(&mut self, let_in: impl Fn(&J, Option<Start>) -> bool) -> bool {
         let (listeners, next) = (&mut self.listeners, self.fan_out.next);
-        let mut are_some_left = false;
+        let mut any_waiting = false;
         self.waiting.retain(|id| {
-            let Some(listener) = listeners.get_mut(id).filter(|one| !one.needs_past()) else {
+            let Some(listener) = listeners
+                .get_mut(id)
+                .filter(|listener| !listener.needs_history())
+            else {
                 return true;
             };
-            let is_in = listener.is_reported
-                && listener.is_answered(Some((Position::START, None)), &let_in);
-            if is_in {
+            let is_admitted = listener.is_reported
+                && listener.try_complete_join(Some((Position::START, None)), &let_in);
+            if is_admitted {
                 listener.stage = Stage::Live { after: None, next };
             }
-            are_some_left |= !is_in;
-            !is_in
+            any_waiting |= !is_admitted;
+            !is_admitted
         });
-        are_some_left
+        any_waiting
     }
 
-    /// Returns whether all listeners are live and have all messages.
+    /// Returns whether every listener is live and has received every message.
     pub fn is_settled(&self) -> bool {
-        self.waiting.is_empty() && self.is_quiet()
+        self.waiting.is_empty() && self.is_drained()
     }
 
     /// Returns whether the room has no listeners.
@@ -339,18 +374,17 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.listeners.is_empty()
     }
 
-    /// Returns the number of [`Self::sessions`], however many members listen.
+    /// Returns the number of subscribers, which excludes listeners that are only members.
     pub fn subscriber_count(&self) -> usize {
         self.subscribers
     }
 
-    /// Returns the sessions of all subscribers, also those that are still joining.
+    /// Returns the session IDs of all subscribers, including those still joining.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
-        let subscribers = self
-            .listeners
+        self.listeners
             .iter()
-            .filter(|(_, listener)| listener.is_subscriber);
-        subscribers.map(|(id, _)| *id)
+            .filter(|(_, listener)| listener.is_subscriber)
+            .map(|(id, _)| *id)
     }
 
     /// Returns all listeners.
@@ -358,54 +392,52 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.listeners.values().map(|listener| &listener.handle)
     }
 
-    /// Returns the subscribers whose `join` is answered.
+    /// Returns the subscribers whose `join` has completed.
     pub fn joined(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
-        let all = self
-            .listeners
+        self.listeners
             .values()
-            .filter(|listener| listener.is_subscriber);
-        let joined = all
-            .filter(move |listener| listener.join.as_ref().is_none_or(|join| let_in(join, None)));
-        joined.map(|listener| &listener.handle)
+            .filter(|listener| listener.is_subscriber)
+            .filter(move |listener| listener.join.as_ref().is_none_or(|join| let_in(join, None)))
+            .map(|listener| &listener.handle)
     }
 
-    /// Returns whether a session is a subscriber whose `join` is answered.
+    /// Returns whether a session is a subscriber whose `join` has completed.
     pub fn has_joined(&self, id: SessionId) -> bool {
         self.subscriber(id)
             .is_some_and(|listener| listener.join.is_none())
     }
 
-    /// Returns the `join` of a listener, until it is answered.
+    /// Returns a listener's pending `join`, if any.
     pub fn join_of(&self, id: SessionId) -> Option<&J> {
         self.listeners.get(&id)?.join.as_ref()
     }
 
-    /// Returns the handle of a listener.
+    /// Returns a listener's handle.
     pub fn listener(&self, id: SessionId) -> Option<&H> {
         self.listeners.get(&id).map(|listener| &listener.handle)
     }
 
-    /// Returns the listeners that get new messages from the queue.
+    /// Returns the listeners that receive new messages from the queue.
     pub fn live(&self) -> impl Iterator<Item = &H> {
-        let served = self
-            .listeners
+        self.listeners
             .values()
-            .filter(|listener| listener.is_served());
-        let live = served.filter(|listener| matches!(listener.stage, Stage::Live { .. }));
-        live.map(|listener| &listener.handle)
+            .filter(|listener| listener.is_served())
+            .filter(|listener| matches!(listener.stage, Stage::Live { .. }))
+            .map(|listener| &listener.handle)
     }
 
-    /// Returns the listeners that may get transient messages, but get nothing from the queue because they still catch up.
+    /// Returns the listeners that are still catching up, but are eligible for transient messages.
+    /// They receive nothing from the queue, so the caller must deliver to them directly.
     pub fn behind(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
         let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
-        let is_in = move |listener: &&Listener<H, J>| {
+        let is_admitted = move |listener: &&Listener<H, J>| {
             listener.reads_as_member()
                 || listener.join.as_ref().is_none_or(|join| let_in(join, None))
         };
-        let behind = waiting
+        waiting
             .filter(|listener| listener.is_served() && !listener.is_in_doubt())
-            .filter(is_in);
-        behind.map(|listener| &listener.handle)
+            .filter(is_admitted)
+            .map(|listener| &listener.handle)
     }
 
     /// Returns the listeners that are not live.
@@ -418,17 +450,19 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.waiting.len()
     }
 
-    // ---- from `join` to live --------------------------------------------------------------------
+    // ---- Joining and catching up ----------------------------------------------------------------
 
-    /// Advances a listener that is not live, and returns the fetch that it needs next.
+    /// Advances a listener that is not live, and returns the fetch that it needs next, if any.
     ///
-    /// `live` is the position of this node in the stream. `has_room` returns whether a session may fetch a page now.
-    /// `let_in` gives a `join` its outcome for this room, and returns whether the `join` is answered.
+    /// - `live` is this node's position in the stream.
+    /// - `may_fetch` returns whether the session may fetch a page now.
+    /// - `try_complete` records a `join`'s outcome for this room, and returns whether the whole
+    ///   `join` has completed.
     pub fn advance(
         &mut self,
         id: SessionId,
         live: Position,
-        has_room: impl FnOnce(&H, Purpose) -> bool,
+        may_fetch: impl FnOnce(&H, Purpose) -> bool,
         let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<Fetch> {
         let listener = self.listeners.get_mut(&id)?;
@@ -443,7 +477,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         if let Stage::Joining { since: None } = listener.stage
             && let Some(at) = listener.take_start()
         {
-            listener.is_answered(Some((at, None)), &let_in);
+            listener.try_complete_join(Some((at, None)), &let_in);
             listener.stage = Stage::CatchingUp { at };
         }
         let (from, purpose) = match listener.stage {
@@ -453,10 +487,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 (since, Purpose::Join)
             }
             Stage::Joining { since: None } => {
-                if listener.is_answered(Some((live, None)), let_in) {
-                    // The queued messages are older than `live`.
-                    let (after, next) = (None, self.fan_out.next);
-                    listener.stage = Stage::Live { after, next };
+                if listener.try_complete_join(Some((live, None)), let_in) {
+                    // Everything in the queue predates `live`.
+                    listener.stage = Stage::Live {
+                        after: None,
+                        next: self.fan_out.next,
+                    };
                     self.waiting.swap_remove(&id);
                 } else {
                     listener.stage = Stage::CatchingUp { at: live };
@@ -464,13 +500,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 return None;
             }
             Stage::CatchingUp { at } => {
-                if !listener.is_answered(None, let_in) {
+                if !listener.try_complete_join(None, let_in) {
                     return None;
                 }
                 let is_ahead =
                     |after: Position| after.epoch != at.epoch || after.offset > at.offset;
                 if listener.member.is_some() && !listener.needs_last_page && !is_ahead(live) {
-                    // The deliveries that the node still gets have all that the member lacks.
+                    // Upcoming deliveries to this node contain everything that the member is
+                    // missing.
                     listener.go_live(at, self.fan_out.next);
                     self.waiting.swap_remove(&id);
                     return None;
@@ -483,7 +520,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             }
             Stage::Live { .. } => return None,
         };
-        if !has_room(&listener.handle, purpose) {
+        if !may_fetch(&listener.handle, purpose) {
             return None;
         }
         self.fetches += 1;
@@ -498,13 +535,15 @@ impl<H: Clone, J, R> Room<H, J, R> {
         })
     }
 
-    /// Handles the result of a fetch: a page, or `None` if the fetch has failed and has to be repeated. Returns the
-    /// listener's handle if the listener takes the page, and whether to report a gap. `let_in` is as in [`Self::advance`].
+    /// Handles the result of a fetch. `page` is `None` if the fetch failed and must be retried.
+    /// `try_complete` is as in [`Self::advance`].
     ///
-    /// The listener is live once the owner has no more messages for it, and the last page reaches the position of the
-    /// node. If their epochs differ, the positions cannot be compared. Then an empty page is enough if the node has not
-    /// moved since the start of the fetch.
-    pub fn fetched(
+    /// If the page should be delivered, returns the listener's handle and whether to report a gap.
+    ///
+    /// The listener goes live once the owner has no more messages for it and the final page reaches
+    /// the node's position. Positions from different epochs are not comparable, so in that case an
+    /// empty page suffices, provided that the node has not moved since the fetch started.
+    pub fn apply_page(
         &mut self,
         fetch: &Fetch,
         page: Option<&StreamHistory>,
@@ -519,13 +558,13 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let page = page?;
         let is_joining = matches!(listener.stage, Stage::Joining { .. });
         let joined = (page.position, Some(page.recovered));
-        if is_joining && !listener.is_answered(Some(joined), let_in) {
+        if is_joining && !listener.try_complete_join(Some(joined), let_in) {
             listener.stage = Stage::CatchingUp { at: page.position };
             return None;
         }
         let upto = page.upto;
         let sizes = page.messages.iter().map(|(_, message)| message.size());
-        // The owner ends a page early only at this size.
+        // The owner only truncates a page when it reaches this size.
         let is_last = sizes.sum::<usize>() < PAGE_BYTES;
         let reaches = |live: Position| {
             is_last && live.epoch == upto.epoch && live.offset <= upto.offset
@@ -543,20 +582,20 @@ impl<H: Clone, J, R> Room<H, J, R> {
             .then(|| (listener.handle.clone(), has_gap))
     }
 
-    // ---- fan-out --------------------------------------------------------------------------------
+    // ---- Fan-out --------------------------------------------------------------------------------
 
-    /// Returns true if no message waits for listeners.
-    pub fn is_quiet(&self) -> bool {
+    /// Returns `true` if the queue is empty.
+    pub fn is_drained(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// The position before the first of these stored messages in the queue.
-    fn before_first(&self, which: impl Fn(&Posted<R>) -> bool) -> Option<Position> {
-        position_before(self.queue.iter().filter(|posted| which(posted)))
+    /// Returns the position just before the first queued stored message that matches `predicate`.
+    fn before_first(&self, predicate: impl Fn(&Posted<R>) -> bool) -> Option<Position> {
+        position_before(self.queue.iter().filter(|posted| predicate(posted)))
     }
 
-    /// The last position that a listener has, if it still needs stored messages.
-    fn had_by(&self, id: SessionId) -> Option<Position> {
+    /// Returns the position that a listener has reached, if it is still missing stored messages.
+    fn position_of(&self, id: SessionId) -> Option<Position> {
         match self.listeners.get(&id)?.stage {
             Stage::Joining { .. } => None,
             Stage::CatchingUp { at } => Some(at),
@@ -564,17 +603,18 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
     }
 
-    /// Returns whether the queue has space for stored messages.
-    pub fn takes_more(&self) -> bool {
-        self.fan_out.bytes < WAITING_BYTES && self.fan_out.stored < WAITING_STORED
+    /// Returns whether the queue can accept more stored messages.
+    pub fn has_capacity(&self) -> bool {
+        self.fan_out.bytes < QUEUE_BYTES_MAX && self.fan_out.stored < QUEUE_STORED_MAX
     }
 
-    /// Returns whether the queue has space for transient messages.
-    pub fn takes_more_transient(&self) -> bool {
-        self.fan_out.bytes < WAITING_BYTES / 2
+    /// Returns whether the queue can accept more transient messages.
+    pub fn has_transient_capacity(&self) -> bool {
+        self.fan_out.bytes < QUEUE_BYTES_MAX / 2
     }
 
-    /// Queues a message for the present listeners. [`Self::fan_out`] returns `receipt` when all have it.
+    /// Queues an entry for the current listeners. [`Self::fan_out`] hands back `receipt` once they
+    /// all have it.
     pub fn post(&mut self, content: Content, at: Option<Position>, receipt: Option<R>) {
         self.push(Posted {
             content,
@@ -585,7 +625,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
         });
     }
 
-    /// Queues a stored message. With a `version`, members from whom it is hidden do not get it.
+    /// Queues a stored message. If `version` is set, members who may not see that version are
+    /// skipped.
     pub fn post_stored(&mut self, message: Message, at: Position, version: Option<Version>) {
         self.push(Posted {
             content: Content::Stored(message, None),
@@ -599,32 +640,37 @@ impl<H: Clone, J, R> Room<H, J, R> {
     fn push(&mut self, posted: Posted<R>) {
         self.fan_out.next += 1;
         self.fan_out.bytes += posted.bytes();
-        self.fan_out.stored += usize::from(posted.at.is_some());
+        if posted.at.is_some() {
+            self.fan_out.stored += 1;
+        }
         self.queue.push_back(posted);
     }
 
-    /// Gives queued messages to listeners until this amount of `work` is done, where a message is 1. `sent` takes the
-    /// receipts. Returns whether the queue still has messages, which it never has without listeners.
+    /// Delivers queued messages until `work` units have been spent, at one unit per message.
+    /// Receipts for fully delivered messages are passed to `sent`.
     ///
-    /// A listener that `is_lagging` gets no stored messages, and has to catch up.
+    /// A listener for which `is_lagging` returns `true` receives no stored messages, and drops back
+    /// to catching up.
+    ///
+    /// Returns whether messages remain queued. Without listeners, the queue is always drained.
     pub fn fan_out(
         &mut self,
         work: usize,
         is_lagging: impl Fn(&H) -> bool,
-        mut give: impl FnMut(&H, &mut Posted<R>),
+        mut deliver: impl FnMut(&H, &mut Posted<R>),
         mut sent: impl FnMut(R),
     ) -> bool {
         let mut done = 0;
         while done < work || self.listeners.is_empty() {
             done += 1;
-            let Some(index) = self.fan_out.left.checked_sub(1) else {
+            let Some(index) = self.fan_out.remaining.checked_sub(1) else {
                 self.next_round(&mut sent);
                 if self.queue.is_empty() {
                     return false;
                 }
                 continue;
             };
-            self.fan_out.left = index;
+            self.fan_out.remaining = index;
             let Some((id, listener)) = self.listeners.get_index_mut(index) else {
                 continue;
             };
@@ -638,10 +684,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
                     .iter()
                     .filter(|posted| posted.is_for(*after, *next));
                 if let Some(at) = position_before(wanted) {
-                    // It gets nothing from the queue from now on, and cannot fetch transient messages.
+                    // The listener is about to stop reading the queue, and transient messages
+                    // cannot be fetched later, so deliver them now.
                     let transient = self.queue.iter_mut().filter(|posted| posted.at.is_none());
                     for posted in transient.filter(|posted| posted.is_for(*after, *next)) {
-                        give(&listener.handle, posted);
+                        deliver(&listener.handle, posted);
                         done += 1;
                     }
                     listener.stage = Stage::CatchingUp { at };
@@ -652,47 +699,54 @@ impl<H: Clone, J, R> Room<H, J, R> {
             for posted in self.queue.iter_mut().take(self.fan_out.batch) {
                 if posted.is_for(*after, *next) {
                     if is_served && !posted.is_before(hidden_before) {
-                        give(&listener.handle, posted);
+                        deliver(&listener.handle, posted);
                     }
                     done += 1;
                     if posted.at.is_some() {
-                        // The listener has passed this position, so it must not fetch from there later.
+                        // The listener is now past `after`, so it must not fetch from there later.
                         *after = None;
                     }
                 }
                 *next = (*next).max(posted.number + 1);
             }
-            done += LISTENER;
+            done += LISTENER_WORK;
         }
         true
     }
 
-    /// Removes the messages that all listeners have, and begins the next batch.
+    /// Removes the batch that every listener has received, and starts the next round.
     fn next_round(&mut self, sent: &mut impl FnMut(R)) {
         let round = &mut self.fan_out;
         for posted in self.queue.drain(..round.batch) {
             round.bytes -= posted.bytes();
-            round.stored -= usize::from(posted.at.is_some());
+            if posted.at.is_some() {
+                round.stored -= 1;
+            }
             if let Some(receipt) = posted.receipt {
                 sent(receipt);
             }
         }
         let mut bytes = 0;
         let fits = |posted: &&Posted<R>| {
-            let fits = bytes < BATCH_BYTES;
+            let fits = bytes < BATCH_BYTES_MAX;
             bytes += posted.size();
             fits
         };
-        round.batch = self.queue.iter().take(BATCH).take_while(fits).count();
-        round.left = self.listeners.len();
+        round.batch = self
+            .queue
+            .iter()
+            .take(BATCH_MESSAGES_MAX)
+            .take_while(fits)
+            .count();
+        round.remaining = self.listeners.len();
         if self.queue.is_empty() {
-            // Free the memory of a quiet room.
+            // Release the buffer while the room is idle.
             self.queue = VecDeque::new();
         }
     }
 }
 
-/// The position before the first stored one of these messages.
+/// Returns the position just before the first stored message in `messages`.
 fn position_before<'a, R: 'a>(
     mut messages: impl Iterator<Item = &'a Posted<R>>,
 ) -> Option<Position> {
@@ -718,17 +772,18 @@ impl<R> Posted<R> {
         self.version.is_some_and(|own| own < version)
     }
 
-    /// Returns whether a live listener needs the message. The arguments are as in [`Stage::Live`].
+    /// Returns whether a live listener still needs this entry. See [`Stage::Live`] for the
+    /// arguments.
     fn is_for(&self, after: Option<Position>, next: u64) -> bool {
-        let had = |at: Position| {
+        let is_received = |at: Position| {
             after.is_some_and(|after| after.epoch == at.epoch && after.offset >= at.offset)
         };
-        self.number >= next && !self.at.is_some_and(had)
+        self.number >= next && !self.at.is_some_and(is_received)
     }
 }
 
 impl<H, J> Listener<H, J> {
-    /// Returns a listener that is neither a subscriber nor a member yet.
+    /// Creates a listener that is not yet a subscriber or a member.
     fn new(handle: H, user: &UserId) -> Self {
         Self {
             handle,
@@ -744,23 +799,27 @@ impl<H, J> Listener<H, J> {
         }
     }
 
-    /// Returns false for a subscriber that joins by a right of its own, and wants only new messages.
-    fn needs_past(&self) -> bool {
+    /// Returns whether the listener depends on stored data. Only a non-member that joins without a
+    /// position does not.
+    fn needs_history(&self) -> bool {
         self.member.is_some() || !matches!(self.stage, Stage::Joining { since: None })
     }
 
-    /// The listener has all messages up to `after`, and gets the others from the queue, from the number `next` on.
+    /// Switches to the live stage. The listener has every message up to `after`, and reads the
+    /// queue from sequence number `next`.
     fn go_live(&mut self, after: Position, next: u64) {
         let after = Some(after);
         self.stage = Stage::Live { after, next };
-        (self.replay_until, self.needs_last_page) = (None, false);
+        self.replay_until = None;
+        self.needs_last_page = false;
         if let Some(member) = &mut self.member {
             member.start = None;
         }
     }
 
-    /// Gives the `join` its outcome for this room, if there is one. Returns whether the `join` is answered.
-    fn is_answered(
+    /// Passes this room's `outcome`, if any, to the pending `join`. Returns whether the `join` has
+    /// completed.
+    fn try_complete_join(
         &mut self,
         outcome: Option<Start>,
         let_in: impl Fn(&J, Option<Start>) -> bool,

@@ -1,10 +1,24 @@
-//! The rooms that have listeners on this node. The node is one reader of each, so a message crosses the link once.
+//! Room delivery on the session's node.
 //!
-//! [`super::room`] has the states of a listener. This file drives them: it registers at the owners, fetches pages, checks
-//! memberships, and gives messages to the listeners in turns, so that a large room does not hold up others.
+//! The node registers as a single reader of each room that has local listeners, so a message
+//! crosses the link only once. [`super::room`] defines the listener state machine, and this module
+//! drives it: it registers with owners, fetches pages, checks memberships, and fans messages out in
+//! short turns so that a large room cannot delay the others.
 //!
-//! A change of a membership pauses the member's sessions before any later message is posted. So no message after a removal
-//! reaches them, however late the node learns of it.
+//! # Membership changes
+//!
+//! Membership changes travel in the same deliveries as messages, and the node pauses the member's
+//! sessions before posting any later message. A removed member therefore never receives a message
+//! sent after the removal, however late the node learns of it. Messages are delivered in their
+//! current state, so if one was changed after the removal, the member is paused before that message
+//! instead.
+//!
+//! The owner retains membership changes only briefly, and has none from a previous owner. A node
+//! that may have missed some checks all of the room's members before delivering more to them.
+//!
+//! A session whose protocol supports only subscriptions receives no messages through its
+//! membership. Instead, the node [joins the room](Effect::Subscribe) on its behalf, and that
+//! subscription ends with the membership.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,13 +37,13 @@ use ringpost_protocol::link::{
     PageReader, PresenceState, Question, Request, UpdateKind,
 };
 
-use super::catch_up::{CatchUpBudget, Permission};
-use super::fan_out::Giver;
+use super::catch_up::{CatchUpBudget, FetchDecision};
+use super::fan_out::Distributor;
 use super::member_listeners::MemberListeners;
 use super::member_sessions::{CHECK_TIME, Hint, HintSource};
-use super::pages::no_member;
-use super::readers::{Accepted, Reader, Readers, SentRegistration, tell_position};
-use super::room::members::{Checked, News, Terms};
+use super::pages::not_a_member;
+use super::readers::{Accepted, Reader, Readers, SentRegistration, send_position};
+use super::room::members::{CheckResult, Notice, Terms};
 use super::room::{Content, Fetch, Found, Purpose, Room};
 use crate::auth::access::Subject;
 use crate::limits::work;
@@ -37,100 +51,110 @@ use crate::subsystem::{
     Context, Effects, MemberStatus, PeerRequest, Recovery, Response, SessionHandle,
 };
 
-/// Id of the reader that all listeners of a room share. Session ids are smaller.
+/// The reader ID shared by all of a room's listeners on this node. Real session IDs are always
+/// smaller.
 pub const LISTENERS: SessionId = SessionId(u64::MAX);
-/// Time in which a removal is expected with the messages of its room, so that the member still gets those before it.
+/// How long to wait for an announced removal to arrive in the room's deliveries. Waiting lets the
+/// member receive the messages that precede it.
 const REMOVAL_TIME: Duration = Duration::from_millis(500);
 
-/// One room of a `join`. The client gets one answer when all rooms of its request have an outcome. If a ticket is dropped
-/// without one, that is `unknown`.
+/// One room's part of a `join` request.
+///
+/// The client receives a single reply once every room in the request has an outcome. Dropping a
+/// ticket without an outcome reports `unknown`.
 pub trait JoinTicket: Debug + Sized {
-    /// Takes over an earlier `join` of the same session and room. Both get one outcome.
+    /// Absorbs an earlier `join` for the same session and room, so that both share one outcome.
     fn take_over(&mut self, earlier: Self);
-    /// Records the outcome of the room, if there is one. Returns whether the `join` is answered.
+    /// Records this room's `outcome`, if given. Returns whether the whole `join` has completed.
     fn let_in(&self, outcome: Option<Start>) -> bool;
-    /// Gives the room an error as its outcome.
+    /// Fails this room with an error.
     fn reject(self, rejection: Rejection);
-    /// Fails a `join` that is late or `is_hopeless`, and returns whether it has. The session is out of the room then.
+    /// Fails the `join` if it is overdue or `is_hopeless`. Returns `true` if so, in which case the
+    /// session is no longer in the room.
     fn give_up(&self, now: Duration, is_hopeless: bool) -> bool;
-    /// Returns whether this is the join of the token's rooms, before whose answer nothing is written to the client.
+    /// Returns whether this is the join for the rooms listed in the token. Nothing is written to
+    /// the client before its reply.
     fn is_claimed(&self) -> bool;
-    /// Puts the messages of a page into the answer, if that has a place for them. Returns whether it has.
+    /// Embeds a page's messages in the reply, if the reply can carry them. Returns whether it did.
     fn add_missed(&self, page: &StreamHistory) -> bool;
 }
 
-/// A room with its listeners. The senders of transient messages are boxed, because most entries of a queue have none.
+/// A room and its local listeners. The senders of transient messages are boxed because most queue
+/// entries have none.
 pub(crate) type LocalRoom<S, J, C> = Room<Arc<S>, J, Box<C>>;
 
-/// The rooms of one shard that have listeners on this node.
+/// The rooms in one shard that have listeners on this node.
 #[derive(Debug)]
 pub struct Rooms<S, J, C> {
     by_name: Map<RoomName, LocalRoom<S, J, C>>,
-    /// One for each room.
+    /// One reader per room.
     readers: Readers<()>,
-    /// Rooms with listeners that are not live. Each tick tries to advance these.
+    /// Rooms with listeners that are not live. Every tick tries to advance them.
     unsettled: Set<RoomName>,
-    /// Listeners that may be able to go on now. One advances only when all effects are carried out, so that each page is charged
-    /// before the next one is allowed.
+    /// Listeners that may be able to make progress. Each is advanced only after all earlier effects
+    /// have been executed, so that one page is charged before the next is allowed.
     to_advance: Effects<(RoomName, SessionId)>,
-    /// Those who wait for the next check of a listener's membership, each with the time at which it has given up.
+    /// Callers waiting for a listener's next membership check, with their deadlines.
     awaiting_check: Map<(RoomName, SessionId), Vec<(Duration, C)>>,
-    /// Memberships whose removal was announced, and is expected with the messages of the room until some time.
+    /// Announced removals that have not yet arrived in the room's deliveries, with their deadlines.
     expected_removals: VecDeque<(Duration, RoomName, SessionId)>,
-    /// Maximum work of one turn of fan-out.
+    /// Maximum work per fan-out turn.
     fan_out_work: usize,
     budget: Arc<CatchUpBudget>,
     member_listeners: Arc<MemberListeners>,
     effects: Effects<Effect<S, C>>,
 }
 
-/// What the rooms want from others.
+/// Actions for the router to perform on behalf of [`Rooms`].
 #[derive(Debug)]
 pub enum Effect<S, C> {
     Request(PeerRequest<Awaited<S>>),
-    /// Answer a question from the copy that this node serves. Unlike a request, it does not wait for the replicas to confirm
-    /// the owner: the listeners get their new messages from the same copy.
+    /// Execute a query against the local replica. Unlike a request, this does not wait for the
+    /// followers to confirm ownership, because the listeners receive their live messages from the
+    /// same replica.
     Read(Question, Awaited<S>),
     Answer(C, Response),
-    /// A session has a changed membership now. Tell the one who waits for that, but only after the earlier effects are carried
-    /// out: the backend's call returns then, and its next message must find the session subscribed, or without its rights.
+    /// A membership change has been applied to a session. Notify the waiter, but only after
+    /// executing all earlier effects. The backend's request returns at that point, and its next
+    /// message must find the session already subscribed, or its permissions already revoked.
     MembershipApplied(C),
-    /// A session has ended its subscription.
+    /// A session's subscription has ended.
     Left(RoomName, SessionId, PresenceState),
-    /// The followers of a room may have missed joins and leaves, because it has a new owner.
+    /// The room has a new owner, so its presence followers may have missed joins and leaves.
     NewOwner(RoomName),
-    /// Call [`Rooms::fan_out`] again after others have had their turn.
+    /// Call [`Rooms::fan_out`] again after other work has had a turn.
     NextTurn(RoomName),
-    /// Let a session wait for the node's [`CatchUpBudget`].
+    /// Queue the session for the node's [`CatchUpBudget`].
     AwaitsBudget(Arc<S>),
-    /// Another node has sent a page, so the session's other rooms and other sessions may fetch theirs.
+    /// A page has arrived from another node, so other rooms and sessions may now fetch theirs.
     PageArrived(Arc<S>),
-    /// Join a room for a session whose protocol knows only subscriptions.
+    /// Join a room on behalf of a session whose protocol supports only subscriptions.
     Subscribe(NewConversation<S>),
-    /// End the rights that a session had by a membership: its own, or that of a member whose presence it watches.
+    /// Revoke the permissions that a session derived from a membership, either its own or that of a
+    /// member whose presence it watches.
     MembershipEnded(Arc<S>, RoomName),
-    /// Listeners were told that messages may be missing.
+    /// Listeners were notified that messages may be missing.
     Gap(RoomName),
-    /// A full room has dropped messages whose sender wants no receipt.
+    /// A full room queue dropped messages whose sender did not request a receipt.
     Dropped(Shared<TransientMessages>),
 }
 
-/// A request of a room without a response yet.
+/// A request that is awaiting its response.
 #[derive(Debug)]
 pub enum Awaited<S> {
     Registration(SentRegistration),
     Fetch(Box<SentFetch<S>>),
 }
 
-/// A request for the messages that a listener has missed, or for its membership.
+/// An in-flight request for a listener's missed messages, or for its membership.
 #[derive(Debug)]
 pub struct SentFetch<S> {
     room: RoomName,
     session: Arc<S>,
     fetch: Fetch,
-    /// The work that is charged until the page has arrived.
+    /// The provisional charge, which is refunded when the page arrives.
     charged: u32,
-    is_owner_here: bool,
+    is_local: bool,
 }
 
 /// A membership for which an open session needs a subscription.
@@ -138,14 +162,14 @@ pub struct SentFetch<S> {
 pub struct NewConversation<S> {
     pub session: Arc<S>,
     pub room: RoomName,
-    /// The position before the first message for the session, if the owner has named one.
+    /// The position just before the session's first message, if the owner provided one.
     pub start: Option<Position>,
-    /// The membership has begun while the session was open.
+    /// Whether the membership started during the session.
     pub has_begun: bool,
 }
 
 impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
-    /// Creates the rooms of a node in this generation.
+    /// Creates an empty set of rooms for a node running as `generation`.
     pub fn new(
         generation: Generation,
         fan_out_work: usize,
@@ -176,23 +200,24 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, awaited: Awaited<S>, response: Response) {
-        match awaited {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited<S>, response: Response) {
+        match pending {
             Awaited::Registration(sent) => {
-                if let Some(accepted) = self.readers.answered(ctx, &sent, &response)
+                if let Some(accepted) = self.readers.handle_response(ctx, &sent, &response)
                     && let StreamKey::Room(name) = &sent.key
                 {
-                    self.registered(ctx, name, accepted);
-                    self.settle(name, None);
+                    self.handle_registered(ctx, name, accepted);
+                    self.schedule_advance(name, None);
                 }
             }
-            Awaited::Fetch(sent) => self.fetched(ctx, *sent, response.answer),
+            Awaited::Fetch(sent) => self.handle_fetch(ctx, *sent, response.answer),
         }
     }
 
-    /// Repeats what has failed, and gives up the joins that are late. `has_news` if partitions may have got an owner.
-    pub fn tick(&mut self, ctx: &Context<'_>, has_news: bool) {
-        let mut due = self.readers.take_due(ctx, has_news);
+    /// Retries failed registrations, and times out expected removals and callers waiting for a
+    /// check. Set `owners_changed` if any partition may have gained an owner.
+    pub fn tick(&mut self, ctx: &Context<'_>, owners_changed: bool) {
+        let mut due = self.readers.take_due(ctx, owners_changed);
         due.extend(self.readers.next_quiet(ctx, |()| true));
         for (key, _) in due {
             self.register(ctx, &key);
@@ -203,7 +228,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             .is_some_and(|(until, ..)| *until <= ctx.now)
             && let Some((_, name, id)) = self.expected_removals.pop_front()
         {
-            self.doubt_if_still_member(ctx, &name, id);
+            self.check_overdue_removal(ctx, &name, id);
         }
         self.awaiting_check.retain(|_, waiters| {
             let late = waiters.extract_if(.., |(until, _)| *until <= ctx.now);
@@ -213,31 +238,35 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         });
     }
 
-    /// Gives up the joins that are late, and lets all other listeners that are not live try again. It follows [`Self::tick`]
-    /// when the effects of that are carried out.
+    /// Times out overdue joins, and retries all other listeners that are not live. Call this after
+    /// executing the effects of [`Self::tick`].
     pub fn retry_listeners(&mut self, ctx: &Context<'_>) {
         for name in std::mem::take(&mut self.unsettled) {
             let is_waiting = self.reader(&name).is_some_and(Reader::is_waiting);
             let give_up =
-                |ticket: &J, needs_past| ticket.give_up(ctx.now, is_waiting && needs_past);
-            let late = self.by_name.get(&name).map(|room| room.late(give_up));
+                |ticket: &J, needs_history| ticket.give_up(ctx.now, is_waiting && needs_history);
+            let late = self
+                .by_name
+                .get(&name)
+                .map(|room| room.expire_joins(give_up));
             for session in late.into_iter().flatten() {
                 self.end_subscription(ctx, &name, session.id(), PresenceState::Gone);
             }
-            // The other listeners of a room that waits go on with the next answer to its registration.
+            // While the room is unavailable, listeners that need its data resume with the next
+            // registration response.
             if !is_waiting {
-                self.settle(&name, None);
+                self.schedule_advance(&name, None);
             } else if self
                 .by_name
                 .get_mut(&name)
-                .is_some_and(|room| room.let_in_without_past(J::let_in))
+                .is_some_and(|room| room.admit_without_history(J::let_in))
             {
                 self.note_unsettled(&name);
             }
         }
     }
 
-    /// Returns true if the next tick has nothing urgent to do.
+    /// Returns `true` if the next tick has nothing urgent to do.
     pub fn is_idle(&self) -> bool {
         self.unsettled.is_empty() && self.expected_removals.is_empty()
     }
@@ -250,23 +279,23 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         self.by_name.iter()
     }
 
-    // ---- the node as a reader of each room ------------------------------------------------------
+    // ---- Registration ---------------------------------------------------------------------------
 
-    /// Registers at the new owners of rooms.
+    /// Re-registers the rooms that have a new owner.
     pub fn follow_owners(&mut self, ctx: &Context<'_>) {
         for (key, _) in self.readers.with_new_owner(ctx) {
             self.register(ctx, &key);
         }
     }
 
-    /// Registers again at a peer, which may have forgotten this node.
+    /// Re-registers rooms with `peer`, which may have lost this node's registrations.
     pub fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (key, _) in self.readers.registered_at(peer) {
             self.register(ctx, &key);
         }
     }
 
-    /// Returns a room. If it is new, the node registers at its owner.
+    /// Returns a room, creating it and registering with its owner if necessary.
     fn open(&mut self, ctx: &Context<'_>, name: &RoomName) -> &mut LocalRoom<S, J, C> {
         if !self.by_name.contains_key(name) {
             let key = StreamKey::Room(name.clone());
@@ -279,7 +308,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
 
     fn close_if_empty(&mut self, ctx: &Context<'_>, name: &RoomName) {
         if self.by_name.get(name).is_some_and(Room::is_empty) {
-            // The senders of queued messages still need their receipts.
+            // Drain the queue first, because the senders of queued messages still need their
+            // receipts.
             self.fan_out(ctx, name);
             self.by_name.swap_remove(name);
             let request = self
@@ -298,38 +328,41 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    /// Lets the listeners of a room go on from the owner's answer to a registration.
-    fn registered(&mut self, ctx: &Context<'_>, name: &RoomName, accepted: Accepted) {
+    /// Resumes a room's listeners after the owner has accepted a registration.
+    fn handle_registered(&mut self, ctx: &Context<'_>, name: &RoomName, accepted: Accepted) {
         let (Some((position, recovered)), Some(room)) =
             (accepted.start, self.by_name.get_mut(name))
         else {
             return;
         };
-        let before = accepted.asked.and_then(Resume::position);
+        let before = accepted.requested.and_then(Resume::position);
         let moved_from = before.filter(|before| before.epoch != position.epoch);
         if let Some(from) = moved_from {
-            room.node_moved(from);
+            room.handle_epoch_change(from);
         }
-        // Listeners that are live before this node has a position have joined while the room waited. Others may have stored
-        // messages since then, and nobody can tell which.
+        // Any listener that is live before this node has a position must have joined while the room
+        // was unavailable. Messages may have been stored since then, and there is no way to tell
+        // which.
         let has_late_start = before.is_none() && {
-            // The last room of a list may have ended a `join` since this room was looked at.
-            room.let_in_without_past(|ticket, _| ticket.let_in(None));
+            // Another room may have completed a multi-room `join` since this room was last visited.
+            room.admit_without_history(|ticket, _| ticket.let_in(None));
             room.live().next().is_some()
         };
         let live = room.live().map(Arc::as_ref);
         if recovered == Some(false) || has_late_start {
-            self.effects.push(tell_of_gap(ctx, name, live));
-        } else if room.is_quiet() {
-            tell_position(ctx, &StreamKey::Room(name.clone()), position, live);
+            self.effects.push(notify_gap(ctx, name, live));
+        } else if room.is_drained() {
+            send_position(ctx, &StreamKey::Room(name.clone()), position, live);
         } else {
             drop(live);
-            // Followers learn of a new owner from their position, but messages still wait before it.
-            self.effects
-                .extend(moved_from.map(|_| Effect::NewOwner(name.clone())));
+            // Presence followers normally detect a new owner from the position update, which cannot
+            // be sent while earlier messages are queued.
+            if moved_from.is_some() {
+                self.effects.push(Effect::NewOwner(name.clone()));
+            }
         }
         if accepted.checks_members {
-            room.doubt_all(Some(position));
+            room.mark_all_in_doubt(Some(position));
         }
     }
 
@@ -337,20 +370,22 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         self.readers.get(&StreamKey::Room(name.clone()), LISTENERS)
     }
 
-    /// Returns the position up to which the node has posted the messages of a room, also while it registers again.
+    /// Returns the position up to which this node has posted a room's messages, even while it is
+    /// re-registering.
     fn position(&self, name: &RoomName) -> Option<Position> {
         self.reader(name)?.resume?.position()
     }
 
-    /// Like [`Self::position`], if the owner knows it and sends what follows.
+    /// Like [`Self::position`], but only while the node is registered and receiving deliveries.
     fn live_position(&self, name: &RoomName) -> Option<Position> {
         let reader = self.reader(name).filter(|reader| reader.is_registered())?;
         reader.resume?.position()
     }
 
-    // ---- joining and leaving --------------------------------------------------------------------
+    // ---- Joining and leaving --------------------------------------------------------------------
 
-    /// Returns the ticket if a session may still join a room, as it was allowed to a moment ago. If not, the ticket has an error.
+    /// Revalidates a join that was authorized a moment ago, and returns the ticket if it may
+    /// proceed. Otherwise the ticket is failed.
     pub fn check_join(
         &mut self,
         ctx: &Context<'_>,
@@ -366,18 +401,19 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         {
             session.leave(name);
             self.end_subscription(ctx, name, session.id(), PresenceState::Left);
-            ticket.reject(no_member(name));
+            ticket.reject(not_a_member(name));
             return None;
         }
         Some(ticket)
     }
 
-    /// Makes a session a subscriber of a room, from the position `since` or from now on. The ticket gets its outcome after
-    /// [`Self::mark_reported`].
+    /// Subscribes a session to a room, starting from `since` or else from now. The ticket completes
+    /// only after [`Self::mark_reported`].
     pub fn join(
         &mut self,
         ctx: &Context<'_>,
-        (session, name): (&Arc<S>, &RoomName),
+        session: &Arc<S>,
+        name: &RoomName,
         since: Option<Resume>,
         mut ticket: J,
     ) {
@@ -386,29 +422,28 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let position = self.position(name);
         let room = self.open(ctx, name);
         room.pause(id, position);
-        room.join(
-            (id, Arc::clone(session), session.user()),
-            since,
-            |earlier| {
-                if let Some(earlier) = earlier {
-                    ticket.take_over(earlier);
-                }
-                ticket
-            },
-        );
-        // Only this session: the others wait for something else, and there may be many.
-        self.settle(name, Some(id));
+        room.join(id, Arc::clone(session), session.user(), since, |earlier| {
+            if let Some(earlier) = earlier {
+                ticket.take_over(earlier);
+            }
+            ticket
+        });
+        // Advance only this session. There may be many others, and they are waiting for something
+        // else.
+        self.schedule_advance(name, Some(id));
     }
 
-    /// Records that the owner of a room knows `one` subscriber, or else all of them.
-    pub fn mark_reported(&mut self, name: &RoomName, one: Option<SessionId>) {
+    /// Records that a room's owner knows about the subscriber `only`, or about all subscribers if
+    /// it is `None`.
+    pub fn mark_reported(&mut self, name: &RoomName, only: Option<SessionId>) {
         if let Some(room) = self.by_name.get_mut(name) {
-            room.mark_reported(one);
-            self.settle(name, one);
+            room.mark_reported(only);
+            self.schedule_advance(name, only);
         }
     }
 
-    /// Ends the subscription of a session that has left a room or has ended, unless it has joined again by now.
+    /// Ends the subscription of a session that has left the room or closed, unless it has since
+    /// rejoined.
     pub fn leave(
         &mut self,
         ctx: &Context<'_>,
@@ -421,7 +456,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    /// Ends a subscription. The session of a member goes on listening.
+    /// Ends a subscription. A member's session keeps listening.
     fn end_subscription(
         &mut self,
         ctx: &Context<'_>,
@@ -440,7 +475,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         self.close_if_empty(ctx, name);
     }
 
-    /// Tells the subscribers of a room that another user has joined it or has left, unless they see clients instead.
+    /// Notifies a room's subscribers that another user has joined or left. Sessions whose protocol
+    /// tracks clients instead of users are skipped.
     pub fn tell_of_user(&self, ctx: &Context<'_>, name: RoomName, user: &UserId, joined: bool) {
         let Some(room) = self.by_name.get(&name) else {
             return;
@@ -458,21 +494,23 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         ctx.counters.announcements.inc();
     }
 
-    // ---- catching up ----------------------------------------------------------------------------
+    // ---- Catching up ----------------------------------------------------------------------------
 
-    /// Gives a room the turn that it has waited for in a session. Returns whether the session's next room may follow.
+    /// Runs a room's catch-up turn for a session. Returns whether the session's next room may
+    /// follow.
     pub fn take_turn(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName) -> bool {
-        let goes_on = self.advance(ctx, name, session.id());
-        if goes_on {
-            // The room may need no page any more.
+        let can_continue = self.advance(ctx, name, session.id());
+        if can_continue {
+            // The room may no longer need a page, so give up its turn explicitly.
             session.change_subscriptions(|all| all.give_up_turn(name));
         }
-        goes_on
+        can_continue
     }
 
-    /// Lets `one` listener, or all that are not live, advance before this call's effects end.
-    fn settle(&mut self, name: &RoomName, one: Option<SessionId>) {
-        if let Some(id) = one {
+    /// Schedules the listener `only`, or else every listener that is not live, to advance while the
+    /// current effects are drained.
+    fn schedule_advance(&mut self, name: &RoomName, only: Option<SessionId>) {
+        if let Some(id) = only {
             self.to_advance.push((name.clone(), id));
         } else if let Some(room) = self.by_name.get(name) {
             self.to_advance
@@ -480,7 +518,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    /// Lets the next tick look at a room, if it has listeners that are not live.
+    /// Marks a room for the next tick if any of its listeners are not live.
     fn note_unsettled(&mut self, name: &RoomName) {
         if self
             .by_name
@@ -491,27 +529,28 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    /// Lets a listener in, or asks for what it needs next. Returns false if it needs a page and may not fetch one now.
+    /// Admits a listener, or starts its next fetch. Returns `false` if it needs a page but may not
+    /// fetch one yet.
     fn advance(&mut self, ctx: &Context<'_>, name: &RoomName, id: SessionId) -> bool {
-        let mut permission = Permission::Granted;
-        // Listeners can join only after this node has registered.
+        let mut decision = FetchDecision::Granted;
+        // Listeners cannot join until this node has registered.
         if let (Some(live), Some(room)) = (self.live_position(name), self.by_name.get_mut(name)) {
             let is_claimed = room.join_of(id).is_some_and(J::is_claimed);
             let may_fetch = |session: &Arc<S>, purpose| {
-                permission = self
+                decision = self
                     .budget
-                    .ask(ctx.now, (&**session, name), purpose, is_claimed);
-                if permission == Permission::Queue {
+                    .request_fetch(ctx.now, &**session, name, purpose, is_claimed);
+                if decision == FetchDecision::Queue {
                     self.effects.push(Effect::AwaitsBudget(Arc::clone(session)));
                 }
-                permission == Permission::Granted
+                decision == FetchDecision::Granted
             };
             if let Some(fetch) = room.advance(id, live, may_fetch, J::let_in) {
                 self.fetch(ctx, name, fetch);
             }
         }
         self.note_unsettled(name);
-        permission == Permission::Granted
+        decision == FetchDecision::Granted
     }
 
     fn fetch(&mut self, ctx: &Context<'_>, name: &RoomName, fetch: Fetch) {
@@ -538,31 +577,33 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 reader: Some(Box::new(PageReader { user, grant })),
             }
         };
-        let awaited = Awaited::Fetch(Box::new(SentFetch {
+        let pending = Awaited::Fetch(Box::new(SentFetch {
             room: name.clone(),
             session: Arc::clone(session),
             fetch,
             charged: self.budget.begin_fetch(&**session, fetch.purpose),
-            is_owner_here: owner == ctx.me(),
+            is_local: owner == ctx.me(),
         }));
         self.effects.push(if owner == ctx.me() {
-            Effect::Read(question, awaited)
+            Effect::Read(question, pending)
         } else {
             Effect::Request(PeerRequest::new(
                 ctx,
                 owner,
                 Request::Ask(question),
-                Some(awaited),
+                Some(pending),
             ))
         });
     }
 
-    /// Takes the answer to a fetch, which is [`Answer::None`] after a failure. A failed fetch is repeated on the next tick.
-    fn fetched(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut answer: Answer) {
+    /// Handles the response to a fetch. `answer` is [`Answer::None`] on failure, in which case the
+    /// next tick retries.
+    fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut answer: Answer) {
         let (name, session, fetch) = (&sent.room, &sent.session, &sent.fetch);
         self.budget
             .end_fetch(&**session, fetch.purpose, sent.charged);
-        // Many pages may be under way. Those that find the outbox full are fetched again.
+        // Many pages can be in flight. One that arrives at a full outbox is discarded and fetched
+        // again.
         let join = || self.by_name.get(name)?.join_of(fetch.session);
         if let Answer::History(unused) = &answer
             && session.is_lagging()
@@ -573,48 +614,49 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             answer = Answer::None;
         }
         let has_page = matches!(answer, Answer::History(_));
-        let goes_on = match (fetch.purpose, answer) {
+        let can_continue = match (fetch.purpose, answer) {
             (Purpose::Check, Answer::Membership(check)) => {
-                self.take_check(ctx, (session, name), fetch, Some(*check))
+                self.handle_check(ctx, session, name, fetch, Some(*check))
             }
-            (Purpose::Check, _) => self.take_check(ctx, (session, name), fetch, None),
-            // The membership has changed, and the delivery that says so has not arrived yet.
+            (Purpose::Check, _) => self.handle_check(ctx, session, name, fetch, None),
+            // The membership has changed, but the delivery carrying the change has not arrived yet.
             (_, Answer::Membership(check)) => {
                 if self
                     .by_name
                     .get(name)
                     .is_some_and(|room| room.awaits(fetch))
                 {
-                    let meanwhile =
+                    let interim_status =
                         (*check == MemberCheck::Removed).then_some(MemberStatus::Changing);
-                    self.doubt(ctx, name, fetch.session, meanwhile);
+                    self.mark_in_doubt(ctx, name, fetch.session, interim_status);
                 }
                 true
             }
             (_, Answer::History(page)) => {
-                self.take_page(ctx, (session, name), fetch, *page);
+                self.handle_page(ctx, session, name, fetch, *page);
                 true
             }
             _ => {
                 if let Some(room) = self.by_name.get_mut(name) {
-                    room.fetched(fetch, None, None, J::let_in);
+                    room.apply_page(fetch, None, None, J::let_in);
                 }
                 false
             }
         };
-        if goes_on {
-            self.settle(name, Some(fetch.session));
+        if can_continue {
+            self.schedule_advance(name, Some(fetch.session));
         }
-        // A page of this node was charged and paid within one call, so nobody has waited for it.
-        if has_page && !sent.is_owner_here {
+        // A local page is charged and refunded within one call, so nothing can be waiting for it.
+        if has_page && !sent.is_local {
             self.effects.push(Effect::PageArrived(sent.session));
         }
     }
 
-    fn take_page(
+    fn handle_page(
         &mut self,
         ctx: &Context<'_>,
-        (session, name): (&S, &RoomName),
+        session: &S,
+        name: &RoomName,
         fetch: &Fetch,
         mut page: StreamHistory,
     ) {
@@ -624,26 +666,26 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if is_recovery && !page.recovered {
             page = page.skipped(fetch.live);
         }
-        // Such a client expects what it has missed in the answer.
-        let is_in_answer = Cell::new(false);
+        // A recovering client expects the missed messages in the reply itself.
+        let is_in_reply = Cell::new(false);
         let let_in = |ticket: &J, outcome: Option<Start>| {
             if is_recovery && outcome.is_some() {
-                is_in_answer.set(ticket.add_missed(&page));
+                is_in_reply.set(ticket.add_missed(&page));
             }
             ticket.let_in(outcome)
         };
         let live = self.live_position(name);
-        let taken = self
+        let applied = self
             .by_name
             .get_mut(name)
-            .and_then(|room| room.fetched(fetch, Some(&page), live, let_in));
+            .and_then(|room| room.apply_page(fetch, Some(&page), live, let_in));
         self.budget
-            .charge_page(session, fetch.purpose, cost, taken.is_some());
-        let Some((_, has_gap)) = taken else { return };
+            .charge_page(session, fetch.purpose, cost, applied.is_some());
+        let Some((_, has_gap)) = applied else { return };
         if has_gap {
-            self.effects.push(tell_of_gap(ctx, name, [session]));
+            self.effects.push(notify_gap(ctx, name, [session]));
         }
-        if is_in_answer.get() {
+        if is_in_reply.get() {
             let bytes = page
                 .messages
                 .iter()
@@ -656,37 +698,39 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             if !session.is_muted(&key, message.from(), message.id()) {
                 let bytes = message.body_len();
                 let stored = StoredMessages::one(&key, Position { epoch, offset }, message);
-                let is_taken = session.push_paced(Outgoing::Stored(Shared::new(stored)));
-                ctx.counters.handed(u64::from(is_taken), 1, bytes);
+                let is_queued = session.push_paced(Outgoing::Stored(Shared::new(stored)));
+                ctx.counters.handed(u64::from(is_queued), 1, bytes);
             }
         }
     }
 
-    // ---- new messages ---------------------------------------------------------------------------
+    // ---- Live messages --------------------------------------------------------------------------
 
-    /// Posts stored messages to a room. Returns the outcome for the owner.
+    /// Posts stored messages to a room. Returns the outcome to report to the owner.
     pub fn take_delivery(
         &mut self,
         ctx: &Context<'_>,
         name: &RoomName,
         delivery: &Delivery,
     ) -> Outcome {
-        let has_space = |(): &()| self.by_name.get(name).is_none_or(Room::takes_more);
-        let had = match self.readers.take_delivery(delivery, has_space) {
-            Ok((_, had)) => had,
+        let has_capacity = |(): &()| self.by_name.get(name).is_none_or(Room::has_capacity);
+        let previous = match self.readers.take_delivery(delivery, has_capacity) {
+            Ok((_, previous)) => previous,
             Err(outcome) => return outcome,
         };
         let epoch = delivery.position.epoch;
-        if let Some(room) = self.by_name.get_mut(name).filter(|_| had.epoch != epoch) {
-            room.node_moved(had);
+        if previous.epoch != epoch
+            && let Some(room) = self.by_name.get_mut(name)
+        {
+            room.handle_epoch_change(previous);
             self.note_unsettled(name);
         }
         if let Some(news) = &delivery.members {
-            self.post_with_members(ctx, (name, had.offset), delivery, news);
+            self.post_with_members(ctx, name, previous.offset, delivery, news);
         } else {
             self.post(ctx, name, |room| {
                 for &(offset, ref message) in &delivery.messages {
-                    if offset > had.offset {
+                    if offset > previous.offset {
                         room.post_stored(message.clone(), Position { epoch, offset }, None);
                     }
                 }
@@ -695,8 +739,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         Outcome::Done
     }
 
-    /// Posts a transient message, and returns false if the room is full. A room with listeners takes the `sender`, and answers it
-    /// when all of them have the message. So it cannot send faster than they receive.
+    /// Posts a transient message. Returns `false` if the room's queue is full.
+    ///
+    /// If the room has listeners, this takes `sender` and responds to it once they all have the
+    /// message, which applies backpressure to the sender.
     pub(super) fn post_transient(
         &mut self,
         ctx: &Context<'_>,
@@ -710,7 +756,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if self
             .by_name
             .get(name)
-            .is_some_and(|room| !room.takes_more_transient())
+            .is_some_and(|room| !room.has_transient_capacity())
         {
             ctx.counters.room_messages_dropped.inc_by(messages);
             if let (None, Contents::Messages(dropped)) = (&sender, &envelope.payload) {
@@ -719,21 +765,21 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             return false;
         }
         self.post(ctx, name, |room| {
-            // Spares plain rooms a lookup for each listener.
+            // Saves a lookup per listener in rooms without members.
             envelope.skips_members &= room.has_members();
-            // Listeners that still catch up get nothing from the queue.
-            let mut giver = Giver::new(ctx, name);
+            // Listeners that are catching up do not read the queue, so deliver to them directly.
+            let mut distributor = Distributor::new(ctx, name);
             for session in room.behind(J::let_in) {
-                giver.offer(&**session, &envelope, messages);
+                distributor.offer(&**session, &envelope, messages);
             }
-            giver.finish();
+            distributor.finish();
             let content = Content::Transient(envelope, messages);
             room.post(content, None, sender.take().map(Box::new));
         });
         true
     }
 
-    /// Lets `post` add entries to the queue of a room, and sends them to as many listeners as one turn allows.
+    /// Calls `post` to add entries to a room's queue, then runs the first fan-out turn.
     fn post(
         &mut self,
         ctx: &Context<'_>,
@@ -743,30 +789,30 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         let Some(room) = self.by_name.get_mut(name) else {
             return;
         };
-        let was_quiet = room.is_quiet();
+        let was_drained = room.is_drained();
         post(room);
-        // A room that already had messages to send has its next turn scheduled.
-        if was_quiet {
+        // If the queue was not empty, a turn is already scheduled.
+        if was_drained {
             self.fan_out(ctx, name);
         }
     }
 
-    /// Runs one turn of a room: gives queued messages to some listeners.
+    /// Runs one fan-out turn, which delivers queued messages to some of the room's listeners.
     pub fn fan_out(&mut self, ctx: &Context<'_>, name: &RoomName) {
         let Some(room) = self.by_name.get_mut(name) else {
             return;
         };
-        let (mut giver, behind) = (Giver::new(ctx, name), room.behind_count());
+        let (mut distributor, behind) = (Distributor::new(ctx, name), room.behind_count());
         let is_unfinished = room.fan_out(
             self.fan_out_work,
             |session| session.is_lagging(),
-            |session, posted| giver.give(&**session, posted),
+            |session, posted| distributor.deliver(&**session, posted),
             |sender| {
                 self.effects
                     .push(Effect::Answer(*sender, Outcome::Done.into()));
             },
         );
-        giver.finish();
+        distributor.finish();
         if let lagging @ 1.. = room.behind_count() - behind {
             ctx.counters.slow_reader_catch_ups.inc_by(lagging as u64);
             self.unsettled.insert(name.clone());
@@ -776,41 +822,45 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    /// Gives a member what is queued for it, out of turn, unless it reads too slowly.
+    /// Delivers a member's queued messages ahead of its turn, unless it is lagging.
     fn flush_member(&mut self, ctx: &Context<'_>, name: &RoomName, id: SessionId) {
-        let room = self.by_name.get_mut(name).filter(|room| !room.is_quiet());
-        if let Some(room) = room.filter(|room| {
-            room.listener(id)
+        if let Some(room) = self.by_name.get_mut(name)
+            && !room.is_drained()
+            && room
+                .listener(id)
                 .is_some_and(|session| !session.is_lagging())
-        }) {
-            let mut giver = Giver::new(ctx, name);
-            room.flush(id, |session, posted| giver.give(&**session, posted));
-            giver.finish();
+        {
+            let mut distributor = Distributor::new(ctx, name);
+            room.flush(id, |session, posted| {
+                distributor.deliver(&**session, posted)
+            });
+            distributor.finish();
         }
     }
 
-    // ---- the sessions of members ----------------------------------------------------------------
+    // ---- Member listeners -----------------------------------------------------------------------
 
-    /// Asks the owner of a room for the membership of a session's user, if a hint suggests something new. `waiter` is answered
-    /// when the session has the owner's word, or at once.
+    /// Starts a membership check if `hint` suggests that something has changed. `waiter` is
+    /// notified once the session has the owner's response, or immediately if no check is needed.
     pub fn take_hint(
         &mut self,
         ctx: &Context<'_>,
-        (session, name): (&Arc<S>, &RoomName),
+        session: &Arc<S>,
+        name: &RoomName,
         hint: Hint,
         waiter: Option<C>,
     ) {
         let (id, room) = (session.id(), self.by_name.get(name));
         let is_listed = room.is_some_and(|room| room.not_before(id).is_some());
-        let certain = room.and_then(|room| room.grant(id).filter(|_| !room.needs_check(id)));
+        let confirmed = room.and_then(|room| room.grant(id).filter(|_| !room.needs_check(id)));
         let status = session.member_status(name);
-        let is_awaited = match (hint.source, certain) {
-            // An announcement has brought the room since the index was read.
+        let must_wait = match (hint.source, confirmed) {
+            // An announcement added the room after the index was read.
             (HintSource::Index, _) if status.grant().is_some() => false,
             (HintSource::Index, _) => {
-                self.check(ctx, (session, name), hint, Some(MemberStatus::Unknown))
+                self.start_check(ctx, session, name, hint, Some(MemberStatus::Unknown))
             }
-            // The session has this change already, or a later one.
+            // The session has already applied this change or a later one.
             (HintSource::Change(Some(permissions), _), Some(grant))
                 if grant.permissions == permissions =>
             {
@@ -818,24 +868,26 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             }
             (HintSource::Change(None, version), Some(grant)) if version < grant.since => false,
             (HintSource::Change(None, _), None) if !is_listed => false,
-            // A check would end the membership at once, and the member would miss the messages before its removal.
+            // Checking now would end the membership immediately, and the member would miss the
+            // messages sent before its removal.
             (HintSource::Change(None, _), Some(_)) => {
                 self.expected_removals
                     .push_back((ctx.now + REMOVAL_TIME, name.clone(), id));
                 true
             }
             (HintSource::Change(permissions, _), _) => {
-                let meanwhile = match (status, permissions) {
+                let interim_status = match (status, permissions) {
                     (MemberStatus::Member(_), Some(_)) | (MemberStatus::Unknown, _) => None,
                     (_, Some(Permissions::Read)) => Some(MemberStatus::Unknown),
                     _ => Some(MemberStatus::Changing),
                 };
-                self.check(ctx, (session, name), hint, meanwhile)
+                self.start_check(ctx, session, name, hint, interim_status)
             }
         };
         match waiter {
-            Some(waiter) if is_awaited => {
-                // An owner may be silent for long. The waiter has a shorter deadline of its own.
+            Some(waiter) if must_wait => {
+                // This only bounds memory if the owner stays silent. The waiter has its own,
+                // shorter deadline.
                 let until = ctx.now + 2 * CHECK_TIME;
                 self.awaiting_check
                     .entry((name.clone(), id))
@@ -849,14 +901,15 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
     }
 
-    /// Makes a session a listener whose user may be a member, and begins a check. Returns false if the session has ended, or is
-    /// closed because the node has too many listeners.
-    fn check(
+    /// Adds a session as a member listener and starts a check. Returns `false` if the session has
+    /// already closed, or is closed now for exceeding the listener limit.
+    fn start_check(
         &mut self,
         ctx: &Context<'_>,
-        (session, name): (&Arc<S>, &RoomName),
+        session: &Arc<S>,
+        name: &RoomName,
         hint: Hint,
-        meanwhile: Option<MemberStatus>,
+        interim_status: Option<MemberStatus>,
     ) -> bool {
         let id = session.id();
         let is_new = self
@@ -866,7 +919,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if is_new && !self.member_listeners.admit(ctx, &**session, 1) {
             return false;
         }
-        // In one step: a session that ends later finds the membership, and removes this listener.
+        // Check and insert atomically, so that a session that closes later sees the membership and
+        // removes this listener.
         let is_open = session.change_subscriptions(|all| {
             let is_open = !session.is_gone();
             if is_open {
@@ -880,7 +934,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if is_new {
             self.member_listeners.add(&**session);
         }
-        // The rules are read only now. Whoever changes them from now on finds the membership, and calls `review_membership`.
+        // Read the access rules only after adding the membership. Any later rule change will see it
+        // and call `review_membership`.
         let terms = Terms {
             not_before: hint.not_before,
             is_muted: is_muted(ctx, &**session, name),
@@ -891,20 +946,20 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             },
         };
         self.open(ctx, name)
-            .add_member((id, Arc::clone(session), session.user()), terms);
-        self.doubt(ctx, name, id, meanwhile);
-        self.settle(name, Some(id));
+            .add_member(id, Arc::clone(session), session.user(), terms);
+        self.mark_in_doubt(ctx, name, id, interim_status);
+        self.schedule_advance(name, Some(id));
         true
     }
 
-    /// Applies new rules or claims to a membership of a session.
+    /// Re-evaluates a session's membership after the access rules or its claims have changed.
     pub fn review_membership(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName) {
         if let Some(room) = self.by_name.get_mut(name) {
             room.mute(session.id(), is_muted(ctx, session, name));
         }
     }
 
-    /// Ends the listener that an ending session has in a room as that of a member, if it has one.
+    /// Removes a closing session's member listener from a room, if it has one.
     pub fn remove_member(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName) {
         if self
             .by_name
@@ -915,55 +970,57 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         }
         self.close_if_empty(ctx, name);
         session.change_subscriptions(|all| all.remove_membership(name));
-        self.end_waits_for_check(name, session.id());
+        self.notify_check_waiters(name, session.id());
     }
 
-    fn end_waits_for_check(&mut self, name: &RoomName, id: SessionId) {
+    fn notify_check_waiters(&mut self, name: &RoomName, id: SessionId) {
         let waiters = self.awaiting_check.swap_remove(&(name.clone(), id));
         let waiters = waiters.into_iter().flatten();
         self.effects
             .extend(waiters.map(|(_, to)| Effect::MembershipApplied(to)));
     }
 
-    /// Checks a membership whose announced removal has not come with the messages of its room.
-    fn doubt_if_still_member(&mut self, ctx: &Context<'_>, name: &RoomName, id: SessionId) {
+    /// Checks a membership whose announced removal did not arrive in the room's deliveries in time.
+    fn check_overdue_removal(&mut self, ctx: &Context<'_>, name: &RoomName, id: SessionId) {
         let session = self.by_name.get(name).and_then(|room| room.listener(id));
         if session.is_some_and(|session| session.member_status(name).grant().is_some())
             && self.awaiting_check.contains_key(&(name.clone(), id))
         {
-            self.doubt(ctx, name, id, Some(MemberStatus::Changing));
-            self.settle(name, Some(id));
+            self.mark_in_doubt(ctx, name, id, Some(MemberStatus::Changing));
+            self.schedule_advance(name, Some(id));
         }
     }
 
-    /// Pauses a member until the owner has answered a check, which begins when the listener advances. The session's status is
-    /// `meanwhile` until then, if given.
-    fn doubt(
+    /// Pauses a member until the owner responds to a check, which starts when the listener next
+    /// advances. If `interim_status` is set, it becomes the session's status until then.
+    fn mark_in_doubt(
         &mut self,
         ctx: &Context<'_>,
         name: &RoomName,
         id: SessionId,
-        meanwhile: Option<MemberStatus>,
+        interim_status: Option<MemberStatus>,
     ) {
         self.flush_member(ctx, name, id);
         let position = self.position(name);
         let Some(room) = self.by_name.get_mut(name) else {
             return;
         };
-        room.doubt(id, position);
-        if let (Some(session), Some(status)) = (room.listener(id), meanwhile)
+        room.mark_in_doubt(id, position);
+        if let (Some(session), Some(status)) = (room.listener(id), interim_status)
             && room.needs_check(id)
         {
             session.change_subscriptions(|all| all.set_member_status(name, status, None));
         }
     }
 
-    /// Posts the messages of a delivery after the offset `had`, and applies the changes of members between them. The node's
-    /// position follows step by step, because members are paused there.
+    /// Posts a delivery's messages after offset `previous`, interleaved with its membership
+    /// changes. The node's position advances step by step, because members are paused at that
+    /// position.
     fn post_with_members(
         &mut self,
         ctx: &Context<'_>,
-        (name, had): (&RoomName, Offset),
+        name: &RoomName,
+        previous: Offset,
         delivery: &Delivery,
         news: &MemberNews,
     ) {
@@ -972,7 +1029,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             offset: last,
         } = delivery.position;
         let messages = delivery.messages.iter().zip(&news.versions);
-        let mut messages = messages.filter(|((offset, _), _)| *offset > had).peekable();
+        let mut messages = messages
+            .filter(|((offset, _), _)| *offset > previous)
+            .peekable();
         let mut post_until = |rooms: &mut Self, end: Offset| {
             if let Some(reader) = rooms.readers.get_mut(&delivery.key, LISTENERS) {
                 reader.resume = Some(Resume::After(Position { epoch, offset: end }));
@@ -985,21 +1044,30 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 }
             });
         };
-        for change in news.changes.iter().filter(|change| change.offset > had) {
-            // A warning precedes the message that has its offset.
-            let end = change.offset - Offset::from(change.kind == UpdateKind::RemovedLater);
+        for change in news
+            .changes
+            .iter()
+            .filter(|change| change.offset > previous)
+        {
+            // A `RemovedLater` warning applies before the message at the same offset.
+            let end = if change.kind == UpdateKind::RemovedLater {
+                change.offset - 1
+            } else {
+                change.offset
+            };
             post_until(self, end.min(last));
-            self.apply_change(ctx, (name, epoch), change, news.is_for_all);
+            self.apply_change(ctx, name, epoch, change, news.is_for_all);
         }
         post_until(self, last);
     }
 
-    /// Applies one change of a membership, and tells the listeners if it `is_for_all`. All members hear of the room's data, and
-    /// only their user of settings.
+    /// Applies one membership change, and broadcasts it to the listeners if `is_for_all`. Room data
+    /// always goes to all members, while a member's settings go only to that user.
     fn apply_change(
         &mut self,
         ctx: &Context<'_>,
-        (name, epoch): (&RoomName, EpochId),
+        name: &RoomName,
+        epoch: EpochId,
         change: &MemberEvent,
         is_for_all: bool,
     ) {
@@ -1011,15 +1079,15 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 .listeners()
                 .filter(|session| *session.user() != change.user)
             {
-                if session
-                    .change_subscriptions(|all| all.unwatch_member(&change.user, |of| of == name))
-                {
+                if session.change_subscriptions(|all| {
+                    all.unwatch_member(&change.user, |room| room == name)
+                }) {
                     self.effects
                         .push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
                 }
             }
         }
-        let (own, is_for_all): (Vec<_>, _) = match change.kind {
+        let (affected, is_for_all): (Vec<_>, _) = match change.kind {
             UpdateKind::RoomData(_) => (
                 room.waiting().filter(|id| room.needs_check(*id)).collect(),
                 true,
@@ -1027,11 +1095,11 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             UpdateKind::Prefs(_) => (room.sessions_of(&change.user).to_vec(), false),
             _ => (room.sessions_of(&change.user).to_vec(), is_for_all),
         };
-        if own.is_empty() && !is_for_all {
+        if affected.is_empty() && !is_for_all {
             return;
         }
-        let event = event_of(name, change, epoch).map(Shared::new);
-        for id in own {
+        let event = event_for_change(name, change, epoch).map(Shared::new);
+        for id in affected {
             let room = &self.by_name[name];
             match (&change.kind, &event, room.listener(id).cloned()) {
                 (UpdateKind::Read(_), Some(event), Some(session)) => {
@@ -1040,41 +1108,45 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                         session.offer_event(event.clone());
                     }
                 }
-                // A session in doubt gets data from its check. That begins again below, or its answer could be older than this change.
+                // A session in doubt receives its data from the check. The last arm restarts that
+                // check, since its response could otherwise predate this change.
                 (UpdateKind::Prefs(_), Some(event), Some(session)) if !room.needs_check(id) => {
                     session.offer_event(event.clone());
                 }
                 (UpdateKind::Data, _, Some(session)) => {
                     if room.grant(id).is_some() {
-                        tell_of_membership(&*session, name, true);
+                        notify_membership(&*session, name, true);
                     }
                 }
-                // The session has had this news from a check. It would have heard of a removal in between.
+                // A check has already reported this addition. The session would have seen any
+                // removal in between.
                 (UpdateKind::Added, ..) if room.is_confirmed(id) => {}
                 (kind, ..) => {
                     let ends = matches!(kind, UpdateKind::Removed | UpdateKind::RemovedLater);
-                    self.doubt(ctx, name, id, ends.then_some(MemberStatus::Changing));
-                    self.settle(name, Some(id));
+                    self.mark_in_doubt(ctx, name, id, ends.then_some(MemberStatus::Changing));
+                    self.schedule_advance(name, Some(id));
                 }
             }
         }
-        // The user's own sessions hear of their membership from the check, so they hear of it once.
-        if let Some(event) = event.filter(|_| is_for_all) {
+        // The user's own sessions are skipped, because the check notifies them.
+        if is_for_all && let Some(event) = event {
             self.post(ctx, name, |room| {
-                let giver = Giver::new(ctx, name);
+                let distributor = Distributor::new(ctx, name);
                 for session in room.behind(J::let_in) {
-                    giver.offer_member_event(&**session, &change.user, &event);
+                    distributor.offer_member_event(&**session, &change.user, &event);
                 }
                 room.post(Content::Event(change.user.clone(), event), None, None);
             });
         }
     }
 
-    /// Takes the answer to a check, or `None` if it has failed. Returns whether the listener has waited for it.
-    fn take_check(
+    /// Handles the response to a check, or `None` if it failed. Returns whether the result was
+    /// applied.
+    fn handle_check(
         &mut self,
         ctx: &Context<'_>,
-        (session, name): (&Arc<S>, &RoomName),
+        session: &Arc<S>,
+        name: &RoomName,
         fetch: &Fetch,
         answer: Option<MemberCheck>,
     ) -> bool {
@@ -1083,26 +1155,27 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             return false;
         };
         let before = room.grant(fetch.session);
-        let Some(checked) = room.checked(fetch, answer.clone(), is_welcomed, has_own_right) else {
+        let Some(result) = room.apply_check(fetch, answer.clone(), is_welcomed, has_own_right)
+        else {
             return false;
         };
-        self.record_check(&**session, name, &checked);
-        if checked.has_ended {
+        self.record_check(&**session, name, &result);
+        if result.has_ended {
             if is_welcomed {
-                tell_of_membership(&**session, name, false);
+                notify_membership(&**session, name, false);
             }
-            self.end_join_of_member(ctx, &**session, name);
+            self.end_member_subscription(ctx, &**session, name);
             self.effects
                 .push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
         }
-        if checked.has_missed_events && is_welcomed {
+        if result.has_missed_events && is_welcomed {
             session.offer_event(Shared::new(Event::EventsDropped));
         }
-        let grants = before.zip(checked.grant);
-        let has_other_permissions =
+        let grants = before.zip(result.grant);
+        let permissions_changed =
             grants.is_some_and(|(before, after)| before.permissions != after.permissions);
-        if checked.news.is_some() || (is_welcomed && has_other_permissions) {
-            tell_of_membership(&**session, name, true);
+        if result.notice.is_some() || (is_welcomed && permissions_changed) {
+            notify_membership(&**session, name, true);
         }
         let (start, has_gap) = match answer {
             Some(MemberCheck::Member {
@@ -1111,50 +1184,53 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 changed,
                 ..
             }) => {
-                // A client that hears of a membership only now asks for its list.
-                if is_welcomed && checked.news.is_none() {
-                    tell_of_data(&**session, name, changed);
+                // A client that is only now learning of the membership will request its room list
+                // instead.
+                if is_welcomed && result.notice.is_none() {
+                    notify_data(&**session, name, changed);
                 }
                 (Some(start), has_gap)
             }
             _ => (None, false),
         };
-        // A protocol that knows only subscriptions cannot say this before the subscription has begun.
-        if has_gap && is_welcomed && checked.start.is_some() && !session.needs().needs_subscriptions
+        // A subscription-only protocol cannot report a gap before the subscription has started.
+        if has_gap && is_welcomed && result.start.is_some() && !session.needs().needs_subscriptions
         {
-            self.effects.push(tell_of_gap(ctx, name, [&**session]));
+            self.effects.push(notify_gap(ctx, name, [&**session]));
         }
-        if checked.grant.is_none() {
-            // The membership on which a `join` rests may have ended before this listener came.
-            self.end_join_of_member(ctx, &**session, name);
-        } else if session.offer_membership(name, checked.has_ended) {
+        if result.grant.is_none() {
+            // The membership that authorized a `join` may have ended before this listener was
+            // added.
+            self.end_member_subscription(ctx, &**session, name);
+        } else if session.offer_membership(name, result.has_ended) {
             self.effects.push(Effect::Subscribe(NewConversation {
                 session: Arc::clone(session),
                 room: name.clone(),
                 start,
-                has_begun: checked.news == Some(News::Begun),
+                has_begun: result.notice == Some(Notice::Added),
             }));
         }
-        self.end_waits_for_check(name, fetch.session);
+        self.notify_check_waiters(name, fetch.session);
         self.close_if_empty(ctx, name);
         true
     }
 
-    /// Gives a session the status that a check has found, which decides about its rights.
-    fn record_check(&self, session: &S, name: &RoomName, checked: &Checked) {
-        if checked.is_removed {
+    /// Stores a check's result as the session's member status, which determines its permissions.
+    fn record_check(&self, session: &S, name: &RoomName, result: &CheckResult) {
+        if result.is_removed {
             self.member_listeners.remove(session);
             session.change_subscriptions(|all| all.remove_membership(name));
         } else {
-            let status = checked
+            let status = result
                 .grant
                 .map_or(MemberStatus::NoMember, MemberStatus::Member);
-            session.change_subscriptions(|all| all.set_member_status(name, status, checked.start));
+            session.change_subscriptions(|all| all.set_member_status(name, status, result.start));
         }
     }
 
-    /// Ends a subscription that has rested on a membership, and tells the client as when any other right ends.
-    fn end_join_of_member(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName) {
+    /// Ends a subscription that depended on a membership, and notifies the client as for any other
+    /// revoked permission.
+    fn end_member_subscription(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName) {
         if !(session.has_joined_as_member(name) && session.leave(name)) {
             return;
         }
@@ -1166,23 +1242,25 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         };
         let error = Event::RoomError {
             room: name.clone(),
-            rejection: no_member(name),
+            rejection: not_a_member(name),
         };
         session.push(left.into());
         session.push(error.into());
     }
 }
 
-/// Returns whether a membership brings a session no messages: a rule lets nobody into the room, or the session's protocol knows
-/// only subscriptions, and it [gets one](Effect::Subscribe).
+/// Returns whether a membership should deliver no messages to a session. Either an access rule
+/// closes the room to everyone, or the session's protocol supports only subscriptions and it is
+/// [given one](Effect::Subscribe) instead.
 fn is_muted(ctx: &Context<'_>, session: &impl SessionHandle, room: &RoomName) -> bool {
     let claims = session.claims();
     let subject = Subject::new(session.user(), claims.as_deref());
     session.needs().needs_subscriptions || ctx.access.load().is_closed(&subject, room)
 }
 
-/// Tells listeners that messages of a room may be missing. Returns the effect that logs this.
-fn tell_of_gap<'a, S: SessionHandle, C>(
+/// Notifies listeners that messages may be missing from a room. Returns the effect that logs the
+/// gap.
+fn notify_gap<'a, S: SessionHandle, C>(
     ctx: &Context<'_>,
     room: &RoomName,
     listeners: impl IntoIterator<Item = &'a S>,
@@ -1199,8 +1277,9 @@ fn tell_of_gap<'a, S: SessionHandle, C>(
     Effect::Gap(room.clone())
 }
 
-/// Tells a client of its own membership. The event may be dropped: it comes from a backend, which must not close a slow client.
-fn tell_of_membership(session: &impl SessionHandle, room: &RoomName, is_member: bool) {
+/// Notifies a client of a change to its own membership. The event is droppable, because a backend's
+/// actions must not disconnect a slow client.
+fn notify_membership(session: &impl SessionHandle, room: &RoomName, is_member: bool) {
     session.offer_event(Shared::new(Event::Membership {
         room: room.clone(),
         user: session.user().clone(),
@@ -1209,8 +1288,8 @@ fn tell_of_membership(session: &impl SessionHandle, room: &RoomName, is_member: 
     }));
 }
 
-/// Tells a client of the data that has changed during its session.
-fn tell_of_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedData) {
+/// Sends a client the room data and settings that have changed since its session started.
+fn notify_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedData) {
     let room = || name.clone();
     let data = changed
         .room
@@ -1224,8 +1303,9 @@ fn tell_of_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedD
     }
 }
 
-/// Returns the event that tells listeners of a change. Only the user hears of its new rights, from the check.
-fn event_of(room: &RoomName, change: &MemberEvent, epoch: EpochId) -> Option<Event> {
+/// Converts a membership change into the event for listeners, if there is one. New permissions are
+/// reported only to the affected user, by the check.
+fn event_for_change(room: &RoomName, change: &MemberEvent, epoch: EpochId) -> Option<Event> {
     let (room, user) = (room.clone(), change.user.clone());
     let is_member = match change.kind.clone() {
         UpdateKind::Added | UpdateKind::Data => true,

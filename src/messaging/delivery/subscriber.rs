@@ -1,4 +1,4 @@
-//! One subscriber of a stream, as its owner knows it: how far it is, and what it gets next.
+//! The owner's state for one subscriber: how far it has read, and what to deliver next.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,62 +9,71 @@ use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_
 use ringpost_protocol::link::{Delivery, MemberEvent, MemberNews, UpdateKind};
 use ringpost_replication::Conversation;
 
-/// Maximum size of one delivery, in bytes. With one large message more it still fits into the smallest outbox.
+/// Maximum size of a delivery, in bytes. Even with one extra large message, it fits in the smallest
+/// outbox.
 pub const DELIVERY_BYTES: usize = 32 * 1024;
-/// Maximum size of the changes of members in one delivery, in bytes. A reader that lacks more checks its members again.
+/// Maximum size of the membership changes in one delivery, in bytes. A reader that is further
+/// behind rechecks all its members instead.
 const MEMBER_EVENTS_BYTES: usize = 256 * 1024;
-/// In a room with up to this number of members, all listeners hear of each change of a member.
+/// In rooms with at most this many members, every membership change is broadcast to all listeners.
 const SMALL_ROOM_MEMBERS: usize = 100;
-/// First delay before a delivery is repeated that a reader's node had no space for. Each further delay is twice as long.
+/// Initial delay before retrying a delivery that was rejected as `Busy`. It doubles on each
+/// attempt, up to [`BUSY_MAX`].
 const BUSY_MIN: Duration = Duration::from_millis(50);
 const BUSY_MAX: Duration = Duration::from_secs(1);
 
-/// A reader on any node, known to the owner of its stream from a [`Registration`](ringpost_protocol::link::Registration).
+/// The owner's record of a reader on any node, created from a
+/// [`Registration`](ringpost_protocol::link::Registration).
 #[derive(Debug)]
 pub struct Subscriber {
     pub node: NodeId,
     pub session: SessionId,
     pub nonce: u64,
     pub since_ms: u64,
-    /// Time until which the limit of sessions ignores the session, because it was told to move.
+    /// Until this time the session is exempt from the session limit, because it is being
+    /// redirected.
     pub leaving_until: Duration,
-    /// Progress of the reader. `None` if it only wants transient messages.
+    /// `None` if the reader only wants transient messages.
     pub progress: Option<Progress>,
 }
 
-/// How far the owner has delivered a stream's stored messages to one subscriber.
+/// Tracks the delivery of a stream's stored messages to one subscriber.
 #[derive(Debug)]
 pub struct Progress {
-    /// Offset up to which the reader has everything that it wants, and the messages that it had seen before.
+    /// Where the reader resumed, including the cursor up to which it has everything that it needs.
     resumed: Resumed,
-    /// Position up to which the reader's node has everything.
+    /// The last position that the reader's node has acknowledged.
     confirmed: Position,
-    /// Last message that the stream had dropped when the reader registered. Older ones that still exist are delivered.
+    /// The last message that the stream had dropped when the reader registered. Older messages that
+    /// still exist are delivered anyway.
     low_watermark: Offset,
-    /// The reader needs no change of a member up to this offset: it has checked its members since.
+    /// Membership changes up to this offset can be skipped, because the reader has checked its
+    /// members since.
     members_checked: Offset,
-    /// The registration's response tells the reader to check its members, but a transient message
-    /// could overtake it. Only an acknowledged delivery proves that it has arrived.
+    /// Set when the registration response asks the reader to check its members. A transient message
+    /// could overtake that response, and only an acknowledged delivery proves that it has arrived.
     is_check_unacknowledged: bool,
-    /// The changes of members up to this offset were searched for `last_removal`.
+    /// The offset up to which membership changes have been scanned for `last_removal`.
     members_searched: Offset,
-    /// The last removal of a member that the reader needs, or 0.
+    /// Offset of the latest member removal that the reader needs, or 0.
     last_removal: Offset,
-    /// The reader has exactly the text of each message that was made or changed after this offset, so it may get appends
-    /// to those. It is what was committed at the registration, or at the last delivery that did not reach the end.
+    /// The reader has the exact text of every message created or changed after this offset, so it
+    /// can be sent appends to them. This is the committed offset as of the registration, or of the
+    /// last delivery that stopped short of the end.
     exact_after: Offset,
-    /// True if the reader has to register again: it has missed messages, or the stream comes from another copy.
+    /// Whether the reader must register again, because it has missed messages or the stream is now
+    /// served from a different replica.
     pub is_outdated: bool,
-    /// True while a delivery has no answer. Only one is sent at a time.
+    /// Whether a delivery is awaiting its response. Only one is sent at a time.
     in_flight: bool,
-    /// Delay of the next delivery if the reader's node has no space.
+    /// The backoff to apply if the next delivery is rejected as `Busy`.
     delay: Duration,
-    /// Time before which nothing is sent.
+    /// Nothing is sent before this time.
     pub wait_until: Duration,
 }
 
 impl Progress {
-    /// Begins the deliveries at the place from which the reader resumes.
+    /// Starts tracking a reader from the point where it resumed.
     pub fn new(resumed: Resumed, served: &Served<'_>, key: &StreamKey) -> Self {
         Self {
             confirmed: served.position(resumed.cursor),
@@ -82,23 +91,29 @@ impl Progress {
         }
     }
 
-    /// Like [`Self::new`], for the reader of a room that has asked for `from`. Also returns whether the reader has to check
-    /// its members, because it cannot get all their changes since then.
+    /// Like [`Self::new`], but for a room reader that asked to resume at `from`. Also returns
+    /// whether the reader must check its members, because some membership changes since then are
+    /// unavailable.
     pub fn in_room(
         mut resumed: Resumed,
         from: Resume,
-        (served, key): (&Served<'_>, &StreamKey),
+        served: &Served<'_>,
+        key: &StreamKey,
         members: Option<&Conversation<'_>>,
     ) -> (Self, bool) {
-        // A reader without a position has no members yet.
+        // A reader without a position has no member listeners yet.
         let Some(at) = from.position() else {
             return (Self::new(resumed, served, key), false);
         };
         let is_continuous = served.copy.history().knows(at) && resumed.recovered == Some(true);
-        let missed = is_continuous.then(|| member_events(members, at.offset, served.committed));
-        let missed = missed.flatten();
+        let missed = if is_continuous {
+            member_events(members, at.offset, served.committed)
+        } else {
+            None
+        };
         if let Some(first) = missed.iter().flatten().next() {
-            // The cursor has moved on to the next message.
+            // The cursor has skipped ahead to the next message, so rewind it to include the missed
+            // changes.
             resumed.cursor = resumed.cursor.min(first.offset - 1);
         }
         let mut progress = Self::new(resumed, served, key);
@@ -112,12 +127,12 @@ impl Progress {
         (progress, missed.is_none())
     }
 
-    /// Returns the position up to which the reader's node has everything.
+    /// Returns the last position that the reader's node has acknowledged.
     pub fn confirmed(&self) -> Position {
         self.confirmed
     }
 
-    /// Looks for removals among the changes of members that were committed since the last call.
+    /// Scans the membership changes committed since the last call for removals.
     pub fn note_removals(&mut self, members: &Conversation<'_>) {
         let after = self
             .resumed
@@ -136,12 +151,12 @@ impl Progress {
         }
     }
 
-    /// Returns whether the reader may not have heard of a committed removal.
+    /// Returns whether the reader may be unaware of a committed removal.
     pub fn misses_removal(&self) -> bool {
         self.is_outdated || self.is_check_unacknowledged || self.last_removal > self.resumed.cursor
     }
 
-    /// Returns the offset up to which the reader has everything. It is 0 if that is unknown.
+    /// Returns the offset up to which the reader has everything, or 0 if that is unknown.
     pub fn cursor(&self) -> Offset {
         if self.is_outdated {
             0
@@ -150,13 +165,13 @@ impl Progress {
         }
     }
 
-    /// Returns true if a delivery has no answer yet.
+    /// Returns `true` if a delivery is awaiting its response.
     pub fn is_in_flight(&self) -> bool {
         self.in_flight
     }
 
-    /// Handles the answer to a delivery up to `position`.
-    pub fn answered(&mut self, now: Duration, position: Position, outcome: Outcome) {
+    /// Handles the response to a delivery that ended at `position`.
+    pub fn handle_response(&mut self, now: Duration, position: Position, outcome: Outcome) {
         self.in_flight = false;
         match outcome {
             Outcome::Done => {
@@ -174,7 +189,8 @@ impl Progress {
     }
 }
 
-/// Returns the changes of members after one offset and up to another, or `None` if they are forgotten or too many.
+/// Returns the membership changes after `after`, up to and including `through`. Returns `None` if
+/// they are no longer retained, or are too large to send.
 fn member_events(
     members: Option<&Conversation<'_>>,
     after: Offset,
@@ -188,9 +204,12 @@ fn member_events(
     (events.iter().map(MemberEvent::size).sum::<usize>() <= MEMBER_EVENTS_BYTES).then_some(events)
 }
 
-/// Returns a warning for each member who was removed after one of these `messages`, and before its last change. A message is
-/// shown as it is now, so it would bring that member a later text. Each range goes from a message to that change, the
-/// earliest message first. Returns `None` as [`member_events`] does.
+/// Returns a warning for each member who was removed between one of `messages` being sent and its
+/// last change. Messages are delivered in their current state, so without the warning that member
+/// would see text written after the removal.
+///
+/// Each range spans from a message to its last change, earliest message first. Returns `None` in
+/// the same cases as [`member_events`].
 fn later_removals(
     members: Option<&Conversation<'_>>,
     after: Offset,
@@ -211,8 +230,8 @@ fn later_removals(
 }
 
 impl Subscriber {
-    /// Takes the next delivery, if there is something new and no delivery under way. `members` is `None` unless the stream
-    /// is a room that has or had members.
+    /// Builds the next delivery, if there is anything new and none is in flight. `members` is
+    /// `None` unless the stream is a room that has, or once had, members.
     pub fn next_delivery(
         &mut self,
         served: &Served<'_>,
@@ -230,13 +249,15 @@ impl Subscriber {
         let (messages, upto) = if progress.is_outdated {
             (Vec::new(), cursor)
         } else {
-            let taken = |entry: &ringpost_chat::Entry| {
+            let on_entry = |entry: &ringpost_chat::Entry| {
                 if members.is_some() {
                     versions.push(entry.version);
-                    // A change comes as it was at its own offset.
+                    // Only original messages can be ahead. A change is delivered as of its own
+                    // offset.
                     let last = entry.changed_at(served.committed);
-                    let is_ahead = cursor < entry.offset && entry.offset < last;
-                    ahead.extend(is_ahead.then_some(entry.offset..=last));
+                    if cursor < entry.offset && entry.offset < last {
+                        ahead.push(entry.offset..=last);
+                    }
                 }
             };
             next_messages(
@@ -244,21 +265,22 @@ impl Subscriber {
                 cursor,
                 Some(progress.exact_after),
                 DELIVERY_BYTES,
-                taken,
+                on_entry,
             )
         };
         if upto < served.committed {
             progress.exact_after = served.committed;
         }
         let known = cursor.max(progress.members_checked);
-        let news = member_events(members, known, upto).zip(later_removals(members, known, &ahead));
-        progress.is_outdated |= news.is_none();
-        let (mut changes, warnings) = news.unwrap_or_default();
+        let updates =
+            member_events(members, known, upto).zip(later_removals(members, known, &ahead));
+        progress.is_outdated |= updates.is_none();
+        let (mut changes, warnings) = updates.unwrap_or_default();
         changes.extend(warnings);
         changes.sort_by_key(|change| change.offset);
         let last_message = messages.last().map(|(offset, _)| *offset);
         let last = last_message.max(changes.last().map(|change| change.offset));
-        // Some writes to a membership have no event. The reader's position has to pass them too,
+        // Some membership writes produce no event. The reader's position must still move past them,
         // or its next registration would conclude that it has missed events.
         let last_write = members.map(|_| served.copy.members_changed(key));
         let last = last.max(last_write.filter(|at| progress.confirmed.offset < *at && *at <= upto));
@@ -277,7 +299,9 @@ impl Subscriber {
             messages: Vec::new(),
             members: None,
         };
-        if let Some(last) = last.filter(|_| !progress.is_outdated) {
+        if !progress.is_outdated
+            && let Some(last) = last
+        {
             delivery.position = served.position(last);
             delivery.messages = messages;
             delivery.members = members.map(|members| {
@@ -289,8 +313,9 @@ impl Subscriber {
                 })
             });
         } else {
-            // No reader has reached this offset, so the reader's node refuses the delivery and registers the reader
-            // from its real position. Then the reader learns of a gap, and gets all messages that remain.
+            // No reader can have reached this offset, so the reader's node rejects the delivery and
+            // registers again from its actual position. That reveals any gap, and delivers the
+            // messages that remain.
             delivery.after.offset = OFFSET_END - 1;
         }
         Some(delivery)

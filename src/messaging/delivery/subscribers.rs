@@ -1,4 +1,5 @@
-//! The owner's side of delivery: the readers of its streams on all nodes, and what each of them gets next.
+//! The owner's side of delivery. Tracks each stream's readers across the cluster, enforces the
+//! per-user session limit, and pushes stored messages.
 
 use std::time::Duration;
 
@@ -15,57 +16,58 @@ use super::member_sessions::CHECK_TIME;
 use super::subscriber::{Progress, Subscriber};
 use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
 
-/// Time in which a node registers its listeners of a room again after a lost registration or a new connection. A guess.
+/// Rough estimate of how long a node needs to re-register a room after a lost registration or a
+/// reconnect.
 const REGISTER_TIME: Duration = Duration::from_secs(1);
 
-/// The subscribers of the streams that this node owns in one shard.
+/// The subscribers to this node's streams in one shard.
 #[derive(Debug)]
 pub struct Subscribers<C> {
     me: NodeId,
     by_key: Map<StreamKey, Vec<Subscriber>>,
-    /// Number of sessions on other nodes whose users this node owns.
+    /// Number of guest sessions, which are on other nodes but belong to users that this node owns.
     guest_count: usize,
-    /// Users who may have come or gone since the last tick.
+    /// Users who may have come online or gone offline since the last tick.
     changed_users: Set<StreamKey>,
-    /// Streams to deliver again on the next tick, because a delivery has failed or a room has lost a subscriber.
+    /// Streams to revisit on the next tick, because a delivery failed or a room lost a subscriber.
     to_deliver: Set<StreamKey>,
-    /// Rooms that wait, until the given time, for nodes to register their listeners again. Until then, undelivered
-    /// messages must not count as history.
-    awaited_rooms: Map<StreamKey, Duration>,
-    /// Those who wait until the sessions of a user have heard of a changed membership.
+    /// Rooms that are waiting for nodes to re-register, and until when. During this grace period,
+    /// undelivered messages must not be treated as history.
+    grace_periods: Map<StreamKey, Duration>,
+    /// Callers waiting for a user's sessions to apply a membership change.
     announcements: Gathers<C>,
     effects: Effects<Effect<C>>,
 }
 
-/// What the subscribers want from others.
+/// Actions for the router to perform on behalf of [`Subscribers`].
 #[derive(Debug)]
 pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
     Answer(C, Response),
 }
 
-/// A request of the owner without a response yet.
+/// A request that is awaiting its response.
 #[derive(Debug)]
 pub enum Awaited {
     Delivery(SentDelivery),
-    /// A changed membership on its way to the sessions of this user on one node.
+    /// A membership change sent to this user's sessions on one node.
     Announcement(StreamKey, GatherId),
 }
 
-/// Stored messages on their way to a subscriber.
+/// A delivery that is in flight to a subscriber.
 #[derive(Debug)]
 pub struct SentDelivery {
     key: StreamKey,
     node: NodeId,
     session: SessionId,
     nonce: u64,
-    /// Position of the reader after this delivery.
+    /// The reader's position once it accepts the delivery.
     position: Position,
     sent_at: Duration,
 }
 
 impl<C> Subscribers<C> {
-    /// Creates the subscribers of the node `me`.
+    /// Creates an empty set of subscribers for the node `me`.
     pub fn new(me: NodeId) -> Self {
         Self {
             me,
@@ -73,7 +75,7 @@ impl<C> Subscribers<C> {
             guest_count: 0,
             changed_users: Set::default(),
             to_deliver: Set::default(),
-            awaited_rooms: Map::default(),
+            grace_periods: Map::default(),
             announcements: Gathers::default(),
             effects: Effects::default(),
         }
@@ -87,10 +89,10 @@ impl<C> Subscribers<C> {
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
-        awaited: Awaited,
+        pending: Awaited,
         outcome: Outcome,
     ) {
-        match awaited {
+        match pending {
             Awaited::Delivery(sent) => {
                 if outcome == Outcome::Done && sent.node != self.me {
                     ctx.timings
@@ -98,33 +100,36 @@ impl<C> Subscribers<C> {
                         .record(ctx.now.saturating_sub(sent.sent_at));
                 }
                 if outcome == Outcome::Busy && !ctx.links.is_connected(&sent.node) {
-                    // The growing pause after `Busy` is for a reader that is behind. This one only waits for its connection,
-                    // so each tick tries again.
-                    return self.delivered(ctx, &sent, Outcome::Unreachable);
+                    // The backoff after `Busy` is meant for slow readers. This one is only waiting
+                    // for its link, so retry on every tick.
+                    return self.handle_delivery_outcome(ctx, &sent, Outcome::Unreachable);
                 }
-                self.delivered(ctx, &sent, outcome);
-                // The readers of this node all answer within one call. So one search after the last answer is enough.
-                if sent.node != self.me || !self.awaits_own_reader(&sent.key) {
+                self.handle_delivery_outcome(ctx, &sent, outcome);
+                // Local readers all respond within one call, so a single pass after the last
+                // response is enough.
+                if sent.node != self.me || !self.has_local_delivery_in_flight(&sent.key) {
                     self.deliver(ctx, streams, &sent.key);
                 }
             }
             Awaited::Announcement(inbox, id) => {
                 if outcome != Outcome::Done {
-                    // The sessions register again, and then read the user's index.
+                    // Force the remote sessions to re-register, which makes them read the user's
+                    // index.
                     let me = self.me.clone();
-                    self.outdate(&inbox, |subscriber| subscriber.node != me);
+                    self.mark_outdated(&inbox, |subscriber| subscriber.node != me);
                     self.to_deliver.insert(inbox);
                 }
-                let waiter = self.announcements.end_part(id);
-                self.effects
-                    .extend(waiter.map(|to| Effect::Answer(to, Outcome::Done.into())));
+                if let Some(waiter) = self.announcements.end_part(id) {
+                    self.effects
+                        .push(Effect::Answer(waiter, Outcome::Done.into()));
+                }
             }
         }
     }
 
-    /// Repeats the deliveries that have failed, and ends the waits that are over.
+    /// Retries failed deliveries, and expires grace periods and announcements.
     pub fn tick<W>(&mut self, ctx: &Context<'_>, streams: &mut PartitionSet<W>) {
-        self.awaited_rooms.retain(|_, until| ctx.now < *until);
+        self.grace_periods.retain(|_, until| ctx.now < *until);
         for key in std::mem::take(&mut self.to_deliver) {
             self.deliver(ctx, streams, &key);
         }
@@ -135,30 +140,34 @@ impl<C> Subscribers<C> {
         }
     }
 
-    /// Returns true if the next tick has nothing to do.
+    /// Returns `true` if the next tick has nothing to do.
     pub fn is_idle(&self) -> bool {
         self.to_deliver.is_empty() && self.announcements.is_empty()
     }
 
-    // ---- readers come and go --------------------------------------------------------------------
+    // ---- Registration ---------------------------------------------------------------------------
 
-    /// Registers a reader of any node, if this node owns its stream. While the partition waits, the outcome is `Done` without
-    /// a position. `is_open_here` says whether a session of this node still counts for its user's limit.
+    /// Registers a reader on `node`, provided that this node owns the stream. If the partition is
+    /// unavailable, the response is `Done` without a position.
+    ///
+    /// `is_open_here` returns whether a local session still counts toward its user's session limit.
     pub fn register<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
-        (node, registration): (&NodeId, Registration),
+        node: &NodeId,
+        registration: Registration,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
         reply_to: C,
     ) {
         let key = registration.key.clone();
-        let response = self.admit(ctx, streams, (node, registration), is_open_here);
+        let response = self.admit(ctx, streams, node, registration, is_open_here);
         self.effects.push(Effect::Answer(reply_to, response));
         if *node == self.me {
             self.deliver(ctx, streams, &key);
         } else {
-            // Answers and requests travel apart, so a delivery could overtake this answer.
+            // Responses and requests travel separately, so an immediate delivery could overtake
+            // this response.
             self.to_deliver.insert(key);
         }
     }
@@ -167,7 +176,8 @@ impl<C> Subscribers<C> {
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
-        (node, reader): (&NodeId, Registration),
+        node: &NodeId,
+        reader: Registration,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
     ) -> Response {
         let key = &reader.key;
@@ -177,11 +187,12 @@ impl<C> Subscribers<C> {
         }
         let is_known = self.index_of(key, node, reader.session).is_some();
         if reader.new && !key.is_room() && !is_known {
-            // The limit can be checked exactly only when all sessions have registered. One that is open already cannot wait for that.
+            // The limit can only be enforced exactly once all sessions have registered. A session
+            // that is already open cannot wait for that.
             if !reader.is_admitted && !ctx.may_serve(key) {
                 return Outcome::Busy.into();
             }
-            if !self.make_place(ctx, key, is_open_here) {
+            if !self.make_room_for_session(ctx, key, is_open_here) {
                 return Outcome::TooMany.into();
             }
         }
@@ -195,27 +206,28 @@ impl<C> Subscribers<C> {
             match (resumed, streams.served(ctx, key)) {
                 (Ok(resumed), Some(served)) => {
                     let recovered = resumed.recovered;
-                    let (begun, checks_members) = if key.is_room() {
+                    let (initial, checks_members) = if key.is_room() {
                         let members = streams.members_of(ctx, &served, key);
-                        Progress::in_room(resumed, resume, (&served, key), members.as_ref())
+                        Progress::in_room(resumed, resume, &served, key, members.as_ref())
                     } else {
                         let has_rooms = served.copy.count_live(key) > 0;
                         (Progress::new(resumed, &served, key), has_rooms)
                     };
                     response.answer = Answer::Registered {
-                        position: begun.confirmed(),
+                        position: initial.confirmed(),
                         recovered,
                         checks_members,
                     };
-                    progress = Some(begun);
+                    progress = Some(initial);
                 }
-                // In both cases the reader registers again. Until then it gets only transient messages, and its user is online.
+                // In both cases the reader will register again. Until then, its user counts as
+                // online and it receives only transient messages.
                 (Err(Outcome::Unreachable), _) => {}
                 (Ok(_) | Err(Outcome::Busy), _) if is_online => response.outcome = Outcome::Busy,
                 (resumed, _) => return resumed.err().unwrap_or(Outcome::Busy).into(),
             }
             if progress.is_none() && key.is_room() {
-                self.await_listeners(ctx, key.clone());
+                self.start_grace_period(ctx, key.clone());
             }
         }
         let subscriber = Subscriber {
@@ -230,8 +242,9 @@ impl<C> Subscribers<C> {
         response
     }
 
-    /// Returns whether a user may have one more session. To make that possible, the oldest session may be closed.
-    fn make_place(
+    /// Returns whether a user may open another session, closing the oldest one to make room if so
+    /// configured.
+    fn make_room_for_session(
         &mut self,
         ctx: &Context<'_>,
         inbox: &StreamKey,
@@ -239,7 +252,7 @@ impl<C> Subscribers<C> {
     ) -> bool {
         let limits = &ctx.settings.limits;
         let mut sessions = self.open_sessions(inbox, is_open_here);
-        // A session that was told to move may itself be replaced by the new one.
+        // Ignore redirected sessions, since the new one may be their replacement.
         sessions.retain(|session| session.leaving_until <= ctx.now);
         if sessions.len() < limits.sessions_per_user_max {
             return true;
@@ -254,23 +267,24 @@ impl<C> Subscribers<C> {
         let (node, session) = (oldest.node.clone(), oldest.session);
         let request = PeerRequest::new(ctx, &node, Request::Replace(user.clone(), session), None);
         self.effects.push(Effect::Request(request));
-        // If the request may not be sent, the session must go on getting messages. The user then has one too many until it ends.
+        // If the request might not be sent, the session must keep receiving messages. The user is
+        // then one over the limit until it closes.
         if ctx.links.has_room(&node) {
             self.remove(inbox, &node, session);
         }
         true
     }
 
-    /// Removes a subscriber whose reader has ended.
+    /// Removes a subscriber whose reader has closed.
     pub fn unregister(&mut self, node: &NodeId, key: StreamKey, session: SessionId) {
         self.remove(&key, node, session);
-        // A room may have kept messages only for this subscriber.
+        // The room may have been retaining messages only for this subscriber.
         if key.is_room() {
             self.to_deliver.insert(key);
         }
     }
 
-    /// Removes the subscribers on nodes that are down. Returns the sessions among them.
+    /// Removes the subscribers on nodes that are down. Returns those that were sessions.
     pub fn forget_dead_nodes(&mut self, ctx: &Context<'_>) -> Vec<(UserId, SessionId)> {
         let mut sessions = Vec::new();
         for (key, session) in self.remove_nodes(|node| !ctx.is_live(node)) {
@@ -282,16 +296,17 @@ impl<C> Subscribers<C> {
         sessions
     }
 
-    /// Handles a new connection from a peer, which registers all its readers again.
+    /// Drops a peer's subscribers when it reconnects, since it is about to register them all again.
     pub fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
         for (key, _) in self.remove_nodes(|node| node == peer) {
             if key.is_room() {
-                self.await_listeners(ctx, key);
+                self.start_grace_period(ctx, key);
             }
         }
     }
 
-    /// Makes the readers of these streams register again, because this node has just begun to serve them from its own copy.
+    /// Forces the readers of the streams matching `is_opened` to re-register, because this node has
+    /// just started serving them from its own replica.
     pub fn serve_anew<W>(
         &mut self,
         ctx: &Context<'_>,
@@ -300,21 +315,23 @@ impl<C> Subscribers<C> {
     ) {
         let opened = self.by_key.keys().filter(|key| is_opened(key));
         for key in opened.cloned().collect::<Vec<_>>() {
-            self.outdate(&key, |_| true);
+            self.mark_outdated(&key, |_| true);
             self.deliver(ctx, streams, &key);
         }
     }
 
-    /// Keeps the undelivered messages of a room that has lost a subscriber, because its node may register it again.
-    fn await_listeners(&mut self, ctx: &Context<'_>, room: StreamKey) {
+    /// Starts a grace period for a room that has lost a subscriber. Undelivered messages are
+    /// retained in case its node registers again.
+    fn start_grace_period(&mut self, ctx: &Context<'_>, room: StreamKey) {
         self.to_deliver.insert(room.clone());
-        self.awaited_rooms.insert(room, ctx.now + REGISTER_TIME);
+        self.grace_periods.insert(room, ctx.now + REGISTER_TIME);
     }
 
-    /// Lets the next delivery tell some subscribers of a stream that they have to register again.
-    fn outdate(&mut self, key: &StreamKey, which: impl Fn(&Subscriber) -> bool) {
+    /// Marks the subscribers matching `predicate` as outdated, so that their next delivery makes
+    /// them re-register.
+    fn mark_outdated(&mut self, key: &StreamKey, predicate: impl Fn(&Subscriber) -> bool) {
         for subscriber in self.by_key.get_mut(key).into_iter().flatten() {
-            if which(subscriber)
+            if predicate(subscriber)
                 && let Some(progress) = &mut subscriber.progress
             {
                 progress.is_outdated = true;
@@ -322,7 +339,7 @@ impl<C> Subscribers<C> {
         }
     }
 
-    /// Adds a subscriber, or replaces its earlier registration. An outdated registration changes nothing.
+    /// Adds a subscriber, or replaces its earlier registration. A stale registration is ignored.
     fn add(&mut self, key: &StreamKey, subscriber: Subscriber) {
         if !key.is_room() {
             self.changed_users.insert(key.clone());
@@ -333,8 +350,10 @@ impl<C> Subscribers<C> {
             Some(known) if known.nonce <= subscriber.nonce => *known = subscriber,
             Some(_) => {}
             None => {
-                self.guest_count += usize::from(!key.is_room() && subscriber.node != self.me);
-                // Nearly every user has one session, and `Vec` would allocate four places.
+                if !key.is_room() && subscriber.node != self.me {
+                    self.guest_count += 1;
+                }
+                // Almost every user has a single session, but `Vec` would allocate room for four.
                 subscribers.reserve_exact(1);
                 subscribers.push(subscriber);
             }
@@ -351,12 +370,14 @@ impl<C> Subscribers<C> {
             self.by_key.swap_remove(key);
         }
         if !key.is_room() {
-            self.guest_count -= usize::from(*node != self.me);
+            if *node != self.me {
+                self.guest_count -= 1;
+            }
             self.changed_users.insert(key.clone());
         }
     }
 
-    /// Removes the subscribers on some other nodes, and returns them.
+    /// Removes and returns the subscribers on the peers matching `is_removed`.
     fn remove_nodes(
         &mut self,
         is_removed: impl Fn(&NodeId) -> bool,
@@ -377,9 +398,10 @@ impl<C> Subscribers<C> {
         removed
     }
 
-    // ---- stored messages ------------------------------------------------------------------------
+    // ---- Stored messages ------------------------------------------------------------------------
 
-    /// Sends the new messages of a stream to all subscribers that have confirmed the earlier ones.
+    /// Sends a stream's new messages to every subscriber that has acknowledged its previous
+    /// delivery.
     pub fn deliver<W>(
         &mut self,
         ctx: &Context<'_>,
@@ -402,7 +424,7 @@ impl<C> Subscribers<C> {
                 self.to_deliver.insert(key.clone());
             } else if let Some(delivery) = subscriber.next_delivery(&served, key, members.as_ref())
             {
-                let awaited = Awaited::Delivery(SentDelivery {
+                let pending = Awaited::Delivery(SentDelivery {
                     key: key.clone(),
                     node: subscriber.node.clone(),
                     session: delivery.session,
@@ -411,7 +433,7 @@ impl<C> Subscribers<C> {
                     sent_at: ctx.now,
                 });
                 let request = Request::Deliver(delivery);
-                let request = PeerRequest::new(ctx, &subscriber.node, request, Some(awaited));
+                let request = PeerRequest::new(ctx, &subscriber.node, request, Some(pending));
                 self.effects.push(Effect::Request(request));
             }
             let cursor = subscriber.progress.as_ref().map(Progress::cursor);
@@ -420,16 +442,17 @@ impl<C> Subscribers<C> {
         if !key.is_room() {
             return;
         }
-        if self.awaited_rooms.contains_key(key) {
+        if self.grace_periods.contains_key(key) {
             self.to_deliver.insert(key.clone());
         } else {
-            // Messages that all nodes with listeners have received are history.
+            // A message becomes history once every subscribed node has received it.
             let delivered = lowest_cursor.unwrap_or(served.committed);
             streams.delivered(ctx, key, delivered);
         }
     }
 
-    /// Like [`Self::deliver`], after a reader of this node that had no space has got some.
+    /// Like [`Self::deliver`], but first clears the backoff of local readers. Call this when one of
+    /// them has capacity again.
     pub fn resume_here<W>(
         &mut self,
         ctx: &Context<'_>,
@@ -437,10 +460,8 @@ impl<C> Subscribers<C> {
         key: &StreamKey,
     ) {
         for subscriber in self.by_key.get_mut(key).into_iter().flatten() {
-            if let Some(progress) = subscriber
-                .progress
-                .as_mut()
-                .filter(|_| subscriber.node == self.me)
+            if subscriber.node == self.me
+                && let Some(progress) = &mut subscriber.progress
             {
                 progress.wait_until = Duration::ZERO;
             }
@@ -448,8 +469,8 @@ impl<C> Subscribers<C> {
         self.deliver(ctx, streams, key);
     }
 
-    /// Returns whether a reader of this node has yet to answer a delivery of a stream.
-    fn awaits_own_reader(&self, key: &StreamKey) -> bool {
+    /// Returns whether a delivery of this stream to a local reader is still in flight.
+    fn has_local_delivery_in_flight(&self, key: &StreamKey) -> bool {
         let mut subscribers = self.by_key.get(key).into_iter().flatten();
         subscribers.any(|subscriber| {
             subscriber.node == self.me
@@ -460,7 +481,12 @@ impl<C> Subscribers<C> {
         })
     }
 
-    fn delivered(&mut self, ctx: &Context<'_>, sent: &SentDelivery, outcome: Outcome) {
+    fn handle_delivery_outcome(
+        &mut self,
+        ctx: &Context<'_>,
+        sent: &SentDelivery,
+        outcome: Outcome,
+    ) {
         let mut subscribers = self.by_key.get_mut(&sent.key).into_iter().flatten();
         let subscriber = subscribers.find(|known| {
             known.session == sent.session && known.nonce == sent.nonce && known.node == sent.node
@@ -469,10 +495,10 @@ impl<C> Subscribers<C> {
         let Some(progress) = &mut subscriber.progress else {
             return;
         };
-        progress.answered(ctx.now, sent.position, outcome);
+        progress.handle_response(ctx.now, sent.position, outcome);
         match outcome {
             Outcome::NotOwner => self.remove(&sent.key, &sent.node, sent.session),
-            // The reader registers again. Until then it gets only transient messages.
+            // The reader will register again. Until then it receives only transient messages.
             Outcome::OutOfOrder => subscriber.progress = None,
             Outcome::Done => return,
             _ => {
@@ -481,17 +507,18 @@ impl<C> Subscribers<C> {
             }
         }
         if sent.key.is_room() {
-            self.await_listeners(ctx, sent.key.clone());
+            self.start_grace_period(ctx, sent.key.clone());
         }
     }
 
-    // ---- memberships ----------------------------------------------------------------------------
+    // ---- Memberships ----------------------------------------------------------------------------
 
-    /// Tells the sessions of a user on all nodes that an entry of the user's index is committed.
+    /// Notifies a user's sessions on all nodes of a committed change to the user's room index.
     ///
-    /// `reply_to` gets `Done` once the sessions have the change. A node or a room's owner that does not answer holds that up for
-    /// [`CHECK_TIME`]. Its sessions miss nothing and get nothing more for that, because they go by versions and by the room's own
-    /// order.
+    /// `reply_to` receives `Done` once the sessions have applied the change, or after
+    /// [`CHECK_TIME`] if a node or a room's owner does not respond. Timing out does not affect
+    /// which messages those sessions receive, because that depends only on versions and the room's
+    /// own order.
     pub fn announce(&mut self, ctx: &Context<'_>, announcement: &Announcement, reply_to: C) {
         let inbox = StreamKey::from(&announcement.user);
         let mut nodes = self.other_nodes(&inbox);
@@ -501,26 +528,27 @@ impl<C> Subscribers<C> {
             .begin(nodes.len(), ctx.now + CHECK_TIME, reply_to);
         for node in nodes {
             let request = Request::Announce(Box::new(announcement.clone()));
-            let awaited = Some(Awaited::Announcement(inbox.clone(), id));
+            let pending = Some(Awaited::Announcement(inbox.clone(), id));
             self.effects.push(Effect::Request(PeerRequest::new(
-                ctx, &node, request, awaited,
+                ctx, &node, request, pending,
             )));
         }
     }
 
-    // ---- what others may know -------------------------------------------------------------------
+    // ---- Queries --------------------------------------------------------------------------------
 
-    /// Returns whether a stream has a subscriber. For an inbox this means that its user is online.
+    /// Returns whether a stream has any subscribers. For an inbox, this means that the user is
+    /// online.
     pub fn is_read(&self, key: &StreamKey) -> bool {
         self.by_key.contains_key(key)
     }
 
-    /// Returns whether a room has no subscriber, and expects none.
+    /// Returns whether a room has no subscribers and is not waiting for any to re-register.
     pub fn is_deserted(&self, room: &StreamKey) -> bool {
-        !self.is_read(room) && !self.awaited_rooms.contains_key(room)
+        !self.is_read(room) && !self.grace_periods.contains_key(room)
     }
 
-    /// Returns the other nodes with subscribers of a stream, each once.
+    /// Returns the distinct peers that have subscribers to a stream.
     pub fn other_nodes(&self, key: &StreamKey) -> Vec<NodeId> {
         if self.guest_count == 0 && !key.is_room() {
             return Vec::new();
@@ -530,31 +558,31 @@ impl<C> Subscribers<C> {
         others.into_iter().cloned().collect()
     }
 
-    /// Returns whether a node that reads a room may not know yet that a member was removed.
+    /// Returns whether `node` reads the room and may still be unaware of a member's removal.
     pub(super) fn misses_removal(&self, room: &StreamKey, node: &NodeId) -> bool {
-        let mut of_node = self
-            .of(room)
+        self.of(room)
             .iter()
-            .filter(|subscriber| subscriber.node == *node);
-        of_node.any(|subscriber| {
-            subscriber
-                .progress
-                .as_ref()
-                .is_none_or(Progress::misses_removal)
-        })
+            .filter(|subscriber| subscriber.node == *node)
+            .any(|subscriber| {
+                subscriber
+                    .progress
+                    .as_ref()
+                    .is_none_or(Progress::misses_removal)
+            })
     }
 
-    /// Returns the number of sessions on other nodes whose users this node owns.
+    /// Returns the number of sessions on other nodes that belong to users owned by this node.
     pub fn guest_count(&self) -> usize {
         self.guest_count
     }
 
-    /// Takes the users who may have come or gone since the last call.
+    /// Takes the users who may have come online or gone offline since the last call.
     pub fn take_changed_users(&mut self) -> Set<StreamKey> {
         std::mem::take(&mut self.changed_users)
     }
 
-    /// Returns the sessions of a user on all nodes, and the state of its inbox. `is_open_here` is as in [`Self::register`].
+    /// Returns a user's sessions across the cluster, and the state of the inbox. `is_open_here` is
+    /// as in [`Self::register`].
     pub fn user_report<W>(
         &self,
         ctx: &Context<'_>,
@@ -588,11 +616,12 @@ impl<C> Subscribers<C> {
         inbox: &StreamKey,
         is_open_here: impl Fn(&StreamKey, SessionId) -> bool,
     ) -> Vec<&Subscriber> {
-        let all = self.of(inbox).iter();
-        all.filter(|subscriber| {
-            subscriber.node != self.me || is_open_here(inbox, subscriber.session)
-        })
-        .collect()
+        self.of(inbox)
+            .iter()
+            .filter(|subscriber| {
+                subscriber.node != self.me || is_open_here(inbox, subscriber.session)
+            })
+            .collect()
     }
 
     fn of(&self, key: &StreamKey) -> &[Subscriber] {

@@ -41,12 +41,12 @@ fn registered_at(offset: u64, checks_members: bool) -> Response {
 
 fn registration_in<A>(request: &PeerRequest<A>) -> &Registration {
     let Request::Register(registration) = &request.request else {
-        panic!("no registration: {:?}", request.request);
+        panic!("expected a registration, got {:?}", request.request);
     };
     registration
 }
 
-/// Returns the delivery of the messages after an offset, up to another. Their ids are their offsets.
+/// Builds a delivery of the messages after `after`, up to `last`. Each message's ID is its offset.
 fn delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
     let from = UserId::new("sender").unwrap();
     let message = |offset: u64| {
@@ -66,9 +66,9 @@ fn delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
     }
 }
 
-// ---- readers ------------------------------------------------------------------------------------
+// ---- Readers ------------------------------------------------------------------------------------
 
-/// Returns a reader of a user whom `n2` owns.
+/// Opens one reader for a user owned by `n2`.
 fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKey) {
     let (mut readers, key) = (
         Readers::new(generation),
@@ -84,7 +84,7 @@ fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKe
 }
 
 #[test]
-fn a_reader_is_registered_again_when_its_owner_changes_and_leaves_the_former_one() {
+fn reader_moves_its_registration_to_new_owner() {
     let (pair, alone) = (TestNode::among(&["n1", "n2"]), TestNode::among(&["n1"]));
     let (mut readers, key) = one_reader(&pair, GENERATION);
     let (mut nonce, mut former) = (0, None);
@@ -111,7 +111,7 @@ fn a_reader_is_registered_again_when_its_owner_changes_and_leaves_the_former_one
 }
 
 #[test]
-fn a_moving_session_is_registered_again_with_the_time_for_its_move() {
+fn moving_session_reregisters_with_grace_period() {
     let node = TestNode::among(&["n1", "n2"]);
     let (mut readers, key) = one_reader(&node, GENERATION);
     let first = readers
@@ -119,7 +119,7 @@ fn a_moving_session_is_registered_again_with_the_time_for_its_move() {
         .unwrap()
         .register;
     assert!(registration_in(&first).new && registration_in(&first).leaving_ms == 0);
-    readers.answered(&node.ctx(), &first.then.unwrap(), &registered_at(0, false));
+    readers.handle_response(&node.ctx(), &first.then.unwrap(), &registered_at(0, false));
     readers.get_mut(&key, SessionId(1)).unwrap().departure = Departure::Planned;
     let again = readers
         .register(&node.ctx(), &key, SessionId(1))
@@ -129,7 +129,7 @@ fn a_moving_session_is_registered_again_with_the_time_for_its_move() {
 }
 
 #[test]
-fn a_restarted_node_does_not_repeat_the_nonces_of_its_earlier_process() {
+fn restarted_node_does_not_reuse_nonces() {
     let node = TestNode::among(&["n1", "n2"]);
     let first_nonce = |generation| {
         let (mut readers, key) = one_reader(&node, generation);
@@ -145,7 +145,7 @@ fn a_restarted_node_does_not_repeat_the_nonces_of_its_earlier_process() {
 }
 
 #[test]
-fn quiet_readers_are_returned_once_in_each_period_and_a_few_at_a_time() {
+fn quiet_readers_are_spread_over_each_period() {
     let (mut node, mut readers) = (TestNode::among(&["n1"]), Readers::new(GENERATION));
     readers.next_quiet(&node.ctx(), |_| true);
     let mut registrations = Vec::new();
@@ -162,13 +162,13 @@ fn quiet_readers_are_returned_once_in_each_period_and_a_few_at_a_time() {
             .unwrap()
             .register;
         registrations.push(registration_in(&request).clone());
-        readers.answered(
+        readers.handle_response(
             &node.ctx(),
             &request.then.unwrap(),
             &registered_at(0, false),
         );
     }
-    // A position is valid for an hour here, so a period has 225 s.
+    // Positions are valid for an hour here, so a period lasts 225 s.
     let mut period = |readers: &mut Readers<char>| {
         [(); 10].map(|()| {
             node.now += Duration::from_millis(22_500);
@@ -187,9 +187,9 @@ fn quiet_readers_are_returned_once_in_each_period_and_a_few_at_a_time() {
     assert_eq!(period(&mut readers), [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
 }
 
-// ---- subscribers --------------------------------------------------------------------------------
+// ---- Subscribers --------------------------------------------------------------------------------
 
-/// A node that owns all streams, and serves none.
+/// A node that owns every stream but has not opened any of them.
 struct Owner {
     node: TestNode,
     subscribers: Subscribers<()>,
@@ -204,7 +204,7 @@ impl Owner {
         }
     }
 
-    /// Registers an open session that wants only transient messages. Returns what follows.
+    /// Registers an open session that only wants transient messages. Returns the resulting effects.
     fn register(
         &mut self,
         key: &StreamKey,
@@ -222,13 +222,8 @@ impl Owner {
             leaving_ms: 0,
         };
         let (ctx, streams) = (self.node.ctx(), &mut self.node.streams());
-        self.subscribers.register(
-            &ctx,
-            streams,
-            (&node_id(node), registration),
-            |_, _| true,
-            (),
-        );
+        self.subscribers
+            .register(&ctx, streams, &node_id(node), registration, |_, _| true, ());
         std::iter::from_fn(|| self.subscribers.next_effect()).collect()
     }
 }
@@ -238,7 +233,7 @@ fn inbox(name: &str) -> StreamKey {
 }
 
 #[test]
-fn a_user_is_online_from_the_first_subscriber_to_the_last() {
+fn user_is_online_while_any_subscriber_remains() {
     let (mut owner, bob) = (Owner::new(), inbox("bob"));
     for reader in [("n1", 1), ("n2", 1), ("n2", 1), ("n2", 9)] {
         owner.register(&bob, reader, 1);
@@ -257,7 +252,7 @@ fn a_user_is_online_from_the_first_subscriber_to_the_last() {
 }
 
 #[test]
-fn an_outdated_registration_changes_nothing() {
+fn ignores_stale_registration() {
     let (mut owner, bob) = (Owner::new(), inbox("bob"));
     for nonce in [1, 3, 2] {
         owner.register(&bob, ("n2", 1), nonce);
@@ -277,7 +272,7 @@ fn an_outdated_registration_changes_nothing() {
 }
 
 #[test]
-fn only_the_subscribers_of_a_dead_node_are_removed() {
+fn removes_only_subscribers_on_dead_nodes() {
     let (mut owner, room) = (Owner::new(), StreamKey::Room(RoomName::new("r").unwrap()));
     for (key, node) in [
         (inbox("a"), "n2"),
@@ -306,7 +301,7 @@ fn only_the_subscribers_of_a_dead_node_are_removed() {
 }
 
 #[test]
-fn a_replaced_session_stays_a_subscriber_if_the_request_may_not_reach_its_node() {
+fn replaced_session_stays_subscribed_if_its_node_is_unreachable() {
     for is_connected in [true, false] {
         let (mut owner, bob) = (Owner::new(), inbox("bob"));
         owner.node.is_connected = is_connected;
@@ -315,16 +310,16 @@ fn a_replaced_session_stays_a_subscriber_if_the_request_may_not_reach_its_node()
         owner.register(&bob, ("n2", 1), 1);
         let effects = owner.register(&bob, ("n1", 2), 2);
         let subscribers::Effect::Request(first) = &effects[0] else {
-            panic!("the session's node must be asked in either case");
+            panic!("expected a request to the session's node in both cases");
         };
         assert!(matches!(first.request, Request::Replace(..)));
         assert_eq!(owner.subscribers.guest_count(), usize::from(!is_connected));
     }
 }
 
-// ---- inboxes, and the sessions of members -------------------------------------------------------
+// ---- Inboxes and member sessions ----------------------------------------------------------------
 
-/// Opens a session of a user whom `n2` owns, and returns its registration.
+/// Opens a session for a user owned by `n2`, and returns its registration request.
 fn open(
     node: &TestNode,
 ) -> (
@@ -338,7 +333,7 @@ fn open(
     );
     inboxes.open(&node.ctx(), &session, Some(Resume::Unread));
     let Some(inboxes::Effect::Request(request)) = inboxes.next_effect() else {
-        panic!("the session does not register");
+        panic!("expected the session to register");
     };
     assert!(matches!(
         inboxes.next_effect(),
@@ -348,7 +343,7 @@ fn open(
 }
 
 #[test]
-fn a_session_gets_each_message_once_and_registers_again_after_a_gap() {
+fn session_skips_duplicates_and_reregisters_after_gap() {
     let node = TestNode::among(&["n1", "n2"]);
     let (mut inboxes, session, request) = open(&node);
     let (ctx, registration) = (node.ctx(), registration_in(&request).clone());
@@ -371,13 +366,13 @@ fn a_session_gets_each_message_once_and_registers_again_after_a_gap() {
     assert_eq!(session.read("id"), ["1", "2", "3"]);
     inboxes.tick(&ctx, false);
     let Some(inboxes::Effect::Request(again)) = inboxes.next_effect() else {
-        panic!("the session does not register again");
+        panic!("expected the session to register again");
     };
     assert_eq!(registration_in(&again).resume, Some(Resume::After(at(3))));
 }
 
 #[test]
-fn a_session_beyond_the_limit_of_its_user_is_closed_and_forgotten() {
+fn session_over_user_limit_is_closed_and_removed() {
     let node = TestNode::among(&["n1", "n2"]);
     let (mut inboxes, session, request) = open(&node);
     inboxes.resume(
@@ -393,21 +388,21 @@ fn a_session_beyond_the_limit_of_its_user_is_closed_and_forgotten() {
 }
 
 #[test]
-fn the_welcome_of_a_member_waits_for_the_owners_of_its_rooms_but_not_for_long() {
+fn welcome_waits_for_membership_checks_until_timeout() {
     use member_sessions::Effect;
-    for is_answered in [true, false] {
+    for owner_responds in [true, false] {
         let mut node = TestNode::among(&["n1", "n2"]);
         let (mut inboxes, session, request) = open(&node);
         inboxes.resume(&node.ctx(), &request.then.unwrap(), &registered_at(0, true));
         let Some(inboxes::Effect::Registered(registered)) = inboxes.next_effect() else {
-            panic!("the session is not registered");
+            panic!("expected the session to be registered");
         };
         let mut members = MemberSessions::<_, ()>::new(Arc::default());
         members.registered(&node.ctx(), &inboxes, registered);
         let (Some(Effect::Began(_)), Some(Effect::Request(read))) =
             (members.next_effect(), members.next_effect())
         else {
-            panic!("the index is not read");
+            panic!("expected an index read");
         };
         let index = IndexPage {
             rooms: vec![node.room_at("n2")],
@@ -420,13 +415,13 @@ fn the_welcome_of_a_member_waits_for_the_owners_of_its_rooms_but_not_for_long() 
             Answer::IndexNames(index),
         );
         let Some(Effect::Hints(hints)) = members.next_effect() else {
-            panic!("the room gets no hint");
+            panic!("expected a hint for the room");
         };
-        let of_room = hints.part().unwrap();
+        let room_part = hints.part().unwrap();
         members.resume(&node.ctx(), &inboxes, hints.finish().unwrap(), Answer::None);
         assert!(!session.is_welcomed());
-        if is_answered {
-            members.resume(&node.ctx(), &inboxes, of_room, Answer::None);
+        if owner_responds {
+            members.resume(&node.ctx(), &inboxes, room_part, Answer::None);
         } else {
             node.now += CHECK_TIME;
             members.tick(&node.ctx(), &inboxes);
@@ -434,14 +429,14 @@ fn the_welcome_of_a_member_waits_for_the_owners_of_its_rooms_but_not_for_long() 
         assert!(session.is_welcomed() && members.is_idle());
         assert_eq!(
             node.counters.member_waits_expired.get(),
-            u64::from(!is_answered)
+            u64::from(!owner_responds)
         );
     }
 }
 
-// ---- rooms --------------------------------------------------------------------------------------
+// ---- Rooms --------------------------------------------------------------------------------------
 
-/// The sessions of these tests listen only as those of members.
+/// An uninhabited ticket type, since these tests only use member listeners.
 #[derive(Debug)]
 enum NoJoin {}
 
@@ -462,7 +457,7 @@ impl JoinTicket for NoJoin {
     }
 }
 
-/// A session that has got a hint at a room of `n2`, and whose node has registered there.
+/// A session that has received a hint about a room owned by `n2`, where its node has registered.
 struct Member {
     node: TestNode,
     rooms: Rooms<TestSession, NoJoin, char>,
@@ -480,9 +475,9 @@ impl Member {
             not_before: Version::default(),
             source: HintSource::Index,
         };
-        rooms.take_hint(&node.ctx(), (&session, &room), hint, Some('w'));
+        rooms.take_hint(&node.ctx(), &session, &room, hint, Some('w'));
         let Some(rooms::Effect::Request(request)) = rooms.next_effect(&node.ctx()) else {
-            panic!("the node does not register");
+            panic!("expected the node to register");
         };
         let registration = registration_in(&request).clone();
         assert_eq!(registration.session, LISTENERS);
@@ -496,11 +491,11 @@ impl Member {
         }
     }
 
-    /// Answers the check that the session needs now. Returns whether the sender of the hint gets its answer.
+    /// Responds to the session's pending check. Returns whether the hint's waiter was notified.
     fn check(&mut self, answer: MemberCheck) -> bool {
         let ctx = self.node.ctx();
         let Some(rooms::Effect::Request(request)) = self.rooms.next_effect(&ctx) else {
-            panic!("the owner is not asked");
+            panic!("expected a request to the owner");
         };
         let answer = Response::done(Answer::Membership(Box::new(answer)));
         self.rooms.resume(&ctx, request.then.unwrap(), answer);
@@ -510,8 +505,9 @@ impl Member {
             .any(|effect| matches!(effect, rooms::Effect::MembershipApplied('w')))
     }
 
-    /// Delivers the messages after an offset up to another, and a change of the membership at the offset `changed_at`.
-    fn deliver(&mut self, (after, last): (u64, u64), changed_at: u64, kind: UpdateKind) {
+    /// Delivers the messages after `after`, up to `last`, with a membership change at offset
+    /// `changed_at`.
+    fn deliver(&mut self, after: u64, last: u64, changed_at: u64, kind: UpdateKind) {
         let mut delivery = delivery(&self.registration, after, last);
         delivery.members = Some(Box::new(MemberNews {
             changes: vec![MemberEvent {
@@ -550,23 +546,23 @@ fn member_since(version: u64) -> MemberCheck {
 }
 
 #[test]
-fn a_member_gets_the_messages_up_to_its_removal_and_none_after_it() {
+fn member_receives_messages_only_up_to_removal() {
     let mut member = Member::new();
     assert!(member.check(member_since(1)));
-    member.deliver((0, 4), 2, UpdateKind::Removed);
+    member.deliver(0, 4, 2, UpdateKind::Removed);
     member.check(MemberCheck::Removed);
     assert_eq!(member.session.read("id"), ["1", "2"]);
     assert!(member.member_since().is_none() && member.rooms.all().next().is_none());
 }
 
 #[test]
-fn a_session_takes_a_new_membership_after_its_room_has_lost_the_old_one() {
+fn session_accepts_new_membership_after_room_lost_old_one() {
     let mut member = Member::new();
     member.check(member_since(1));
-    member.deliver((0, 1), 1, UpdateKind::Terms);
+    member.deliver(0, 1, 1, UpdateKind::Terms);
     member.check(MemberCheck::Unknown);
     assert_eq!(member.member_since(), Some(1));
-    member.deliver((1, 2), 2, UpdateKind::Added);
+    member.deliver(1, 2, 2, UpdateKind::Added);
     member.check(member_since(5));
     assert_eq!(member.member_since(), Some(5));
 }

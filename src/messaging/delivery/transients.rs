@@ -1,11 +1,18 @@
-//! Transient messages (`qos` 0) and notices, which are delivered at once or not at all.
+//! Transient messages (`qos` 0) and notices, which are delivered immediately or not at all.
 //!
-//! An envelope travels to the owner of its stream. The owner gives it to its own sessions, and sends a copy to each other node
-//! that has readers.
+//! An envelope is routed to its stream's owner, which delivers it to local sessions and forwards a
+//! copy to every other node that has readers.
+//!
+//! # Memberships
 //!
 //! An owner may have been replaced without knowing it, and its successor may have removed members.
-//! So a membership counts, for senders and recipients, only if the replicas confirm the owner after
-//! the envelope has arrived. Inboxes and plain rooms need no confirmation, and so no quorum.
+//! A membership therefore counts, for senders and recipients alike, only if the replicas confirm
+//! the owner after the envelope has arrived. Inboxes and rooms without members need no
+//! confirmation, so they work without a quorum.
+//!
+//! A transient message must also not overtake a removal. Until a node has acknowledged the removal,
+//! the owner flags the envelopes that it sends there, and they reach only subscribers whose
+//! permission does not come from a membership.
 
 use std::time::Duration;
 
@@ -22,63 +29,66 @@ use super::rooms::{JoinTicket, Rooms};
 use super::subscribers::Subscribers;
 use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, SessionHandle};
 
-/// Size at which a shard's unconfirmed envelopes make further ones fail with `Busy`.
+/// Maximum size of a shard's unconfirmed envelopes, in bytes. Further envelopes fail with `Busy`.
 const UNCONFIRMED_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// The same for one room, so that it cannot crowd out the others.
+/// The same limit per room, so that one room cannot crowd out the others.
 const ROOM_BYTES_MAX: usize = UNCONFIRMED_BYTES_MAX / 4;
 
-/// The transient messages of one shard whose outcome depends on other nodes.
+/// One shard's transient messages whose outcome depends on other nodes.
 #[derive(Debug)]
 pub struct Transients<C> {
-    /// They need no deadline here, because each copy has one.
-    copied: Gathers<Copied<C>>,
+    /// These need no deadline of their own, because each forwarded request has one.
+    forwarded: Gathers<Forwarded<C>>,
     unconfirmed: Map<StreamKey, Unconfirmed<C>>,
     unconfirmed_bytes: usize,
     effects: Effects<Effect<C>>,
 }
 
-/// The envelopes of a room that wait for the replicas. One confirmation is in flight at a time.
+/// A room's envelopes that are waiting for the replicas to confirm the owner. At most one
+/// confirmation is in flight.
 #[derive(Debug)]
 struct Unconfirmed<C> {
-    /// Each with its sender, in arrival order.
+    /// The envelopes and their senders, in arrival order.
     envelopes: Vec<(Envelope, Option<C>)>,
-    /// How many arrived before the confirmation was requested. It proves nothing for later ones.
+    /// How many envelopes arrived before the confirmation was requested. It does not cover later
+    /// ones.
     covered: usize,
     bytes: usize,
 }
 
-/// A message to a user who has sessions only on other nodes.
+/// A message that no local session accepted, so its outcome depends on the recipient's guest
+/// sessions.
 #[derive(Debug)]
-struct Copied<C> {
+struct Forwarded<C> {
     sender: C,
-    /// The least certain of the failures so far.
+    /// The least certain failure so far.
     outcome: Outcome,
 }
 
-/// What transient messages want from others.
+/// Actions for the router to perform on behalf of [`Transients`].
 #[derive(Debug)]
 pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
-    /// Have the replicas confirm that this node owns a room, then call [`Transients::release`].
+    /// Ask the replicas to confirm that this node owns the room, then call [`Transients::release`].
     Confirm(StreamKey),
-    /// Route an envelope again, because its room moved while it waited.
+    /// Route an envelope again, because its room changed owners while it was waiting.
     Reroute(Envelope, Option<C>),
-    /// Give a sender the outcome that this node has decided.
+    /// Report an outcome decided by this node to the sender.
     Answer(C, Outcome),
-    /// Like `Answer`, for an outcome that comes from the nodes of the recipient's sessions.
+    /// Report an outcome decided by the nodes with the recipient's guest sessions to the sender.
     AnswerOfGuests(C, Outcome),
-    /// Messages whose sender wants no receipt have failed.
+    /// Delivery failed for messages whose sender did not request a receipt.
     Failed(Shared<TransientMessages>, Outcome),
 }
 
-/// A copy on its way to a node with sessions of the recipient.
+/// A copy in flight to a node that has sessions of the recipient.
 #[derive(Debug)]
 pub struct Awaited {
-    copied: GatherId,
+    forwarded: GatherId,
     sent_at: Duration,
 }
 
-/// The streams of a shard, and their readers.
+/// A shard's streams and their readers.
 pub struct Recipients<'a, S, J, C> {
     pub streams: &'a PartitionSet<C>,
     pub subscribers: &'a Subscribers<C>,
@@ -89,7 +99,7 @@ pub struct Recipients<'a, S, J, C> {
 impl<C> Default for Transients<C> {
     fn default() -> Self {
         Self {
-            copied: Gathers::default(),
+            forwarded: Gathers::default(),
             unconfirmed: Map::default(),
             unconfirmed_bytes: 0,
             effects: Effects::default(),
@@ -102,7 +112,7 @@ impl<C> Transients<C> {
         self.effects.pop()
     }
 
-    /// Delivers an envelope for a stream that this node owns, or a copy that its owner has sent.
+    /// Delivers an envelope for a stream that this node owns, or a copy forwarded by the owner.
     pub fn deliver<S: SessionHandle, J: JoinTicket>(
         &mut self,
         ctx: &Context<'_>,
@@ -178,7 +188,8 @@ impl<C> Transients<C> {
         }
     }
 
-    /// Passes an envelope to its readers. The owner ignores memberships unless it `is_confirmed`.
+    /// Passes an envelope to its readers. The owner ignores memberships unless `is_confirmed` is
+    /// set.
     fn distribute<S: SessionHandle, J: JoinTicket>(
         &mut self,
         ctx: &Context<'_>,
@@ -199,7 +210,7 @@ impl<C> Transients<C> {
         }
         let partition = ctx.partition(to);
         let served = streams.of(partition).served().filter(|_| is_confirmed);
-        if let (false, Contents::Messages(messages)) = (is_copy, &envelope.payload) {
+        if !is_copy && let Contents::Messages(messages) = &envelope.payload {
             let rejection = match served {
                 Some((copy, _)) => (!copy.meets(to, || messages.from.clone(), envelope.condition))
                     .then_some(Outcome::NotAllowed),
@@ -211,14 +222,15 @@ impl<C> Transients<C> {
                 return self.finish(envelope, sender, outcome);
             }
         }
-        // The subscribers of a partition that has just opened still follow its previous copy.
+        // If the partition has only just opened, its subscribers still reflect the previous
+        // replica.
         let knows_members = is_confirmed && streams.served(ctx, to).is_some();
-        // Removals travel with the stored messages, which this one would overtake.
+        // Removals travel with stored messages, which this envelope could overtake.
         let misses_removal = |node: &NodeId| {
             to.is_room() && (!knows_members || subscribers.misses_removal(to, node))
         };
 
-        let here = if to.is_room() {
+        let local_outcome = if to.is_room() {
             let skips_members = if is_copy {
                 envelope.skips_members
             } else {
@@ -229,12 +241,13 @@ impl<C> Transients<C> {
                 ..envelope.clone()
             };
             if !rooms.post_transient(ctx, local, &mut sender) {
-                // No other node gets a refused message, because the sender may repeat it.
-                return self
-                    .effects
-                    .extend(sender.map(|sender| Effect::Answer(sender, Outcome::Busy)));
+                // Do not forward a rejected message, because the sender may retry it.
+                if let Some(sender) = sender {
+                    self.effects.push(Effect::Answer(sender, Outcome::Busy));
+                }
+                return;
             }
-            // A message to a room counts as sent even if the room is empty.
+            // A room message counts as sent even if the room is empty.
             Outcome::Done
         } else {
             inboxes.offer(ctx, envelope)
@@ -245,27 +258,24 @@ impl<C> Transients<C> {
         } else {
             subscribers.other_nodes(to)
         };
-        let mut copied = None;
-        if here == Outcome::Done {
-            self.finish(envelope, sender, here);
+        let mut forwarded = None;
+        if local_outcome == Outcome::Done {
+            self.finish(envelope, sender, local_outcome);
         } else if nodes.is_empty() {
-            // Other nodes may have sessions that they have not registered at a new owner yet.
+            // After an ownership change, other nodes may have sessions that are not registered yet.
             let is_certain = is_copy || ctx.owners.is_ready(partition);
-            self.finish(
-                envelope,
-                sender,
-                if is_certain {
-                    here
-                } else {
-                    Outcome::Unreachable
-                },
-            );
+            let outcome = if is_certain {
+                local_outcome
+            } else {
+                Outcome::Unreachable
+            };
+            self.finish(envelope, sender, outcome);
         } else if let Some(sender) = sender {
-            let outcome = here;
-            copied = Some(self.copied.begin(
+            let outcome = local_outcome;
+            forwarded = Some(self.forwarded.begin(
                 nodes.len(),
                 Duration::MAX,
-                Copied { sender, outcome },
+                Forwarded { sender, outcome },
             ));
         }
         for node in &nodes {
@@ -275,39 +285,42 @@ impl<C> Transients<C> {
                 ..envelope.clone()
             };
             let sent_at = ctx.now;
-            let awaited = copied.map(|copied| Awaited { copied, sent_at });
-            let request = PeerRequest::new(ctx, node, Request::Envelope(copy), awaited);
+            let pending = forwarded.map(|forwarded| Awaited { forwarded, sent_at });
+            let request = PeerRequest::new(ctx, node, Request::Envelope(copy), pending);
             self.effects
                 .push(Effect::Request(request.even_if_disconnected()));
         }
     }
 
-    /// Takes the outcome of a copy. The sender gets `Done` as soon as one node has delivered the message.
-    pub fn resume(&mut self, ctx: &Context<'_>, awaited: &Awaited, outcome: Outcome) {
+    /// Handles the outcome of a forwarded copy. The sender receives `Done` as soon as any node has
+    /// delivered the message.
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: &Awaited, outcome: Outcome) {
         if outcome == Outcome::Done {
             ctx.timings
                 .guest
-                .record(ctx.now.saturating_sub(awaited.sent_at));
+                .record(ctx.now.saturating_sub(pending.sent_at));
         }
-        let Some(copied) = self.copied.state(awaited.copied) else {
+        let Some(forwarded) = self.forwarded.state(pending.forwarded) else {
             return;
         };
-        copied.outcome = match (outcome, copied.outcome) {
+        forwarded.outcome = match (outcome, forwarded.outcome) {
             (Outcome::Done, _) => Outcome::Done,
             (Outcome::Unknown, _) | (_, Outcome::Unknown) => Outcome::Unknown,
             (Outcome::Unreachable | Outcome::Busy, _) => Outcome::Unreachable,
             (_, so_far) => so_far,
         };
         let ended = if outcome == Outcome::Done {
-            self.copied.end(awaited.copied)
+            self.forwarded.end(pending.forwarded)
         } else {
-            self.copied.end_part(awaited.copied)
+            self.forwarded.end_part(pending.forwarded)
         };
-        self.effects
-            .extend(ended.map(|ended| Effect::AnswerOfGuests(ended.sender, ended.outcome)));
+        if let Some(Forwarded { sender, outcome }) = ended {
+            self.effects.push(Effect::AnswerOfGuests(sender, outcome));
+        }
     }
 
-    /// Reports an outcome to the sender. Without one, the owner counts a failure.
+    /// Reports an outcome to the sender. If no sender is waiting, the owner reports failures as
+    /// [`Effect::Failed`].
     fn finish(&mut self, envelope: &Envelope, sender: Option<C>, outcome: Outcome) {
         match (sender, &envelope.payload) {
             (Some(sender), _) => self.effects.push(Effect::Answer(sender, outcome)),

@@ -1,11 +1,14 @@
-//! The listeners of a room whose users are its members. They get the room's messages without a `join`.
+//! Member listeners: sessions that receive a room's messages without a `join`, because their user
+//! is a member.
 //!
-//! Only the room's owner says who is a member. Whatever suggests that a membership has begun or changed puts it *in doubt*:
-//! the listener is paused at its position, and the owner is asked (a *check*). The answer lets the listener go on from there,
-//! or ends it. So there is one way in and one way out, and neither loses or repeats a message.
+//! Only the room's owner decides who is a member. Any other sign that a membership has started or
+//! changed merely puts it *in doubt*: the listener is paused at its position while the node sends
+//! the owner a *check*. The response either resumes the listener from that position or removes it.
+//! This is the only way into or out of a membership, and it neither loses nor duplicates messages.
 //!
-//! An owner that has no record of a member may have lost it. So its answer does not end the member's subscription. A listener that
-//! was never confirmed then stays *dormant*: it gets nothing until the next doubt.
+//! An owner that has neither a membership nor a tombstone for the user may have lost the record, so
+//! that response does not end the member's subscription. A listener that was never confirmed
+//! becomes *dormant* instead, and receives nothing until it is next put in doubt.
 
 use ringpost_base::id::{SessionId, UserId};
 use ringpost_chat::{Position, Version};
@@ -13,45 +16,49 @@ use ringpost_protocol::link::{MemberCheck, MemberGrant};
 
 use super::{Events, Fetch, Found, Listener, Member, Posted, Room, Stage};
 
-/// The terms on which a session reads a room as a member.
+/// Parameters for a session that reads a room as a member.
 #[derive(Debug, Clone, Copy)]
 pub struct Terms {
-    /// The session wants no message up to this version.
+    /// Messages up to this version are skipped.
     pub not_before: Version,
-    /// The membership brings the session no messages, although it gives rights and events.
+    /// If set, the membership provides permissions and events, but no messages.
     pub is_muted: bool,
     pub found: Found,
 }
 
-/// Why a client is told of its membership.
+/// The reason for notifying a client of its membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum News {
-    /// It has begun while the session was open.
-    Begun,
-    /// It is older, but was [found later](Found::Later). A restore and a repair of the index bring such memberships.
-    Older,
+pub enum Notice {
+    /// The membership started during the session.
+    Added,
+    /// The membership predates the session, but was [found later](Found::Later). This happens after
+    /// a restore or an index repair.
+    FoundLate,
 }
 
-/// What a check has found.
+/// The result of a membership check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checked {
-    /// The membership that the session has from now on.
+pub struct CheckResult {
+    /// The session's membership from now on.
     pub grant: Option<MemberGrant>,
-    /// The membership that the session had has ended. A new one may have followed.
+    /// Whether the session's previous membership has ended. A new one may have replaced it.
     pub has_ended: bool,
     /// Set if the membership is new to the client.
-    pub news: Option<News>,
-    /// The listener gets the messages after this position. Only the first check that finds a membership has one.
+    pub notice: Option<Notice>,
+    /// The listener receives the messages after this position. Set only by the first check that
+    /// finds a membership.
     pub start: Option<Position>,
-    /// The listener no longer waits for a membership, and is gone unless it is a subscriber.
+    /// Whether the listener's member state was removed. The listener itself remains only if it is a
+    /// subscriber.
     pub is_removed: bool,
-    /// The membership continues, but the client may have missed events of the room.
+    /// Whether the client may have missed room events during a membership that continues.
     pub has_missed_events: bool,
 }
 
 impl<H: Clone, J, R> Room<H, J, R> {
-    /// Adds a session whose user may be a member, unless it is there as such. The caller then [doubts](Self::doubt) it.
-    pub fn add_member(&mut self, (id, handle, user): (SessionId, H, &UserId), terms: Terms) {
+    /// Adds a member listener for a session whose user may be a member, unless it already has one.
+    /// The caller must then [put it in doubt](Self::mark_in_doubt).
+    pub fn add_member(&mut self, id: SessionId, handle: H, user: &UserId, terms: Terms) {
         let listener = self
             .listeners
             .entry(id)
@@ -79,38 +86,38 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.listeners.get(&id)?.member.as_deref()
     }
 
-    /// Returns whether any listener is here as a member, confirmed or not.
+    /// Returns whether the room has any member listeners, confirmed or not.
     pub fn has_members(&self) -> bool {
         !self.members.is_empty()
     }
 
-    /// Returns the sessions of a user that are here as those of a member, confirmed or not.
+    /// Returns a user's member listeners, confirmed or not.
     pub fn sessions_of(&self, user: &UserId) -> &[SessionId] {
         self.members.get(user).map_or(&[], |sessions| sessions)
     }
 
-    /// Returns the membership of a listener, if an owner has confirmed it. It may be in doubt.
+    /// Returns a listener's last confirmed membership, which may currently be in doubt.
     pub fn grant(&self, id: SessionId) -> Option<MemberGrant> {
         self.member(id)?.grant
     }
 
-    /// Returns whether a listener waits for a check.
+    /// Returns whether a listener is waiting for a check.
     pub fn needs_check(&self, id: SessionId) -> bool {
         self.member(id).is_some_and(|member| member.needs_check)
     }
 
-    /// Returns whether the last check has found the listener's membership, and nothing has put it in doubt since.
+    /// Returns whether the last check found a membership, and nothing has put it in doubt since.
     pub fn is_confirmed(&self, id: SessionId) -> bool {
         self.member(id)
             .is_some_and(|member| member.is_known && !member.needs_check)
     }
 
-    /// Returns [`Terms::not_before`] of a member.
+    /// Returns a member's [`Terms::not_before`].
     pub fn not_before(&self, id: SessionId) -> Option<Version> {
         Some(self.member(id)?.not_before)
     }
 
-    /// Changes [`Terms::is_muted`] of a member.
+    /// Sets a member's [`Terms::is_muted`].
     pub fn mute(&mut self, id: SessionId, is_muted: bool) {
         if let Some(member) = self
             .listeners
@@ -121,8 +128,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
     }
 
-    /// Gives a live member all that is queued for it, out of turn. Then it is at the position of the node.
-    pub fn flush(&mut self, id: SessionId, mut give: impl FnMut(&H, &mut Posted<R>)) {
+    /// Delivers everything queued for a live member ahead of its turn, which brings it up to the
+    /// node's position.
+    pub fn flush(&mut self, id: SessionId, mut deliver: impl FnMut(&H, &mut Posted<R>)) {
         let Some(listener) = self
             .listeners
             .get_mut(&id)
@@ -137,18 +145,22 @@ impl<H: Clone, J, R> Room<H, J, R> {
         for posted in &mut self.queue {
             if posted.is_for(*after, *next) {
                 if is_served && !posted.is_before(hidden_before) {
-                    give(&listener.handle, posted);
+                    deliver(&listener.handle, posted);
                 }
-                *after = after.filter(|_| posted.at.is_none());
+                if posted.at.is_some() {
+                    *after = None;
+                }
             }
         }
         *next = self.fan_out.next;
     }
 
-    /// Stops a live member at its position, from which [`Self::advance`] continues. The node has posted all messages up to
-    /// `node`. The member misses the transient messages in the queue, unless it was [flushed](Self::flush).
+    /// Pauses a live member at its current position, from which [`Self::advance`] later resumes it.
+    ///
+    /// `node` is the position up to which this node has posted messages. The member misses any
+    /// queued transient messages unless it was [flushed](Self::flush) first.
     pub fn pause(&mut self, id: SessionId, node: Option<Position>) {
-        let queued = self.had_by(id);
+        let queued = self.position_of(id);
         let Some(listener) = self
             .listeners
             .get_mut(&id)
@@ -159,59 +171,62 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let Stage::Live { after, .. } = listener.stage else {
             return;
         };
-        let is_further = |own: &Position| {
+        let is_ahead = |own: &Position| {
             node.is_none_or(|node| own.epoch != node.epoch || own.offset > node.offset)
         };
-        // A listener is live only after the node has got a position.
-        if let Some(at) = queued.or(after.filter(is_further)).or(node) {
+        // One of these is always set, because no listener goes live before the node has a position.
+        if let Some(at) = queued.or(after.filter(is_ahead)).or(node) {
             listener.stage = Stage::CatchingUp { at };
             self.waiting.insert(id);
         }
     }
 
-    /// Pauses a member until the owner has answered a check that begins from now on. `node` is as in [`Self::pause`].
-    pub fn doubt(&mut self, id: SessionId, node: Option<Position>) {
+    /// Pauses a member until the owner responds to a new check. `node` is as in [`Self::pause`].
+    pub fn mark_in_doubt(&mut self, id: SessionId, node: Option<Position>) {
         self.pause(id, node);
         if let Some(listener) = self.listeners.get_mut(&id)
             && let Some(member) = &mut listener.member
         {
             member.needs_check = true;
-            // A page or a check that is under way may be older than the reason for the doubt.
+            // Ignore any page or check in flight, since it may predate the reason for the doubt.
             listener.fetch = 0;
             self.waiting.insert(id);
         }
     }
 
-    /// Doubts all members, because the node has missed changes.
-    pub fn doubt_all(&mut self, node: Option<Position>) {
+    /// Puts every member in doubt, because the node has missed membership changes.
+    pub fn mark_all_in_doubt(&mut self, node: Option<Position>) {
         let all: Vec<SessionId> = self.members.values().flatten().copied().collect();
         for id in all {
-            self.doubt(id, node);
+            self.mark_in_doubt(id, node);
             if let Some(member) = &mut self.listeners[&id].member {
                 member.events = Events::Missed;
             }
         }
     }
 
-    /// Returns whether a listener still waits for the answer to this fetch.
+    /// Returns whether the listener is still waiting for the response to `fetch`.
     pub fn awaits(&self, fetch: &Fetch) -> bool {
         self.listeners
             .get(&fetch.session)
             .is_some_and(|listener| listener.fetch == fetch.number)
     }
 
-    /// Handles the answer to a check, or `None` if the check has failed and has to be repeated. Returns `None` unless the
-    /// listener takes the answer. The caller then advances it.
+    /// Applies the response to a check. `answer` is `None` if the check failed and must be retried.
     ///
-    /// `is_welcomed` is false while the client has heard nothing, and so needs only what comes from now on. `has_own_right`
-    /// is true if the session has a subscription that does not rest on the membership.
-    pub fn checked(
+    /// Returns `None` if the check failed or is stale. Otherwise the caller must advance the
+    /// listener.
+    ///
+    /// `is_welcomed` is `false` if the client has not received anything yet, and so only needs
+    /// messages from now on. `has_own_right` is `true` if the session has a subscription that does
+    /// not depend on the membership.
+    pub fn apply_check(
         &mut self,
         fetch: &Fetch,
         answer: Option<MemberCheck>,
         is_welcomed: bool,
         has_own_right: bool,
-    ) -> Option<Checked> {
+    ) -> Option<CheckResult> {
         let id = fetch.session;
         let listener = self
             .listeners
@@ -223,46 +238,47 @@ impl<H: Clone, J, R> Room<H, J, R> {
         member.is_known = matches!(answer, MemberCheck::Member { .. });
         let before = member.grant;
         let events = std::mem::replace(&mut member.events, Events::Complete);
-        let mut checked = Checked {
+        let mut result = CheckResult {
             grant: before,
             has_ended: false,
-            news: None,
+            notice: None,
             start: None,
             is_removed: false,
             has_missed_events: events == Events::Missed && before.is_some() && member.is_known,
         };
         match answer {
-            // A list leaves out a room whose owner does not know the user.
+            // Room lists omit a room whose owner has no record of the user.
             MemberCheck::Unknown => member.found = Found::Later,
             MemberCheck::Removed => {
-                (checked.grant, checked.is_removed) = (None, true);
-                checked.has_ended = before.is_some();
+                result.grant = None;
+                result.is_removed = true;
+                result.has_ended = before.is_some();
                 self.remove_member(id);
             }
             MemberCheck::Member {
                 grant, start, now, ..
             } => {
                 member.grant = Some(grant);
-                checked.grant = member.grant;
-                checked.has_ended = before.is_some_and(|before| before.since < grant.since);
-                if before.is_none() || checked.has_ended {
-                    let news = if grant.since > member.not_before {
-                        Some(News::Begun)
+                result.grant = member.grant;
+                result.has_ended = before.is_some_and(|before| before.since < grant.since);
+                if before.is_none() || result.has_ended {
+                    let notice = if grant.since > member.not_before {
+                        Some(Notice::Added)
                     } else {
-                        (member.found == Found::Later).then_some(News::Older)
+                        (member.found == Found::Later).then_some(Notice::FoundLate)
                     };
-                    checked.news = news.filter(|_| is_welcomed);
+                    result.notice = notice.filter(|_| is_welcomed);
                     let start = if is_welcomed { start } else { now };
-                    checked.start = Some(start);
+                    result.start = Some(start);
                     listener.begin_at(start, has_own_right);
                 }
             }
         }
-        Some(checked)
+        Some(result)
     }
 
-    /// Forgets that a session is that of a member. It stays a listener only if it is a subscriber. Returns false
-    /// if it was not there as such.
+    /// Removes a session's member state, and the listener too unless it is a subscriber. Returns
+    /// `false` if the session was not a member listener.
     pub fn remove_member(&mut self, id: SessionId) -> bool {
         let Some(listener) = self.listeners.get_mut(&id) else {
             return false;
@@ -285,14 +301,15 @@ impl<H: Clone, J, R> Room<H, J, R> {
 }
 
 impl<H, J> Listener<H, J> {
-    /// Returns whether the membership brings the listener messages.
+    /// Returns whether the listener receives messages through its membership.
     pub(super) fn reads_as_member(&self) -> bool {
         self.member
             .as_ref()
             .is_some_and(|member| member.grant.is_some() && !member.is_muted)
     }
 
-    /// Returns whether the listener gets messages. If not, it only passes over them.
+    /// Returns whether the listener receives messages at all. If not, fan-out only advances its
+    /// position.
     pub(super) fn is_served(&self) -> bool {
         self.is_subscriber || self.reads_as_member()
     }
@@ -303,7 +320,7 @@ impl<H, J> Listener<H, J> {
             .is_some_and(|member| member.needs_check)
     }
 
-    /// Returns whether the listener has a membership that may have ended.
+    /// Returns whether the listener has a previously confirmed membership that may have ended.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.member
             .as_ref()
@@ -321,26 +338,26 @@ impl<H, J> Listener<H, J> {
         grant.map_or(Version::default(), |grant| grant.hidden_before())
     }
 
-    /// Takes the position from which a confirmed member goes on.
+    /// Takes the position from which a confirmed member resumes.
     pub(super) fn take_start(&mut self) -> Option<Position> {
         let member = self.member.as_mut().filter(|member| !member.needs_check)?;
         member.start.take()
     }
 
-    /// Remembers where a member is when it joins. It `had` all messages up to there. Returns the position from which the
-    /// `join` has to replay, if it names none itself.
-    pub(super) fn note_join(&mut self, had: Option<Position>) -> Option<Position> {
+    /// Saves the position that a member has `reached` when it joins. Returns the position to replay
+    /// from if the `join` does not specify one.
+    pub(super) fn note_join(&mut self, reached: Option<Position>) -> Option<Position> {
         let is_served = self.is_served();
         match &mut self.member {
             Some(member) if self.replay_until.is_none() => {
-                member.start = had.or(member.start).filter(|_| is_served);
+                member.start = reached.or(member.start).filter(|_| is_served);
                 None
             }
-            _ => had,
+            _ => reached,
         }
     }
 
-    /// Lets the listener begin a membership at a position.
+    /// Starts a membership at `start`.
     fn begin_at(&mut self, start: Position, has_own_right: bool) {
         let Some(member) = &mut self.member else {
             return;
@@ -348,7 +365,8 @@ impl<H, J> Listener<H, J> {
         match &mut self.stage {
             Stage::Joining { .. } if has_own_right && member.start.is_some() => {}
             Stage::Joining { .. } => member.start = Some(start),
-            // A subscriber goes on as it is, and no listener goes back.
+            // A subscriber with its own permission keeps its position, and no listener moves
+            // backward.
             Stage::CatchingUp { at }
                 if !has_own_right && (at.epoch != start.epoch || at.offset < start.offset) =>
             {
@@ -359,17 +377,18 @@ impl<H, J> Listener<H, J> {
         }
     }
 
-    /// Ends the subscription of a member, and with it a replay of what the member has had.
+    /// Ends a member's subscription, and cancels any replay of messages that it has already
+    /// received.
     pub(super) fn end_subscription(&mut self) {
         let start = self.member.as_ref().and_then(|member| member.start);
-        let goes_back = match self.stage {
+        let is_replaying = match self.stage {
             Stage::Joining { .. } => true,
             Stage::CatchingUp { at } => {
                 start.is_some_and(|start| start.epoch == at.epoch && start.offset > at.offset)
             }
             Stage::Live { .. } => false,
         };
-        if goes_back {
+        if is_replaying {
             self.stage = Stage::Joining { since: None };
             self.fetch = 0;
         }

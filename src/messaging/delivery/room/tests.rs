@@ -8,12 +8,12 @@ use ringpost_chat::{EpochId, Message};
 
 use super::*;
 
-/// Stands for a `join` of this room and maybe others.
+/// A fake `join` for this room and possibly others.
 #[derive(Debug, Clone, Default)]
 struct Ticket {
     outcome: Rc<Cell<Option<Start>>>,
-    /// Other rooms have no outcome yet.
-    others_wait: Rc<Cell<bool>>,
+    /// Whether other rooms in the same `join` are still pending.
+    others_pending: Rc<Cell<bool>>,
 }
 
 impl Ticket {
@@ -21,7 +21,7 @@ impl Ticket {
         if outcome.is_some() {
             self.outcome.set(outcome);
         }
-        self.outcome.get().is_some() && !self.others_wait.get()
+        self.outcome.get().is_some() && !self.others_pending.get()
     }
 }
 
@@ -38,12 +38,13 @@ fn at(offset: u64) -> Position {
     }
 }
 
-/// Adds a listener to a room that this node owns. Returns the ticket for the answer.
+/// Subscribes a listener as if this node owned the room. Returns its ticket.
 fn join(room: &mut TestRoom, number: u64, name: &str, since: Option<Resume>) -> Ticket {
     let handle = char::from_digit(u32::try_from(number).unwrap(), 10).unwrap();
-    let listener = (SessionId(number), handle, &user(name));
     let ticket = Ticket::default();
-    room.join(listener, since, |_| ticket.clone());
+    room.join(SessionId(number), handle, &user(name), since, |_| {
+        ticket.clone()
+    });
     room.mark_reported(None);
     ticket
 }
@@ -55,14 +56,14 @@ fn advance<H: Clone>(room: &mut Room<H, Ticket>, live: Position) -> Vec<Fetch> {
     waiting.into_iter().filter_map(advance).collect()
 }
 
-/// Returns the only fetch of [`advance`].
+/// Calls [`advance`], and returns the single fetch that it must produce.
 fn fetch(room: &mut TestRoom, live: Position) -> Fetch {
     let fetches = advance(room, live);
     assert_eq!(fetches.len(), 1);
     fetches[0]
 }
 
-/// Returns a page that ends at a position, with one message or empty.
+/// Returns a page ending at `upto` that is either empty or contains one message.
 fn page(upto: Position, is_empty: bool) -> StreamHistory {
     let messages = [(upto.offset, message())];
     StreamHistory {
@@ -74,7 +75,7 @@ fn page(upto: Position, is_empty: bool) -> StreamHistory {
     }
 }
 
-/// Returns a page so large that another one follows.
+/// Returns a page large enough to imply that more follow.
 fn full_page(upto: u64) -> StreamHistory {
     let body = "1".repeat(PAGE_BYTES);
     let message = Message::new(&user("a"), "m", &body, 0, false);
@@ -84,23 +85,23 @@ fn full_page(upto: u64) -> StreamHistory {
     }
 }
 
-/// Handles the page for a fetch, while the node is at `live`.
-fn fetched(
+/// Completes `fetch` with `page` while the node is at `live`.
+fn apply_page(
     room: &mut TestRoom,
     fetch: &Fetch,
     page: &StreamHistory,
     live: Position,
 ) -> Option<(char, bool)> {
-    room.fetched(fetch, Some(page), Some(live), Ticket::let_in)
+    room.apply_page(fetch, Some(page), Some(live), Ticket::let_in)
 }
 
-/// Posts a message at this offset. Returns the listeners that get it.
-fn wanting(room: &mut TestRoom, offset: u64) -> String {
+/// Posts a message at `offset`, and returns the listeners that receive it.
+fn recipients(room: &mut TestRoom, offset: u64) -> String {
     room.post(Content::Stored(message(), None), Some(at(offset)), None);
-    let mut got = Vec::new();
-    assert!(!room.fan_out(1000, |_| false, |handle, _| got.push(*handle), drop));
-    got.sort_unstable();
-    got.into_iter().collect()
+    let mut received = Vec::new();
+    assert!(!room.fan_out(1000, |_| false, |handle, _| received.push(*handle), drop));
+    received.sort_unstable();
+    received.into_iter().collect()
 }
 
 fn message() -> Message {
@@ -108,64 +109,74 @@ fn message() -> Message {
 }
 
 #[test]
-fn a_listener_without_a_position_starts_at_the_position_of_the_node() {
+fn listener_without_position_starts_at_node_position() {
     let mut room = TestRoom::default();
     let tickets = [(1, "a"), (2, "b")].map(|(number, name)| join(&mut room, number, name, None));
-    assert_eq!(wanting(&mut room, 7), "");
+    assert_eq!(recipients(&mut room, 7), "");
     assert_eq!(advance(&mut room, at(7)), []);
     for ticket in tickets {
         assert_eq!(ticket.outcome.get(), Some((at(7), None)));
     }
-    assert_eq!(wanting(&mut room, 8), "12");
+    assert_eq!(recipients(&mut room, 8), "12");
 }
 
 #[test]
-fn a_listener_catches_up_in_pages_without_gaps_or_repeats() {
+fn catches_up_without_gaps_or_duplicates() {
     let mut room = TestRoom::default();
     let ticket = join(&mut room, 1, "a", Some(Resume::After(at(2))));
     let first = fetch(&mut room, at(9));
     assert_eq!(first.from, Resume::After(at(2)));
     assert_eq!(advance(&mut room, at(9)), [], "one page at a time");
-    room.fetched(&first, None, Some(at(9)), Ticket::let_in);
+    room.apply_page(&first, None, Some(at(9)), Ticket::let_in);
     let again = fetch(&mut room, at(9));
     assert_eq!(again.from, first.from);
     let next = full_page(5);
     assert_eq!(
-        fetched(&mut room, &first, &next, at(9)),
+        apply_page(&mut room, &first, &next, at(9)),
         None,
-        "the answer to an old fetch"
+        "the response to a stale fetch"
     );
-    assert_eq!(fetched(&mut room, &again, &next, at(9)), Some(('1', false)));
+    assert_eq!(
+        apply_page(&mut room, &again, &next, at(9)),
+        Some(('1', false))
+    );
     assert_eq!(ticket.outcome.get(), Some((at(0), Some(true))));
     assert_eq!(
-        fetched(&mut room, &again, &next, at(9)),
+        apply_page(&mut room, &again, &next, at(9)),
         None,
-        "the page counts once"
+        "a page is applied only once"
     );
-    assert_eq!(wanting(&mut room, 10), "", "the listener is catching up");
+    assert_eq!(recipients(&mut room, 10), "", "the listener is catching up");
     let next = fetch(&mut room, at(9));
     assert_eq!(next.from, Resume::After(at(5)));
     let last = page(at(11), false);
-    assert_eq!(fetched(&mut room, &next, &last, at(10)), Some(('1', false)));
-    assert_eq!(wanting(&mut room, 11), "", "the listener has this message");
-    assert_eq!(wanting(&mut room, 12), "1");
+    assert_eq!(
+        apply_page(&mut room, &next, &last, at(10)),
+        Some(('1', false))
+    );
+    assert_eq!(
+        recipients(&mut room, 11),
+        "",
+        "the listener has this message"
+    );
+    assert_eq!(recipients(&mut room, 12), "1");
 }
 
 #[test]
-fn a_room_in_a_list_stays_silent_until_all_rooms_are_joined() {
+fn multi_room_join_delivers_nothing_until_complete() {
     for since in [None, Some(Resume::After(at(2)))] {
         let mut room = TestRoom::default();
         let ticket = join(&mut room, 1, "a", since);
-        ticket.others_wait.set(true);
+        ticket.others_pending.set(true);
         if let [one] = advance(&mut room, at(7))[..] {
             let page = page(at(9), false);
-            assert_eq!(fetched(&mut room, &one, &page, at(7)), None);
+            assert_eq!(apply_page(&mut room, &one, &page, at(7)), None);
         }
         assert!(ticket.outcome.get().is_some());
-        assert_eq!(wanting(&mut room, 10), "");
+        assert_eq!(recipients(&mut room, 10), "");
         assert_eq!(advance(&mut room, at(9)), []);
         assert!(!room.is_settled());
-        ticket.others_wait.set(false);
+        ticket.others_pending.set(false);
         let from = ticket.outcome.get().unwrap().0;
         let again = fetch(&mut room, at(9));
         assert_eq!(
@@ -173,64 +184,64 @@ fn a_room_in_a_list_stays_silent_until_all_rooms_are_joined() {
             Resume::After(from),
             "from the position in the receipt"
         );
-        assert!(fetched(&mut room, &again, &page(at(9), false), at(9)).is_some());
-        assert_eq!(wanting(&mut room, 10), "1");
+        assert!(apply_page(&mut room, &again, &page(at(9), false), at(9)).is_some());
+        assert_eq!(recipients(&mut room, 10), "1");
     }
 }
 
 #[test]
-fn a_listener_is_live_only_after_the_last_page() {
+fn listener_goes_live_only_after_final_page() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut room, at(0));
-    // The owner may omit later messages that the listeners before this one have seen.
-    fetched(&mut room, &first, &full_page(5), at(0));
+    // The owner may omit later messages that earlier listeners have already seen.
+    apply_page(&mut room, &first, &full_page(5), at(0));
     let second = fetch(&mut room, at(0));
-    fetched(&mut room, &second, &page(at(7), true), at(0));
+    apply_page(&mut room, &second, &page(at(7), true), at(0));
     assert_eq!(advance(&mut room, at(0)), []);
     assert!(room.is_settled());
 }
 
 #[test]
-fn a_member_that_is_ahead_of_its_node_is_live_only_after_the_last_page() {
+fn member_ahead_of_node_goes_live_only_after_final_page() {
     let mut room = TestRoom::default();
     let terms = members::Terms {
         not_before: Version::default(),
         is_muted: false,
         found: Found::AtStart,
     };
-    room.add_member((SessionId(1), '1', &user("a")), terms);
+    room.add_member(SessionId(1), '1', &user("a"), terms);
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut room, at(0));
-    fetched(&mut room, &first, &full_page(5), at(0));
+    apply_page(&mut room, &first, &full_page(5), at(0));
     assert_eq!(fetch(&mut room, at(0)).from, Resume::After(at(5)));
 }
 
 #[test]
-fn a_listener_that_joins_again_while_it_catches_up_misses_nothing() {
+fn rejoining_during_catch_up_misses_nothing() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut room, at(100));
-    fetched(&mut room, &first, &full_page(50), at(100));
+    apply_page(&mut room, &first, &full_page(50), at(100));
     join(&mut room, 1, "a", None);
     let second = fetch(&mut room, at(100));
     assert_eq!(second.from, Resume::After(at(50)));
 }
 
 #[test]
-fn a_join_that_is_repeated_does_not_fetch_again() {
+fn retried_join_does_not_fetch_again() {
     let mut room = TestRoom::default();
     let since = Some(Resume::After(at(0)));
     join(&mut room, 1, "a", since);
     let first = fetch(&mut room, at(100));
     let repeated = join(&mut room, 1, "a", since);
     assert_eq!(advance(&mut room, at(100)), []);
-    fetched(&mut room, &first, &page(at(100), false), at(100));
+    apply_page(&mut room, &first, &page(at(100), false), at(100));
     assert!(repeated.outcome.get().is_some());
 }
 
 #[test]
-fn a_gap_between_two_pages_is_reported() {
+fn reports_gap_between_pages() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     for (upto, gap) in [(5, false), (7, true)] {
@@ -239,53 +250,57 @@ fn a_gap_between_two_pages_is_reported() {
             recovered: false,
             ..full_page(upto)
         };
-        let given = fetched(&mut room, &fetch, &page, at(9));
-        assert_eq!(given, Some(('1', gap)), "the receipt reports the first gap");
+        let delivered = apply_page(&mut room, &fetch, &page, at(9));
+        assert_eq!(
+            delivered,
+            Some(('1', gap)),
+            "the receipt reports the first gap"
+        );
     }
 }
 
-/// Returns a position in another epoch.
-fn elsewhere(offset: u64) -> Position {
+/// Returns a position in a different epoch.
+fn other_epoch(offset: u64) -> Position {
     let epoch = EpochId::numbered(2);
     Position { epoch, offset }
 }
 
 #[test]
-fn a_listener_continues_to_catch_up_after_a_page_of_another_epoch() {
+fn catch_up_continues_after_page_from_another_epoch() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::Unknown));
     let first = fetch(&mut room, at(1));
-    fetched(&mut room, &first, &page(elsewhere(5), false), at(1));
+    apply_page(&mut room, &first, &page(other_epoch(5), false), at(1));
     let next = fetch(&mut room, at(1));
-    assert_eq!(next.from, Resume::After(elsewhere(5)));
+    assert_eq!(next.from, Resume::After(other_epoch(5)));
 }
 
 #[test]
-fn an_empty_page_ends_catching_up_unless_the_node_has_moved() {
-    for (live, there) in [(at(1), true), (at(2), false)] {
+fn empty_page_ends_catch_up_unless_node_has_moved() {
+    for (live, is_live) in [(at(1), true), (at(2), false)] {
         let mut room = TestRoom::default();
         join(&mut room, 1, "a", Some(Resume::After(at(0))));
         let first = fetch(&mut room, at(1));
-        let given = fetched(&mut room, &first, &page(elsewhere(0), true), live);
-        assert_eq!(given, Some(('1', false)));
-        assert_eq!(wanting(&mut room, 3), if there { "1" } else { "" });
-        assert_eq!(advance(&mut room, live).is_empty(), there);
+        let delivered = apply_page(&mut room, &first, &page(other_epoch(0), true), live);
+        assert_eq!(delivered, Some(('1', false)));
+        assert_eq!(recipients(&mut room, 3), if is_live { "1" } else { "" });
+        assert_eq!(advance(&mut room, live).is_empty(), is_live);
     }
 }
 
 #[test]
-fn a_slow_reader_gets_no_more_history_until_it_has_read() {
+fn catch_up_pauses_for_slow_reader() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut room, at(9));
-    fetched(&mut room, &first, &full_page(5), at(9));
+    apply_page(&mut room, &first, &full_page(5), at(9));
     let while_full = room.advance(SessionId(1), at(9), |_, _| false, Ticket::let_in);
     assert_eq!(while_full, None);
     fetch(&mut room, at(9));
 }
 
 #[test]
-fn a_join_with_a_position_waits_while_many_pages_are_under_way() {
+fn join_with_position_waits_while_too_many_pages_are_in_flight() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
     let waiting = room.advance(SessionId(1), at(9), |_, _| false, Ticket::let_in);
@@ -294,25 +309,25 @@ fn a_join_with_a_position_waits_while_many_pages_are_under_way() {
 }
 
 #[test]
-fn after_a_change_of_epoch_a_listener_ahead_of_the_node_fetches_again() {
+fn listener_ahead_of_node_refetches_after_epoch_change() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(2))));
     join(&mut room, 2, "b", None);
     let first = fetch(&mut room, at(7));
-    fetched(&mut room, &first, &page(at(9), false), at(7));
-    assert_eq!(wanting(&mut room, 8), "2", "listener 1 already has it");
-    room.node_moved(at(7));
-    assert_eq!(wanting(&mut room, 8), "2");
+    apply_page(&mut room, &first, &page(at(9), false), at(7));
+    assert_eq!(recipients(&mut room, 8), "2", "listener 1 already has it");
+    room.handle_epoch_change(at(7));
+    assert_eq!(recipients(&mut room, 8), "2");
     let next = fetch(&mut room, at(7));
     assert_eq!(next.from, Resume::After(at(9)));
     // A listener that is not ahead stays live.
-    fetched(&mut room, &next, &page(at(9), true), at(7));
-    room.node_moved(at(9));
-    assert_eq!(wanting(&mut room, 8), "12");
+    apply_page(&mut room, &next, &page(at(9), true), at(7));
+    room.handle_epoch_change(at(9));
+    assert_eq!(recipients(&mut room, 8), "12");
 }
 
 #[test]
-fn a_single_listener_can_be_advanced() {
+fn advances_a_single_listener() {
     let mut room = TestRoom::default();
     let tickets = [1, 2].map(|number| join(&mut room, number, "a", None));
     for _ in 0..2 {
@@ -325,13 +340,11 @@ fn a_single_listener_can_be_advanced() {
 }
 
 #[test]
-fn a_join_waits_until_the_owner_knows_its_session() {
+fn join_waits_until_session_is_reported_to_owner() {
     let mut room = TestRoom::default();
     let tickets = [Ticket::default(), Ticket::default()];
     for (number, ticket) in (1..).zip(&tickets) {
-        room.join((SessionId(number), 'a', &user("a")), None, |_| {
-            ticket.clone()
-        });
+        room.join(SessionId(number), 'a', &user("a"), None, |_| ticket.clone());
     }
     let mut after_report = |one| {
         room.mark_reported(one);
@@ -346,63 +359,62 @@ fn a_join_waits_until_the_owner_knows_its_session() {
 }
 
 #[test]
-fn a_join_that_waits_too_long_is_returned_as_late() {
+fn returns_expired_joins() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", None);
-    assert!(room.late(|_, _| false).is_empty());
-    assert_eq!(room.late(|_, _| true), ['1']);
+    assert!(room.expire_joins(|_, _| false).is_empty());
+    assert_eq!(room.expire_joins(|_, _| true), ['1']);
 }
 
 #[test]
-fn a_listener_that_has_queued_messages_already_fetches_after_a_change_of_epoch() {
+fn listener_ahead_of_queue_refetches_after_epoch_change() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(2))));
     join(&mut room, 2, "b", None);
     let first = fetch(&mut room, at(7));
-    fetched(&mut room, &first, &page(at(9), false), at(7));
+    apply_page(&mut room, &first, &page(at(9), false), at(7));
     for offset in 8..=10 {
         room.post(Content::Stored(message(), None), Some(at(offset)), None);
     }
-    room.node_moved(at(10));
-    let mut got = Vec::new();
+    room.handle_epoch_change(at(10));
+    let mut received = Vec::new();
     room.fan_out(
         1000,
         |_| false,
-        |handle, posted| got.push((*handle, posted.at)),
+        |handle, posted| received.push((*handle, posted.at)),
         drop,
     );
-    assert_eq!(got, [8, 9, 10].map(|offset| ('2', Some(at(offset)))));
+    assert_eq!(received, [8, 9, 10].map(|offset| ('2', Some(at(offset)))));
     assert_eq!(fetch(&mut room, at(10)).from, Resume::After(at(9)));
 }
 
 #[test]
-fn a_partly_distributed_message_is_not_repeated_after_a_change_of_epoch() {
+fn epoch_change_does_not_duplicate_partly_delivered_message() {
     let mut room = TestRoom::default();
     join(&mut room, 2, "b", None);
     join(&mut room, 1, "a", Some(Resume::After(at(2))));
     let first = fetch(&mut room, at(7));
-    fetched(&mut room, &first, &page(at(9), false), at(7));
+    apply_page(&mut room, &first, &page(at(9), false), at(7));
     for offset in 8..=10 {
         room.post(Content::Stored(message(), None), Some(at(offset)), None);
     }
-    let mut got = Vec::new();
+    let mut received = Vec::new();
     // The first turn serves only the last listener.
     assert!(room.fan_out(
         2,
         |_| false,
-        |handle, posted| got.push((*handle, posted.at)),
+        |handle, posted| received.push((*handle, posted.at)),
         drop
     ));
-    assert_eq!(got, [('1', Some(at(10)))]);
-    room.node_moved(at(10));
+    assert_eq!(received, [('1', Some(at(10)))]);
+    room.handle_epoch_change(at(10));
     assert_eq!(advance(&mut room, at(10)), []);
 }
 
 #[test]
-fn without_listeners_the_queue_is_emptied_at_once() {
+fn queue_drains_immediately_without_listeners() {
     let mut room = Room::<char, Ticket, u8>::default();
-    let listener = (SessionId(1), '1', &user("a"));
-    room.join(listener, None, |_| Ticket::default());
+    room.join(SessionId(1), '1', &user("a"), None, |_| Ticket::default());
     room.leave(SessionId(1));
     (0..200).for_each(|number| room.post(Content::Stored(message(), None), None, Some(number)));
     let mut receipts = Vec::new();
@@ -416,34 +428,43 @@ fn without_listeners_the_queue_is_emptied_at_once() {
 }
 
 #[test]
-fn the_work_of_one_turn_does_not_grow_with_the_number_of_listeners() {
+fn work_per_turn_is_independent_of_listener_count() {
     let mut room = Room::<u64, Ticket>::default();
     for number in 0..2000 {
-        let listener = (SessionId(number), number, &user(&format!("u{number}")));
-        room.join(listener, None, |_| Ticket::default());
+        let name = user(&format!("u{number}"));
+        room.join(SessionId(number), number, &name, None, |_| {
+            Ticket::default()
+        });
     }
     room.mark_reported(None);
     advance(&mut room, at(0));
     for offset in 1..=100 {
         room.post(Content::Stored(message(), None), Some(at(offset)), None);
     }
-    let mut got = vec![Vec::new(); 2000];
+    let mut received = vec![Vec::new(); 2000];
     loop {
-        let mut given = 0;
-        let give = |handle: &u64, posted: &mut Posted<()>| {
-            given += 1;
-            got[usize::try_from(*handle).unwrap()].push(posted.at.unwrap().offset);
+        let mut delivered = 0;
+        let deliver = |handle: &u64, posted: &mut Posted<()>| {
+            delivered += 1;
+            received[usize::try_from(*handle).unwrap()].push(posted.at.unwrap().offset);
         };
-        let unfinished = room.fan_out(FAN_OUT_WORK, |_| false, give, drop);
-        assert!(given < 2 * FAN_OUT_WORK, "{given} messages in one turn");
+        let unfinished = room.fan_out(FAN_OUT_WORK, |_| false, deliver, drop);
+        assert!(
+            delivered < 2 * FAN_OUT_WORK,
+            "{delivered} messages in one turn"
+        );
         if !unfinished {
             break;
         }
     }
-    assert!(got.iter().all(|got| got.iter().copied().eq(1..=100)));
+    assert!(
+        received
+            .iter()
+            .all(|received| received.iter().copied().eq(1..=100))
+    );
 }
 
-/// An event during the fan-out.
+/// An operation to interleave with fan-out.
 #[derive(Debug, Clone)]
 enum Event {
     Joins(u64),
@@ -463,31 +484,31 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn a_listener_gets_all_messages_since_its_join_once_and_in_order(events in vec(event(), 0..200)) {
+    fn delivers_every_message_since_join_once_and_in_order(events in vec(event(), 0..200)) {
         let mut room = Room::<u64, Ticket>::default();
-        // For each listener, the offset of the last message that it has or had before it joined.
+        // Each listener's last received offset, or the offset at which it joined.
         let mut listeners = BTreeMap::new();
         let mut posted = 0;
         let turn = |room: &mut Room<u64, Ticket>, listeners: &mut BTreeMap<u64, u64>| {
-            let give = |listener: &u64, posted: &mut Posted<()>| {
+            let deliver = |listener: &u64, posted: &mut Posted<()>| {
                 let last = listeners.get_mut(listener).expect("a listener");
                 assert_eq!(posted.at, Some(at(*last + 1)), "listener {listener}");
                 *last += 1;
             };
-            room.fan_out(1, |_| false, give, drop)
+            room.fan_out(1, |_| false, deliver, drop)
         };
         for event in events {
             match event {
                 Event::Joins(number) => {
-                    let listener = (SessionId(number), number, &user(&format!("u{number}")));
-                    room.join(listener, None, |_| Ticket::default());
+                    let name = user(&format!("u{number}"));
+                    room.join(SessionId(number), number, &name, None, |_| Ticket::default());
                     room.mark_reported(None);
                     for fetch in advance(&mut room, at(posted)) {
-                        // The session was a listener and has queued messages.
+                        // The session was already a listener, and has messages queued.
                         let had = at(listeners[&number]);
                         assert_eq!(fetch.from, Resume::After(had));
                         let page = page(at(posted), false);
-                        room.fetched(&fetch, Some(&page), Some(at(posted)), Ticket::let_in);
+                        room.apply_page(&fetch, Some(&page), Some(at(posted)), Ticket::let_in);
                     }
                     listeners.insert(number, posted);
                 }

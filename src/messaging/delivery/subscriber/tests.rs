@@ -3,7 +3,7 @@ mod changes;
 use super::*;
 
 #[test]
-fn deliveries_to_a_slow_client_wait_longer_each_time() {
+fn deliveries_to_slow_client_back_off_exponentially() {
     let mut progress = Progress {
         resumed: Resumed::default(),
         confirmed: Position::START,
@@ -20,7 +20,7 @@ fn deliveries_to_a_slow_client_wait_longer_each_time() {
     };
     let mut now = Duration::from_secs(1);
     let mut wait = |outcome| {
-        progress.answered(now, Position::START, outcome);
+        progress.handle_response(now, Position::START, outcome);
         let wait = progress.wait_until.saturating_sub(now).as_millis();
         now = progress.wait_until;
         wait
@@ -28,5 +28,5 @@ fn deliveries_to_a_slow_client_wait_longer_each_time() {
     let waits = [(); 7].map(|()| wait(Outcome::Busy));
     assert_eq!(waits, [50, 100, 200, 400, 800, 1000, 1000]);
     wait(Outcome::Done);
-    assert_eq!(wait(Outcome::Busy), 50, "the wait starts over");
+    assert_eq!(wait(Outcome::Busy), 50, "the backoff resets");
 }

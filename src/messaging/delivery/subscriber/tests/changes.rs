@@ -1,6 +1,7 @@
-//! Compares what readers make of changes with a model, through resumes, cut pages, folds and new owners.
+//! Model-based test of message changes across resumes, truncated pages, compactions and failovers.
 //!
-//! The readers are naive: a message sets its text, a replacement replaces it, and an append adds to it.
+//! The readers are deliberately naive: a message sets the text, a replacement overwrites it, and an
+//! append extends it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ fn room() -> StreamKey {
     StreamKey::Room(RoomName::new("r").unwrap())
 }
 
-/// A message as a client shows it. The body is JSON.
+/// A message as displayed by a client. The body is JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Shown {
     state: Option<MessageState>,
@@ -43,7 +44,7 @@ impl Shown {
     }
 }
 
-/// Gives a copy the state of another one, as a replica gets it.
+/// Transfers the state of `from` to `copy`, the way a replica receives it.
 fn fetch(copy: &mut PartitionLog, from: &PartitionLog) {
     if copy.end() < from.end() {
         copy.skip_to(from.history(), from.end());
@@ -66,18 +67,18 @@ fn clone(from: &PartitionLog) -> PartitionLog {
     copy
 }
 
-/// An owner and its replica, which has exactly what is committed.
-struct Side {
+/// An owner and its follower, which holds exactly the committed state.
+struct Replicas {
     copy: PartitionLog,
     replica: PartitionLog,
     unacked: VecDeque<Operation>,
-    /// The model: the states of each message, by the offset from which they hold.
+    /// The model: each message's states, keyed by the offset at which they take effect.
     states: BTreeMap<String, BTreeMap<Offset, Shown>>,
-    /// Changes whenever readers have to register again.
+    /// Changes whenever readers must register again.
     round: u32,
 }
 
-impl Side {
+impl Replicas {
     fn new(
         copy: PartitionLog,
         states: BTreeMap<String, BTreeMap<Offset, Shown>>,
@@ -136,10 +137,10 @@ impl Side {
         }
     }
 
-    /// Sends a message or tries a change. `time` is its id and its version.
+    /// Sends a message or attempts a change. `time` serves as both its ID and its version.
     fn write(&mut self, rng: &mut StdRng, time: u64) {
         use ChangeKind::{Append, Cancel, Delete, Edit, Finish};
-        // Long texts cut deliveries.
+        // Long texts force deliveries to be truncated.
         let padding = "x".repeat(if rng.random_ratio(1, 12) { 17_000 } else { 0 });
         let (id, text) = (time.to_string(), format!("\"{time}\\n{padding}\""));
         let (latest, version) = (self.latest(), Version(time));
@@ -247,7 +248,8 @@ impl Side {
         }
     }
 
-    /// Returns a side that goes on from what is committed. `copy` is an earlier state of the replica, and fetches the rest.
+    /// Simulates a failover to `copy`, an earlier state of the follower that first fetches the rest
+    /// of the committed state.
     fn successor(&self, mut copy: PartitionLog, round: u32) -> Self {
         fetch(&mut copy, &self.replica);
         let mut states = self.states.clone();
@@ -263,14 +265,14 @@ impl Side {
 struct Reader {
     shown: BTreeMap<String, Shown>,
     position: Position,
-    /// Its subscription, with the round of the owner that knows it.
+    /// The reader's subscription, and the `round` of the owner that it registered with.
     live: Option<(u32, Subscriber)>,
     appends: usize,
 }
 
 impl Reader {
-    /// Takes what is after its position, and checks each text against the model.
-    fn take(&mut self, side: &Side, messages: &[(Offset, Message)], after: Offset) {
+    /// Applies the messages after `after`, checking each resulting text against the model.
+    fn apply(&mut self, replicas: &Replicas, messages: &[(Offset, Message)], after: Offset) {
         for (offset, message) in messages.iter().filter(|(offset, _)| *offset > after) {
             let change = message.change();
             let id = change.map_or(message.id(), |change| change.target);
@@ -280,28 +282,34 @@ impl Reader {
             } else {
                 self.shown.insert(id.to_owned(), Shown::of(message));
             }
-            let is_as_of = |at| side.expected(id, at) == Some(&self.shown[id]);
-            let is_current = change.is_none() && is_as_of(side.replica.end());
+            let is_as_of = |at| replicas.expected(id, at) == Some(&self.shown[id]);
+            let is_current = change.is_none() && is_as_of(replicas.replica.end());
             assert!(is_as_of(*offset) || is_current, "{id} at {offset}");
-            self.position = side.served().position(*offset);
+            self.position = replicas.served().position(*offset);
         }
     }
 
-    /// Reads one page, as a session does that catches up.
-    fn read_page(&mut self, side: &Side, bytes_max: usize) {
-        let (served, resumed) = (side.served(), side.resume(self.position));
+    /// Reads one page, like a session that is catching up.
+    fn read_page(&mut self, replicas: &Replicas, bytes_max: usize) {
+        let (served, resumed) = (replicas.served(), replicas.resume(self.position));
         let (page, upto) = next_messages(&served, resumed.cursor, None, bytes_max, |_| ());
-        self.take(side, &page, 0);
+        self.apply(replicas, &page, 0);
         (self.position, self.live) = (served.position(upto), None);
     }
 
-    /// Gets one delivery, and answers with `outcome`. After `Unknown` it has taken the delivery, but the owner repeats it.
-    /// After `NotOwner` it has taken a part, and has lost its connection. Returns false if there was none.
-    fn read_live(&mut self, side: &Side, outcome: Outcome) -> bool {
-        let served = side.served();
-        let known = self.live.take().filter(|(round, _)| *round == side.round);
+    /// Receives one delivery and responds with `outcome`. Returns `false` if there was nothing to
+    /// deliver.
+    ///
+    /// With `Unknown`, the reader applies the delivery but the owner retries it. With `NotOwner`,
+    /// the reader applies part of it and then loses its connection.
+    fn read_live(&mut self, replicas: &Replicas, outcome: Outcome) -> bool {
+        let served = replicas.served();
+        let known = self
+            .live
+            .take()
+            .filter(|(round, _)| *round == replicas.round);
         let (_, mut subscriber) = known.unwrap_or_else(|| {
-            let resumed = side.resume(self.position);
+            let resumed = replicas.resume(self.position);
             self.position = served.position(resumed.cursor);
             let subscriber = Subscriber {
                 node: NodeId::new("n").unwrap(),
@@ -311,7 +319,7 @@ impl Reader {
                 leaving_until: Duration::ZERO,
                 progress: Some(Progress::new(resumed, &served, &room())),
             };
-            (side.round, subscriber)
+            (replicas.round, subscriber)
         });
         let delivery = subscriber.next_delivery(&served, &room(), None);
         if let Some(delivery) = &delivery {
@@ -320,16 +328,16 @@ impl Reader {
                 Outcome::NotOwner => delivery.messages.len() / 2,
                 _ => delivery.messages.len(),
             };
-            self.take(side, &delivery.messages[..count], self.position.offset);
+            self.apply(replicas, &delivery.messages[..count], self.position.offset);
             let progress = subscriber.progress.as_mut().unwrap();
-            progress.answered(Duration::ZERO, delivery.position, outcome);
+            progress.handle_response(Duration::ZERO, delivery.position, outcome);
         }
-        self.live = (outcome != Outcome::NotOwner).then_some((side.round, subscriber));
+        self.live = (outcome != Outcome::NotOwner).then_some((replicas.round, subscriber));
         delivery.is_some()
     }
 }
 
-/// Plays one history. Returns the number of appends that readers have got as such.
+/// Runs one random history. Returns how many appends reached the readers as appends.
 fn play(seed: u64) -> usize {
     let (mut rng, budget) = (StdRng::seed_from_u64(seed), Arc::new(Budget::default()));
     let mut copy = PartitionLog::new(&budget);
@@ -340,46 +348,46 @@ fn play(seed: u64) -> usize {
         live: None,
         appends: 0,
     });
-    let mut side = Side::new(copy, BTreeMap::new(), 0);
-    // A replica that has stopped following.
+    let mut replicas = Replicas::new(copy, BTreeMap::new(), 0);
+    // A stale replica that has stopped following the owner.
     let mut old = None;
     for round in (1..).take(STEPS) {
         let reader = &mut readers[rng.random_range(0..3)];
         match rng.random_range(0..97) {
-            0..35 => side.write(&mut rng, round.into()),
-            35..53 => side.commit(rng.random_range(1..6)),
-            53..57 => side.fold(&mut rng),
-            57..78 => _ = reader.read_live(&side, Outcome::Done),
+            0..35 => replicas.write(&mut rng, round.into()),
+            35..53 => replicas.commit(rng.random_range(1..6)),
+            53..57 => replicas.fold(&mut rng),
+            57..78 => _ = reader.read_live(&replicas, Outcome::Done),
             78..88 => {
                 let outcomes = [Outcome::Busy, Outcome::Unknown, Outcome::NotOwner];
-                reader.read_live(&side, outcomes[rng.random_range(0..3)]);
+                reader.read_live(&replicas, outcomes[rng.random_range(0..3)]);
             }
-            88..93 => reader.read_page(&side, rng.random_range(1..200)),
-            93..95 => old = Some(clone(&side.replica)),
+            88..93 => reader.read_page(&replicas, rng.random_range(1..200)),
+            93..95 => old = Some(clone(&replicas.replica)),
             _ => {
-                let copy = old.take().unwrap_or_else(|| clone(&side.replica));
-                side = side.successor(copy, round);
+                let copy = old.take().unwrap_or_else(|| clone(&replicas.replica));
+                replicas = replicas.successor(copy, round);
             }
         }
     }
-    side.commit(usize::MAX);
-    assert!(Side::stored(&side.replica) == side.latest());
+    replicas.commit(usize::MAX);
+    assert!(Replicas::stored(&replicas.replica) == replicas.latest());
     for reader in &mut readers {
-        while reader.read_live(&side, Outcome::Done) {}
-        assert!(reader.shown == side.latest());
+        while reader.read_live(&replicas, Outcome::Done) {}
+        assert!(reader.shown == replicas.latest());
     }
-    drop((side, old));
+    drop((replicas, old));
     assert_eq!(budget.usage().total(), 0);
     readers.iter().map(|reader| reader.appends).sum()
 }
 
 #[test]
-fn a_naive_client_never_sees_a_wrong_text_and_ends_with_the_right_one() {
+fn naive_client_sees_only_valid_texts_and_converges() {
     let runs = std::env::var("RINGPOST_SIM_RUNS").map_or(200, |runs| runs.parse().unwrap());
     let appends = (0..runs).map(|seed| {
         let played = std::panic::catch_unwind(|| play(seed));
         played.unwrap_or_else(|_| panic!("seed {seed}"))
     });
-    // Whole texts alone would be right, too, but cost too much.
+    // Always sending the full text would also be correct, but too expensive.
     assert!(appends.sum::<usize>() as u64 > 5 * runs);
 }
