@@ -1,10 +1,11 @@
-//! The sessions of this node that have joined rooms, and the reports that tell the holders of each room of them.
+//! Tracks the local sessions in each room, and reports them to the room's holders.
 //!
-//! The node reports each session that comes or goes. A holder gets a *full report* when it becomes or stops being a holder, on
-//! each new connection, and after a report has failed. If the infos of the sessions are large, most of them follow the full
-//! report, part by part. A full report and these parts are a *chain*. Each holder of a room gets one chain at a time.
+//! Normally the node reports each join and leave individually. A node receives a *full report* when
+//! it becomes or stops being a holder, after every reconnect, and after a failed report. If the
+//! sessions' info payloads are large, most of them are sent afterward in separate parts. A full
+//! report and its parts form a *chain*, and at most one chain is in flight per room and holder.
 //!
-//! `H` is the handle of a session.
+//! `H` is a session handle.
 
 use std::hash::RandomState;
 
@@ -14,27 +15,28 @@ use ringpost_base::util::map::{Map, Set};
 use ringpost_protocol::client::presence::{ClientEntry, Profile, ProfileFields};
 use ringpost_protocol::link::{ClientReport, Extent, MemberReport, PresenceState};
 
-/// Maximum size of the infos in one report without the last client's, in bytes. It is half a batch of a link.
+/// Maximum size of the info payloads in one report, in bytes, not counting the last client's. This
+/// is half of a link batch.
 const REPORT_INFO_BYTES: usize = 128 * 1024;
 
-/// The sessions of this node in the rooms of one shard.
+/// The local sessions in one shard's rooms.
 #[derive(Debug)]
 pub struct LocalClients<H> {
     by_room: Map<RoomName, RoomClients<H>>,
-    /// The holders that need a full report about a room.
+    /// The rooms and holders that need a full report.
     outdated: Set<(RoomName, NodeId)>,
-    /// The number of each chain that is under way. Answers with another number are ignored.
+    /// The sequence number of each chain in flight. Responses with any other number are ignored.
     chains: Map<(RoomName, NodeId), u64>,
-    chains_begun: u64,
+    last_chain: u64,
 }
 
-/// The sessions of this node in one room. There is at least one.
+/// The local sessions in one room. Never empty.
 #[derive(Debug)]
 struct RoomClients<H> {
     clients: Map<SessionId, Client>,
     users: Map<UserId, User>,
     followers: Map<SessionId, H>,
-    /// The owner first.
+    /// The owner comes first.
     holders: Vec<NodeId>,
 }
 
@@ -42,18 +44,18 @@ struct RoomClients<H> {
 struct Client {
     user: UserId,
     profile: Profile,
-    /// [`PresenceState::There`] once an owner knows the session.
+    /// Becomes [`PresenceState::There`] once an owner has confirmed the session.
     standing: PresenceState,
 }
 
 #[derive(Debug, Default)]
 struct User {
     sessions: u32,
-    /// [`PresenceState::There`] once an owner knows the user.
+    /// Becomes [`PresenceState::There`] once an owner has confirmed the user.
     standing: PresenceState,
 }
 
-/// A report for a holder about the sessions of this node in a room.
+/// A report to a holder about this node's sessions in a room.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Report {
     pub id: ReportId,
@@ -61,7 +63,7 @@ pub struct Report {
     pub members: Vec<MemberReport>,
 }
 
-/// What [`LocalClients::answered`] needs to know of a report.
+/// Identifies a report when its response reaches [`LocalClients::handle_response`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReportId {
     pub room: RoomName,
@@ -74,14 +76,14 @@ enum Scope {
     Session(SessionId),
     Chain {
         number: u64,
-        /// This part is the full report, which names all sessions.
+        /// Whether this part is the full report, which lists every session.
         is_first: bool,
-        /// The sessions whose infos are still to be sent, from the last to the first.
+        /// The sessions whose info has yet to be sent, in reverse order.
         unsent: Vec<SessionId>,
     },
 }
 
-/// The sessions that the owner of a room has learned of.
+/// The sessions that a room's owner has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Confirmed {
     One(SessionId),
@@ -94,29 +96,29 @@ impl<H> Default for LocalClients<H> {
             by_room: Map::default(),
             outdated: Set::default(),
             chains: Map::default(),
-            chains_begun: 0,
+            last_chain: 0,
         }
     }
 }
 
 impl<H: Clone> LocalClients<H> {
-    /// Returns the profile of a session, if it is in the room.
+    /// Returns a session's profile, if the session is in the room.
     pub fn profile(&self, room: &RoomName, id: SessionId) -> Option<&Profile> {
         Some(&self.by_room.get(room)?.clients.get(&id)?.profile)
     }
 
-    /// Returns whether any session is in a room.
+    /// Returns whether any local session is in the room.
     pub fn is_occupied(&self, room: &RoomName) -> bool {
         self.by_room.contains_key(room)
     }
 
-    /// Returns the sessions that are told which clients join and leave a room.
+    /// Returns a room's local followers.
     pub fn followers(&self, room: &RoomName) -> impl Iterator<Item = &H> {
-        let known = self.by_room.get(room).into_iter();
-        known.flat_map(|known| known.followers.values())
+        let local = self.by_room.get(room).into_iter();
+        local.flat_map(|local| local.followers.values())
     }
 
-    /// Adds a session to a room, or replaces its profile. Returns the reports that this needs.
+    /// Adds a session to a room, or replaces its profile. Returns the reports to send.
     pub fn put(
         &mut self,
         room: &RoomName,
@@ -125,36 +127,36 @@ impl<H: Clone> LocalClients<H> {
         holders: impl FnOnce() -> Vec<NodeId>,
     ) -> Vec<Report> {
         let id = client.session;
-        let known = self.by_room.entry(room.clone());
-        let known = known.or_insert_with(RoomClients::new);
-        let is_changed = known.put(client, handle);
-        if known.holders.is_empty() {
+        let local = self.by_room.entry(room.clone());
+        let local = local.or_insert_with(RoomClients::new);
+        let is_changed = local.put(client, handle);
+        if local.holders.is_empty() {
             self.set_holders(room, holders());
             return self.take_full_reports();
         }
-        let member = known.report_of(id, false).filter(|_| is_changed);
-        member.map_or_else(Vec::new, |member| known.reports(room, &member))
+        let member = local.report_of(id, false).filter(|_| is_changed);
+        member.map_or_else(Vec::new, |member| local.reports(room, &member))
     }
 
-    /// Removes a session from a room. Returns the reports that this needs.
+    /// Removes a session from a room. Returns the reports to send.
     pub fn remove(
         &mut self,
         room: &RoomName,
         id: SessionId,
         standing: PresenceState,
     ) -> Vec<Report> {
-        let Some(known) = self.by_room.get_mut(room) else {
+        let Some(local) = self.by_room.get_mut(room) else {
             return Vec::new();
         };
-        let member = known.remove(id, standing);
-        let reports = member.map_or_else(Vec::new, |member| known.reports(room, &member));
-        if known.clients.is_empty() {
+        let member = local.remove(id, standing);
+        let reports = member.map_or_else(Vec::new, |member| local.reports(room, &member));
+        if local.clients.is_empty() {
             self.by_room.swap_remove(room);
         }
         reports
     }
 
-    /// Gives each room the holders that it has now.
+    /// Recomputes the holders of every room.
     pub fn update_holders(&mut self, holders: impl Fn(&RoomName) -> Vec<NodeId>) {
         let rooms: Vec<RoomName> = self.by_room.keys().cloned().collect();
         for room in rooms {
@@ -162,13 +164,14 @@ impl<H: Clone> LocalClients<H> {
         }
     }
 
-    /// After a change of a room's holders, the former and the new ones need full reports.
+    /// Sets a room's holders. If they have changed, both the old and the new ones need a full
+    /// report.
     fn set_holders(&mut self, room: &RoomName, holders: Vec<NodeId>) {
-        if let Some(known) = self.by_room.get_mut(room)
-            && known.holders != holders
+        if let Some(local) = self.by_room.get_mut(room)
+            && local.holders != holders
         {
-            let former = std::mem::replace(&mut known.holders, holders);
-            for node in former.iter().chain(&known.holders) {
+            let former = std::mem::replace(&mut local.holders, holders);
+            for node in former.iter().chain(&local.holders) {
                 let key = (room.clone(), node.clone());
                 self.chains.swap_remove(&key);
                 self.outdated.insert(key);
@@ -176,46 +179,49 @@ impl<H: Clone> LocalClients<H> {
         }
     }
 
-    /// Records that a node may have forgotten all reports, and may never answer those that are under way.
-    pub fn forgotten_by(&mut self, node: &NodeId) {
+    /// Schedules full reports for `node`, which may have lost all previous reports and may never
+    /// respond to those in flight.
+    pub fn resend_all_to(&mut self, node: &NodeId) {
         let rooms = self.by_room.iter();
-        let rooms = rooms.filter(|(_, known)| known.holders.contains(node));
+        let rooms = rooms.filter(|(_, local)| local.holders.contains(node));
         self.outdated
             .extend(rooms.map(|(room, _)| (room.clone(), node.clone())));
         self.chains.retain(|(_, holder), _| holder != node);
     }
 
-    /// Takes the full reports that are due. One for a holder that is getting a chain waits for that chain's next answer.
+    /// Takes the full reports that are due. If a chain to the same holder is in flight, the new
+    /// report waits for that chain's next response.
     pub fn take_full_reports(&mut self) -> Vec<Report> {
         let mut reports = Vec::new();
         for key in std::mem::take(&mut self.outdated) {
             if self.chains.contains_key(&key) {
                 self.outdated.insert(key);
             } else {
-                self.chains_begun += 1;
-                self.chains.insert(key.clone(), self.chains_begun);
-                reports.push(self.full_report(key, self.chains_begun));
+                self.last_chain += 1;
+                self.chains.insert(key.clone(), self.last_chain);
+                reports.push(self.full_report(key, self.last_chain));
             }
         }
         reports
     }
 
-    /// Returns the first part of a chain: all sessions, with the infos that fit. A node that is no holder any more gets an
-    /// empty report, because it would not hear when the sessions leave.
+    /// Builds the first part of a chain, which lists every session with as much info as fits. A
+    /// former holder receives an empty report instead, because it would never learn when the
+    /// sessions leave.
     fn full_report(&self, (room, holder): (RoomName, NodeId), number: u64) -> Report {
         let mut unsent = Vec::new();
         let (extent, members) = match self.by_room.get(&room) {
             None => (Extent::Whole, Vec::new()),
-            Some(known) if !known.holders.contains(&holder) => (Extent::Released, Vec::new()),
-            Some(known) => {
+            Some(local) if !local.holders.contains(&holder) => (Extent::Released, Vec::new()),
+            Some(local) => {
                 let has_infos = |client: &Client| client.profile.info_bytes() > 0;
-                let with_infos = known.clients.iter().filter(|(_, client)| has_infos(client));
+                let with_infos = local.clients.iter().filter(|(_, client)| has_infos(client));
                 unsent.extend(with_infos.map(|(id, _)| *id));
-                // A join is announced only with its infos, so these go first.
-                unsent.sort_by_cached_key(|id| known.clients[id].standing == PresenceState::Came);
-                let part = known.take_part(&mut unsent);
-                let all = known.clients.iter().filter_map(|(id, client)| {
-                    known.report_of(*id, has_infos(client) && !part.contains(id))
+                // A join is not announced until its info arrives, so new sessions go first.
+                unsent.sort_by_cached_key(|id| local.clients[id].standing == PresenceState::Came);
+                let part = local.take_part(&mut unsent);
+                let all = local.clients.iter().filter_map(|(id, client)| {
+                    local.report_of(*id, has_infos(client) && !part.contains(id))
                 });
                 (Extent::Whole, all.collect())
             }
@@ -236,30 +242,32 @@ impl<H: Clone> LocalClients<H> {
         }
     }
 
-    /// Handles the outcome of a report. Returns the sessions that the owner knows by it, and the next part of its chain.
-    pub fn answered(
+    /// Handles the outcome of a report. Returns the sessions that the owner has thereby confirmed,
+    /// and the next part of the chain.
+    pub fn handle_response(
         &mut self,
         id: ReportId,
         outcome: Outcome,
     ) -> (Option<Confirmed>, Option<Report>) {
-        let about = match id.scope {
+        let covered = match id.scope {
             Scope::Session(session) => Some(Confirmed::One(session)),
             Scope::Chain { .. } if !self.abandon(&id) => return (None, None),
             Scope::Chain { is_first, .. } => is_first.then_some(Confirmed::All),
         };
-        let known = self.by_room.get_mut(&id.room);
-        let at_owner = known.filter(|known| known.holders.first() == Some(&id.holder));
+        let local = self.by_room.get_mut(&id.room);
+        let at_owner = local.filter(|local| local.holders.first() == Some(&id.holder));
         let mut confirmed = None;
-        // The owner has to confirm that it is the owner. A replica only needs the report.
+        // The owner must confirm that it still owns the room. Other holders only need to receive
+        // the report.
         match (outcome, at_owner) {
-            (Outcome::Done, Some(known)) => confirmed = about.inspect(|who| known.confirm(*who)),
+            (Outcome::Done, Some(local)) => confirmed = covered.inspect(|who| local.confirm(*who)),
             (Outcome::Done | Outcome::NotOwner, None) => {}
             _ => _ = self.outdated.insert((id.room.clone(), id.holder.clone())),
         }
         (confirmed, self.next_part(id))
     }
 
-    /// Returns the part of a chain that follows an answered one.
+    /// Returns the next part of a chain, once the previous part has had its response.
     fn next_part(&mut self, mut id: ReportId) -> Option<Report> {
         let Scope::Chain {
             number,
@@ -270,22 +278,22 @@ impl<H: Clone> LocalClients<H> {
             return None;
         };
         let key = (id.room.clone(), id.holder.clone());
-        // The next chain has all infos again.
+        // If another full report is due, its chain resends all info anyway.
         if unsent.is_empty() || self.outdated.contains(&key) {
             return None;
         }
-        let known = self.by_room.get(&id.room)?;
-        let part = known.take_part(unsent).into_iter();
+        let local = self.by_room.get(&id.room)?;
+        let part = local.take_part(unsent).into_iter();
         *is_first = false;
         self.chains.insert(key, *number);
         Some(Report {
             id,
             extent: Extent::Changes,
-            members: part.filter_map(|id| known.report_of(id, false)).collect(),
+            members: part.filter_map(|id| local.report_of(id, false)).collect(),
         })
     }
 
-    /// Ends the chain of a report. Returns whether it was under way.
+    /// Ends the chain that a report belongs to. Returns whether the chain was in flight.
     pub fn abandon(&mut self, id: &ReportId) -> bool {
         let key = (id.room.clone(), id.holder.clone());
         matches!(id.scope, Scope::Chain { number, .. } if self.chains.get(&key) == Some(&number))
@@ -295,7 +303,7 @@ impl<H: Clone> LocalClients<H> {
 
 impl<H: Clone> RoomClients<H> {
     fn new() -> Self {
-        // Many rooms have one session, and a map would allocate three places.
+        // Many rooms have a single session, but a map would allocate room for three.
         Self {
             clients: Map::with_capacity_and_hasher(1, RandomState::new()),
             users: Map::with_capacity_and_hasher(1, RandomState::new()),
@@ -304,7 +312,7 @@ impl<H: Clone> RoomClients<H> {
         }
     }
 
-    /// Adds a session, or replaces its profile. Returns whether that is a change.
+    /// Adds a session, or replaces its profile. Returns whether anything changed.
     fn put(&mut self, entry: ClientEntry, handle: &H) -> bool {
         let (id, user, profile) = (entry.session, entry.user, entry.profile);
         if profile.follows {
@@ -327,19 +335,19 @@ impl<H: Clone> RoomClients<H> {
         true
     }
 
-    /// Removes a session, and returns the report of that.
+    /// Removes a session, and returns the entry that reports its departure.
     fn remove(&mut self, id: SessionId, standing: PresenceState) -> Option<MemberReport> {
         let Client { user, .. } = self.clients.swap_remove(&id)?;
         self.followers.swap_remove(&id);
-        let of_user = self.users.get_mut(&user)?;
-        of_user.sessions -= 1;
-        let stays = (of_user.sessions > 0).then_some(of_user.standing);
-        if stays.is_none() {
+        let user_state = self.users.get_mut(&user)?;
+        user_state.sessions -= 1;
+        let remaining_state = (user_state.sessions > 0).then_some(user_state.standing);
+        if remaining_state.is_none() {
             self.users.swap_remove(&user);
         }
         Some(MemberReport {
             user,
-            standing: stays.unwrap_or(standing),
+            standing: remaining_state.unwrap_or(standing),
             client: ClientReport {
                 session: id,
                 standing,
@@ -381,7 +389,7 @@ impl<H: Clone> RoomClients<H> {
         })
     }
 
-    /// Returns a report about one session for each holder.
+    /// Returns one single-session report per holder.
     fn reports(&self, room: &RoomName, member: &MemberReport) -> Vec<Report> {
         let report = |holder: &NodeId| Report {
             id: ReportId {
@@ -395,7 +403,7 @@ impl<H: Clone> RoomClients<H> {
         self.holders.iter().map(report).collect()
     }
 
-    /// Takes sessions from the end of `unsent` until their infos fill a report.
+    /// Pops sessions from `unsent` until their info fills a report.
     fn take_part(&self, unsent: &mut Vec<SessionId>) -> Set<SessionId> {
         let (mut part, mut bytes) = (Set::default(), 0);
         while bytes < REPORT_INFO_BYTES

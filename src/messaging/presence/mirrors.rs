@@ -1,7 +1,8 @@
-//! The users of each room as this node's sessions know them.
+//! Recovers from lost join and leave announcements.
 //!
-//! Joins and leaves are sent at most once, so a broken link or a change of owner loses some. The
-//! node then compares its *mirror* with the owner's roster, and announces the difference.
+//! A room's *mirror* is its user list as last announced to this node's sessions. Joins and leaves
+//! are sent at most once, so a broken link or an ownership change can lose some. The node then
+//! compares the mirror with the owner's roster, and announces the difference.
 
 use std::time::Duration;
 
@@ -12,25 +13,27 @@ use ringpost_protocol::client::room::RosterPage;
 
 use super::roster::LEAVE_AFTER;
 
-/// Delay after a failed request for a roster.
+/// Delay before retrying a failed roster request.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Spreads the requests after a failover: 64 shards send about 10,000 a second.
+/// Spreads out the requests after a failover. With 64 shards, a node sends about 10,000 per second.
 const REQUESTS_PER_TICK: usize = 8;
 
 /// The mirrors of one shard's rooms.
 #[derive(Debug, Default)]
 pub struct Mirrors {
-    /// Sorted. `None` before the first roster, and for a room that is too large for announcements.
+    /// Each room's users, sorted. `None` until the first roster arrives, and for rooms that are too
+    /// large for announcements.
     users: Map<RoomName, Option<Vec<UserId>>>,
     /// When to request each room's roster.
     due: Map<RoomName, Duration>,
-    /// For each request in flight, the changes announced since. Responses and announcements travel
-    /// separately, so the roster may be older than these. The request timeout bounds them.
+    /// For each request in flight, the changes announced since it was sent. Responses and
+    /// announcements travel separately, so the roster may predate these changes. Bounded by the
+    /// request timeout.
     in_flight: Map<RoomName, Vec<(UserId, bool)>>,
 }
 
 impl Mirrors {
-    /// Starts to mirror a room, unless it has a mirror.
+    /// Starts mirroring a room, if it is not mirrored already.
     pub fn open(&mut self, room: &RoomName) {
         if !self.users.contains_key(room) {
             self.users.insert(room.clone(), None);
@@ -43,9 +46,9 @@ impl Mirrors {
         self.due.swap_remove(room);
     }
 
-    /// Schedules a comparison. It is delayed, because a new owner may not know the users who are
-    /// reconnecting.
-    pub fn doubt(&mut self, now: Duration, room: &RoomName) {
+    /// Schedules a comparison with the owner's roster. The comparison is delayed, because a new
+    /// owner may not know about users who are still reconnecting.
+    pub fn schedule_reconcile(&mut self, now: Duration, room: &RoomName) {
         match self.users.get(room) {
             Some(Some(_)) => _ = self.due.insert(room.clone(), now + LEAVE_AFTER),
             Some(None) => _ = self.due.insert(room.clone(), now),
@@ -54,7 +57,7 @@ impl Mirrors {
     }
 
     /// Records an announced join or leave.
-    pub fn note(&mut self, room: &RoomName, user: &UserId, joined: bool) {
+    pub fn record(&mut self, room: &RoomName, user: &UserId, joined: bool) {
         if let Some(changes) = self.in_flight.get_mut(room) {
             changes.push((user.clone(), joined));
         }
@@ -66,7 +69,8 @@ impl Mirrors {
         }
     }
 
-    /// Takes the rooms whose roster has to be requested now. Each needs a [`Self::reconcile`].
+    /// Takes the rooms whose roster should be requested now. The caller must call
+    /// [`Self::reconcile`] for each.
     pub fn take_due(&mut self, now: Duration) -> Vec<RoomName> {
         let mut rooms = Vec::new();
         self.due.retain(|room, at| {
@@ -81,13 +85,13 @@ impl Mirrors {
         rooms
     }
 
-    /// Returns true if no request is scheduled.
+    /// Returns `true` if no request is scheduled.
     pub fn is_idle(&self) -> bool {
         self.due.is_empty()
     }
 
-    /// Handles the owner's roster, or `None` after a failure. Returns the joins (`true`) and leaves
-    /// that this node has missed.
+    /// Replaces a mirror with the owner's roster, which is `None` if the request failed. Returns
+    /// the joins (`true`) and leaves that this node missed.
     pub fn reconcile(
         &mut self,
         now: Duration,
@@ -138,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_roster_does_not_undo_announcements_that_overtook_it() {
+    fn roster_does_not_undo_announcements_that_overtook_it() {
         let (mut mirrors, room) = (Mirrors::default(), RoomName::new("lobby").unwrap());
         let [alice, bob] = ["alice", "bob"].map(|name| UserId::new(name).unwrap());
         let roster = RosterPage {
@@ -150,10 +154,10 @@ mod tests {
         assert_eq!(mirrors.take_due(Duration::ZERO).len(), 1);
         assert_eq!(mirrors.reconcile(Duration::ZERO, &room, Some(&roster)), []);
 
-        mirrors.doubt(Duration::ZERO, &room);
+        mirrors.schedule_reconcile(Duration::ZERO, &room);
         assert_eq!(mirrors.take_due(LEAVE_AFTER).len(), 1);
-        mirrors.note(&room, &alice, false);
-        mirrors.note(&room, &bob, true);
+        mirrors.record(&room, &alice, false);
+        mirrors.record(&room, &bob, true);
         assert_eq!(mirrors.reconcile(LEAVE_AFTER, &room, Some(&roster)), []);
     }
 }

@@ -1,26 +1,28 @@
-//! Presence: who is online and who is in a room, and the sessions that are told of changes.
+//! Presence: tracks who is online and who is in each room, and notifies sessions of changes.
 //!
-//! Ringpost's own protocol shows the *users* in a room. Centrifugo's shows the sessions, which it calls *clients*; see
-//! [`ringpost_protocol::client::presence`]. A session that wants to hear of each client is a *follower*.
+//! Ringpost's native protocol exposes the *users* in a room. Centrifugo's exposes individual
+//! sessions, which it calls *clients* (see [`ringpost_protocol::client::presence`]). A *follower*
+//! is a session that is notified of every client that joins or leaves. A room's *holders* are the
+//! nodes that keep its roster: the owner and the next nodes on the ring.
 //!
-//! | file | on which node | subject |
-//! | --- | --- | --- |
-//! | `clients` | that of the session | the sessions in each room, and the reports about them |
-//! | `roster` | the owner of a room and its replicas, the *holders* | the sessions in the room on all nodes |
-//! | `quotas` | the owner of a room | bounds the joins and leaves that it announces |
-//! | `repeats` | that of the follower | drops a change that two owners have announced |
-//! | `mirrors` | that of the session | recovers the joins and leaves of users that the node has missed |
-//! | `watch` | that of the session | subscriptions to the presence of a user or room |
-//! | `queries` | any | questions of clients and backends, which may need several nodes |
+//! On the session's node:
 //!
-//! Joins and leaves are sent at most once. Followers that miss some, because there are too many or the link is busy, are told
-//! of the gap.
+//! - `clients` tracks the local sessions in each room, and reports them to the holders.
+//! - `watch` manages subscriptions to the presence of a user or room.
+//! - `mirrors` recovers user joins and leaves that the node has missed.
+//! - `dedupe` drops a change that was announced by two owners.
+//!
+//! On the holders, `roster` tracks each room's sessions across the cluster, and `quotas` limits how
+//! many changes the owner announces. `queries` serves client and backend queries on any node.
+//!
+//! Joins and leaves are sent at most once. Followers that miss some, because of the quota or a busy
+//! link, are notified of the gap.
 
 mod clients;
+mod dedupe;
 mod mirrors;
 mod queries;
 mod quotas;
-mod repeats;
 mod roster;
 #[cfg(test)]
 mod tests;
@@ -47,64 +49,66 @@ use ringpost_protocol::link::{
     Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Question, Request,
 };
 
+use self::dedupe::Deduplicator;
 use self::quotas::Quotas;
-use self::repeats::Repeats;
 use self::roster::{Change, Rosters, Who};
 use self::watch::Watches;
 use crate::subsystem::{Context, Effects, PeerRequest, Response, SessionHandle};
 
-/// Maximum number of clients in one event. Those of a dead node leave together, and should not each wake every follower.
+/// Maximum number of clients per leave event. A dead node's clients all leave at once, and batching
+/// avoids waking every follower for each of them.
 const LEAVES_MAX: usize = 32;
 
-/// What the owner of a stream knows of its readers.
+/// The owner's view of a stream's readers.
 pub trait Readership {
     /// Returns whether a user has a session on any node.
     fn is_online(&self, inbox: &StreamKey) -> bool;
 
-    /// Returns the other nodes that have listeners of a room.
+    /// Returns the peers that have listeners in a room.
     fn other_nodes(&self, room: &StreamKey) -> Vec<NodeId>;
 }
 
-/// The presence of the users and rooms of one shard.
+/// Presence state for one shard's users and rooms.
 #[derive(Debug)]
 pub struct Presence<S> {
     clients: LocalClients<Arc<S>>,
     mirrors: Mirrors,
-    repeats: Repeats,
+    dedupe: Deduplicator,
     watches: Watches<Arc<S>>,
     rosters: Rosters,
     quotas: Quotas,
-    /// The nodes with presence subscriptions to keys that this node owns.
+    /// The nodes that watch the presence of users and rooms owned by this node.
     watchers: Set<(StreamKey, NodeId)>,
     effects: Effects<Effect>,
 }
 
-/// What presence wants from others.
+/// Actions for the router to perform on behalf of [`Presence`].
 #[derive(Debug)]
 pub enum Effect {
     Request(PeerRequest<Awaited>),
-    /// Send a join or a leave to another node if its link has room, and else call [`Presence::not_announced`]. Half of the
-    /// link's queue stays free for registrations and deliveries, which matter more during a failover.
+    /// Send a join or leave to a peer if its link has capacity, and otherwise call
+    /// [`Presence::announcement_skipped`]. Half of the link's queue is reserved for registrations
+    /// and deliveries, which matter more during a failover.
     Announce(NodeId, Request),
-    /// The owner of a room knows these sessions now, so their `join` may be answered.
+    /// The room's owner now knows about these sessions, so their `join` can complete.
     Confirmed(RoomName, Confirmed),
-    /// Tell the sessions that have joined a room that another user has joined it, or has left.
+    /// Notify a room's subscribers that another user has joined or left.
     UserChanged {
         room: RoomName,
         user: UserId,
         joined: bool,
     },
-    /// Send a notice to the sessions of a user.
+    /// Send a notice to a user's sessions.
     Notice(Envelope),
 }
 
-/// A request of presence without a response yet.
+/// A request that is awaiting its response.
 #[derive(Debug)]
 pub enum Awaited {
     Report(Box<ReportId>),
     /// This node's subscription to the presence of a user or room.
     Watch(StreamKey),
-    /// The roster for the mirror of a room.
+    /// A roster requested to refresh a room's mirror.
     Roster(RoomName),
 }
 
@@ -113,7 +117,7 @@ impl<S> Default for Presence<S> {
         Self {
             clients: LocalClients::default(),
             mirrors: Mirrors::default(),
-            repeats: Repeats::default(),
+            dedupe: Deduplicator::default(),
             watches: Watches::default(),
             rosters: Rosters::default(),
             quotas: Quotas::default(),
@@ -128,17 +132,19 @@ impl<S: SessionHandle> Presence<S> {
         self.effects.pop()
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, awaited: Awaited, response: &Response) {
-        match awaited {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited, response: &Response) {
+        match pending {
             Awaited::Report(report) => {
                 let room = report.room.clone();
-                let (confirmed, next) = self.clients.answered(*report, response.outcome);
-                // A full report follows each new connection and each change of owner.
+                let (confirmed, next) = self.clients.handle_response(*report, response.outcome);
+                // A full report follows every reconnect and ownership change, either of which can
+                // lose announcements.
                 if confirmed == Some(Confirmed::All) {
-                    self.mirrors.doubt(ctx.now, &room);
+                    self.mirrors.schedule_reconcile(ctx.now, &room);
                 }
-                self.effects
-                    .extend(confirmed.map(|who| Effect::Confirmed(room, who)));
+                if let Some(who) = confirmed {
+                    self.effects.push(Effect::Confirmed(room, who));
+                }
                 self.send_reports(ctx, next);
             }
             Awaited::Watch(key) => {
@@ -146,17 +152,18 @@ impl<S: SessionHandle> Presence<S> {
                     Answer::Count(count) => Some(count),
                     _ => None,
                 };
-                let sessions = self.watches.answered(ctx.now, &key, count);
-                tell_count(&key, count.unwrap_or_default(), &sessions);
+                let sessions = self.watches.handle_response(ctx.now, &key, count);
+                notify_count(&key, count.unwrap_or_default(), &sessions);
                 if let (StreamKey::Room(room), Some(_)) = (&key, count) {
-                    self.mirrors.doubt(ctx.now, room);
+                    self.mirrors.schedule_reconcile(ctx.now, room);
                 }
             }
             Awaited::Roster(room) => self.announce_missed(ctx, &room, &response.answer),
         }
     }
 
-    /// Tells this node's sessions how the owner's roster differs from what they know.
+    /// Compares the owner's roster with the mirror, and notifies local sessions of the joins and
+    /// leaves that they missed.
     fn announce_missed(&mut self, ctx: &Context<'_>, room: &RoomName, answer: &Answer) {
         let roster = match answer {
             Answer::Roster(roster) => Some(roster),
@@ -167,7 +174,7 @@ impl<S: SessionHandle> Presence<S> {
             return;
         };
         let key = StreamKey::Room(room.clone());
-        // The subscription keeps its own count current, which may be newer than the roster.
+        // Prefer the subscription's count, which is kept current and may be newer than the roster.
         let count = self.watches.count(&key).unwrap_or(roster.count);
         for change in &missed {
             self.take_presence(ctx, &key, count, Some(change));
@@ -182,17 +189,17 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    /// Returns true if the next ticks have nothing urgent to do.
+    /// Returns `true` if upcoming ticks have nothing urgent to do.
     pub fn is_idle(&self) -> bool {
         self.mirrors.is_idle()
     }
 
-    /// Repeats failed requests, and announces who has not come back in time. `users` may have come or gone since the last
-    /// tick.
+    /// Retries failed requests, and announces the users who did not reconnect in time. `users` may
+    /// have come online or gone offline since the last tick.
     pub fn tick(&mut self, ctx: &Context<'_>, readers: &impl Readership, users: Set<StreamKey>) {
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
-        self.repeats.expire(ctx.now);
+        self.dedupe.expire(ctx.now);
         for (room, node) in self.quotas.tick(ctx.now) {
             let gap = ClientChanges::gap(StreamKey::Room(room));
             self.send_client_changes(ctx, &node, Shared::new(gap));
@@ -216,12 +223,12 @@ impl<S: SessionHandle> Presence<S> {
             let request = PeerRequest::new(ctx, owner, request, Some(Awaited::Roster(room)));
             self.effects.push(Effect::Request(request));
         }
-        for key in self.watches.due(ctx.now) {
-            self.ask_owner(ctx, &key);
+        for key in self.watches.take_due(ctx.now) {
+            self.subscribe_at_owner(ctx, &key);
         }
     }
 
-    /// Follows a change of the members or of the owners.
+    /// Handles a change in cluster membership or partition ownership.
     pub fn follow_cluster(&mut self, ctx: &Context<'_>) {
         let lost = self.rosters.retain_nodes(ctx.now, |node, generation| {
             node == ctx.me()
@@ -229,7 +236,8 @@ impl<S: SessionHandle> Presence<S> {
                     .peer(node)
                     .is_some_and(|peer| peer.generation <= generation)
         });
-        // A node that has started again may be the owner, but it knows nothing of its former clients.
+        // A restarted node may be the owner but has no record of its former clients, so the first
+        // other holder announces their departure.
         self.announce_clients(ctx, &lost.changes, |room| {
             let mut holders = ctx.holders(room.as_str()).map(|member| &member.id);
             holders.find(|node| !lost.nodes.contains(*node)) == Some(ctx.me())
@@ -240,51 +248,52 @@ impl<S: SessionHandle> Presence<S> {
         self.watchers
             .retain(|(key, node)| ctx.is_live(node) && ctx.is_mine(key));
         self.watches
-            .ask_again(|key, owner| owner != Some(ctx.owner_of(key)));
+            .resubscribe(|key, owner| owner != Some(ctx.owner_of(key)));
     }
 
-    /// Handles a new connection from a peer, which reports and subscribes to everything again.
+    /// Handles a peer's reconnect, after which it resends all its reports and subscriptions.
     pub fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
-        self.rosters.doubt(ctx.now, peer);
-        // This also makes up for a lost request to end a subscription.
+        self.rosters.mark_in_doubt(ctx.now, peer);
+        // This also cleans up after any unsubscribe request that was lost.
         self.watchers.retain(|(_, node)| node != peer);
     }
 
-    /// Reports and subscribes to everything again at a peer, which may have forgotten it.
+    /// Resends all reports and subscriptions to `peer`, which may have lost them.
     pub fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
-        self.clients.forgotten_by(peer);
+        self.clients.resend_all_to(peer);
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
-        self.watches.ask_again(|_, owner| owner == Some(peer));
+        self.watches.resubscribe(|_, owner| owner == Some(peer));
     }
 
-    // ---- the sessions of this node in rooms -----------------------------------------------------
+    // ---- Local sessions in rooms ----------------------------------------------------------------
 
-    /// Adds a session to a room, or gives it the profile of another `join`. [`Effect::Confirmed`] follows for a new one.
+    /// Adds a session to a room, or updates its profile if it is rejoining. For a new session,
+    /// [`Effect::Confirmed`] follows.
     ///
-    /// Returns what a new follower has to be told of itself, after the answer to its `join`.
+    /// Returns a new follower's own join event, which must be sent after the reply to its `join`.
     pub fn join(
         &mut self,
         ctx: &Context<'_>,
         session: &Arc<S>,
         room: &RoomName,
-        wishes: JoinPresence,
+        requested: JoinPresence,
     ) -> Option<ClientChanges> {
         let is_pushed = || {
             let access = ctx.access.load();
             let options = access.rules.options_of(room.as_str());
             options.is_some_and(|options| options.push_join_leave)
         };
-        let follows =
-            session.needs().sees_clients && (wishes.asks || wishes.push.unwrap_or_else(is_pushed));
+        let follows = session.needs().sees_clients
+            && (requested.asks || requested.push.unwrap_or_else(is_pushed));
         if (follows || !session.needs().sees_clients) && rule_announces(ctx, room.as_str()) {
             self.mirrors.open(room);
         }
         let profile = Profile::from(ProfileFields {
             session_info: session.info(),
-            room_info: wishes.room_info,
-            is_hidden: wishes.is_hidden,
-            announce: wishes.announce,
+            room_info: requested.room_info,
+            is_hidden: requested.is_hidden,
+            announce: requested.announce,
             follows,
         });
         let client = ClientEntry {
@@ -302,7 +311,7 @@ impl<S: SessionHandle> Presence<S> {
         own_join
     }
 
-    /// Changes the profile of a session, if it is in the room.
+    /// Updates a session's profile, if the session is in the room.
     pub fn change_profile(
         &mut self,
         ctx: &Context<'_>,
@@ -326,7 +335,8 @@ impl<S: SessionHandle> Presence<S> {
         self.send_reports(ctx, reports);
     }
 
-    /// Removes a session from a room. `standing` says whether its user may come back.
+    /// Removes a session from a room. The [`PresenceState`] indicates whether its user may
+    /// reconnect.
     pub fn leave(
         &mut self,
         ctx: &Context<'_>,
@@ -346,7 +356,8 @@ impl<S: SessionHandle> Presence<S> {
             members,
         } in reports
         {
-            // A failure would repeat the full report on each tick. The next connection starts with one anyway.
+            // A failure would cause a new full report on every tick, and the next connection starts
+            // with one anyway.
             if !ctx.links.is_connected(&id.holder) {
                 self.clients.abandon(&id);
                 continue;
@@ -357,14 +368,14 @@ impl<S: SessionHandle> Presence<S> {
                 extent,
                 members,
             };
-            let awaited = Some(Awaited::Report(Box::new(id)));
+            let pending = Some(Awaited::Report(Box::new(id)));
             self.effects.push(Effect::Request(PeerRequest::new(
-                ctx, &holder, request, awaited,
+                ctx, &holder, request, pending,
             )));
         }
     }
 
-    /// Gives the changes that an owner has announced to the room's followers on this node.
+    /// Forwards client changes announced by `owner` to the room's local followers.
     pub fn take_client_changes(
         &mut self,
         ctx: &Context<'_>,
@@ -378,10 +389,13 @@ impl<S: SessionHandle> Presence<S> {
         if changes.is_gap() {
             return self.tell_followers_of_gap(room);
         }
-        let is_new =
-            |client: &&ClientEntry| !self.repeats.is_repeat(owner, room, client.session, joined);
+        let is_new = |client: &&ClientEntry| {
+            !self
+                .dedupe
+                .is_duplicate(owner, room, client.session, joined)
+        };
         let clients: Vec<_> = changes.clients.iter().filter(is_new).cloned().collect();
-        // A client gets its own join with the answer to `join`.
+        // A client receives its own join along with the reply to `join`.
         let except = match &clients[..] {
             [] => return,
             [only] => Some(only.session),
@@ -401,7 +415,7 @@ impl<S: SessionHandle> Presence<S> {
         ctx.counters.announcements.inc();
     }
 
-    /// Tells the followers of a room on this node that they may have missed changes.
+    /// Notifies a room's local followers that they may have missed changes.
     pub fn tell_followers_of_gap(&self, room: &RoomName) {
         let gap = ClientChanges::gap(StreamKey::Room(room.clone()));
         offer_to_all(
@@ -410,8 +424,9 @@ impl<S: SessionHandle> Presence<S> {
         );
     }
 
-    /// Tells all sessions of a user that one of them has begun or ended, if a rule says so.
-    pub fn announce_session(&mut self, ctx: &Context<'_>, client: ClientEntry, has_begun: bool) {
+    /// Notifies all of a user's sessions that one of them has connected or disconnected, if a rule
+    /// enables this.
+    pub fn announce_session(&mut self, ctx: &Context<'_>, client: ClientEntry, is_connected: bool) {
         if ctx
             .access
             .load()
@@ -419,15 +434,16 @@ impl<S: SessionHandle> Presence<S> {
             .pushes_join_leave(client.user.as_str())
         {
             let inbox = StreamKey::from(&client.user);
-            let changes = ClientChanges::one(inbox.clone(), has_begun, client);
+            let changes = ClientChanges::one(inbox.clone(), is_connected, client);
             let notice = Envelope::new(inbox, Contents::Clients(Shared::new(changes)));
             self.effects.push(Effect::Notice(notice));
         }
     }
 
-    // ---- the presence subscriptions of this node ------------------------------------------------
+    // ---- Local presence subscriptions -----------------------------------------------------------
 
-    /// Subscribes a session to the presence of a user or room, unless its own subscriptions lack that by now.
+    /// Subscribes a session to the presence of a user or room, unless it has unsubscribed in the
+    /// meantime.
     pub fn watch(&mut self, ctx: &Context<'_>, session: &Arc<S>, key: &StreamKey) {
         if is_watching(&**session, key)
             && self
@@ -437,17 +453,17 @@ impl<S: SessionHandle> Presence<S> {
             if let StreamKey::Room(room) = key {
                 self.mirrors.open(room);
             }
-            self.ask_owner(ctx, key);
+            self.subscribe_at_owner(ctx, key);
         }
     }
 
-    /// Ends a subscription, unless the session has subscribed again by now.
+    /// Ends a subscription, unless the session has resubscribed in the meantime.
     pub fn unwatch(&mut self, ctx: &Context<'_>, session: &S, key: &StreamKey) {
         if !is_watching(session, key) && self.watches.remove(key, session.id()) {
             if let StreamKey::Room(room) = key {
                 self.close_unused_mirror(room);
             }
-            // If this request is lost, the owner sends changes that this node ignores.
+            // If this request is lost, the owner keeps sending changes, which this node ignores.
             let request = Request::Watch {
                 key: key.clone(),
                 ends: true,
@@ -457,20 +473,21 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    fn ask_owner(&mut self, ctx: &Context<'_>, key: &StreamKey) {
+    fn subscribe_at_owner(&mut self, ctx: &Context<'_>, key: &StreamKey) {
         let owner = ctx.owner_of(key);
-        self.watches.asking(key, owner.clone());
+        self.watches.set_owner(key, owner.clone());
         let request = Request::Watch {
             key: key.clone(),
             ends: false,
         };
-        let awaited = Some(Awaited::Watch(key.clone()));
+        let pending = Some(Awaited::Watch(key.clone()));
         self.effects.push(Effect::Request(PeerRequest::new(
-            ctx, owner, request, awaited,
+            ctx, owner, request, pending,
         )));
     }
 
-    /// Handles an owner's report that `count` users are present. `who` has joined the room (`true`) or has left it.
+    /// Handles an owner's update that `count` users are present. If set, `who` is the user who
+    /// joined (`true`) or left the room.
     pub fn take_presence(
         &mut self,
         ctx: &Context<'_>,
@@ -478,11 +495,11 @@ impl<S: SessionHandle> Presence<S> {
         count: u64,
         who: Option<&(UserId, bool)>,
     ) {
-        let sessions = self.watches.heard(ctx.now, key, count);
+        let sessions = self.watches.handle_count(ctx.now, key, count);
         let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
-            return tell_count(key, count, &sessions);
+            return notify_count(key, count, &sessions);
         };
-        self.mirrors.note(room, user, *joined);
+        self.mirrors.record(room, user, *joined);
         let change = Event::RoomChanged {
             room: room.clone(),
             count,
@@ -498,20 +515,23 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    // ---- the holders of rooms, and the owners of users ------------------------------------------
+    // ---- The owner's and holders' side ----------------------------------------------------------
 
-    /// Applies the report of a node about its sessions in a room. Returns `NotOwner` if another node has to announce them.
+    /// Applies a node's report of its sessions in a room. Returns `NotOwner` if announcing them is
+    /// another node's job.
     pub fn take_report(
         &mut self,
         ctx: &Context<'_>,
         readers: &impl Readership,
-        (peer, room): (&PeerId, &RoomName),
-        report: (Extent, &[MemberReport]),
+        peer: &PeerId,
+        room: &RoomName,
+        extent: Extent,
+        members: &[MemberReport],
     ) -> Outcome {
         let key = StreamKey::Room(room.clone());
-        let changes = self
-            .rosters
-            .update(ctx.now, (room, ctx.may_serve(&key)), peer, report);
+        let changes =
+            self.rosters
+                .update(ctx.now, room, ctx.may_serve(&key), peer, extent, members);
         self.announce(ctx, readers, changes);
         if ctx.is_mine(&key) {
             Outcome::Done
@@ -520,12 +540,14 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    /// Subscribes a node to a key that this node owns, and answers with its count. Or `ends` the subscription.
+    /// Subscribes `node` to a key that this node owns, and responds with the current count. If
+    /// `ends` is set, unsubscribes it instead.
     pub fn take_watch(
         &mut self,
         ctx: &Context<'_>,
         readers: &impl Readership,
-        (node, key): (&NodeId, &StreamKey),
+        node: &NodeId,
+        key: &StreamKey,
         ends: bool,
     ) -> Response {
         let watcher = (key.clone(), node.clone());
@@ -537,10 +559,10 @@ impl<S: SessionHandle> Presence<S> {
             return Outcome::NotOwner.into();
         }
         self.watchers.insert(watcher);
-        Response::done(Answer::Count(self.present(readers, key)))
+        Response::done(Answer::Count(self.presence_count(readers, key)))
     }
 
-    /// Handles an [`Effect::Announce`] for which the link had no room.
+    /// Handles an [`Effect::Announce`] that was skipped because the link was full.
     pub fn not_announced(&mut self, ctx: &Context<'_>, node: &NodeId, request: &Request) {
         let Request::Clients(changes) = request else {
             return ctx.counters.announcements_skipped.inc();
@@ -548,7 +570,7 @@ impl<S: SessionHandle> Presence<S> {
         ctx.counters
             .announcements_skipped
             .inc_by(changes.clients.len() as u64);
-        // A node that is gone needs no further try.
+        // Stop retrying a gap notice once the node is down.
         if let StreamKey::Room(room) = &changes.stream
             && (ctx.is_live(node) || !changes.is_gap())
         {
@@ -561,7 +583,7 @@ impl<S: SessionHandle> Presence<S> {
         self.rosters.count(room)
     }
 
-    /// Returns up to `max` users of a room whose ids sort behind `after`.
+    /// Returns up to `max` of a room's users whose IDs sort after `after`.
     pub fn users(&self, room: &RoomName, after: Option<&UserId>, max: u32) -> RosterPage {
         let max = usize::try_from(max.min(ROOM_USERS_MAX)).unwrap_or(usize::MAX);
         self.rosters.page(room, after, max)
@@ -572,30 +594,31 @@ impl<S: SessionHandle> Presence<S> {
         self.rosters.announced(room)
     }
 
-    /// Returns the numbers of a room's clients and their users, and as many clients as fit into `bytes_max` bytes.
+    /// Counts a room's clients and their users, and lists as many clients as fit in `bytes_max`.
     pub fn clients(&self, room: &RoomName, bytes_max: u32) -> Clients {
         self.rosters.clients(room, bytes_max)
     }
 
-    /// Returns the rooms of which this node has a roster.
+    /// Returns the rooms for which this node holds a roster.
     pub fn held_rooms(&self) -> impl Iterator<Item = &RoomName> {
         self.rosters.rooms()
     }
 
-    /// Returns these rooms with their users, and the nodes of each user's clients. A user without a node may have left.
+    /// Returns each held room with its users, and the nodes that each user's clients are on. A user
+    /// with no nodes may have left.
     pub fn rosters(&self) -> impl Iterator<Item = (&RoomName, Vec<(UserId, Vec<NodeId>)>)> {
         self.rosters.all()
     }
 
-    /// Returns the number of users in a room, or 1 for a user who is online.
-    fn present(&self, readers: &impl Readership, key: &StreamKey) -> u64 {
+    /// Returns the number of users in a room. For a user, returns 1 if online and 0 otherwise.
+    fn presence_count(&self, readers: &impl Readership, key: &StreamKey) -> u64 {
         match key {
             StreamKey::Inbox(_) => u64::from(readers.is_online(key)),
             StreamKey::Room(room) => self.rosters.count(room),
         }
     }
 
-    /// Announces the users and clients that have joined or left the rooms that this node owns.
+    /// Announces user and client changes for the rooms that this node owns.
     fn announce(&mut self, ctx: &Context<'_>, readers: &impl Readership, changes: Vec<Change>) {
         self.announce_clients(ctx, &changes, |room| ctx.is_mine(room));
         for Change { room, who, joined } in changes {
@@ -605,8 +628,8 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    /// Reports a changed presence to all subscribed nodes, if this node owns the key. If a user has joined or left a room, `who`
-    /// names the user, and the nodes with listeners of the room are told, too.
+    /// Sends a presence update to all watching nodes, if this node owns the key. If `who` specifies
+    /// a user who joined or left a room, the nodes with listeners in the room are notified as well.
     fn report_presence(
         &mut self,
         ctx: &Context<'_>,
@@ -617,12 +640,13 @@ impl<S: SessionHandle> Presence<S> {
         if !ctx.is_mine(key) {
             return;
         }
-        let count = self.present(readers, key);
+        let count = self.presence_count(readers, key);
         self.take_presence(ctx, key, count, who);
-        let mut listening = Vec::new();
-        if who.is_some() && announces_users(ctx, key, count) {
-            listening = readers.other_nodes(key);
-        }
+        let listening = if who.is_some() && announces_users(ctx, key, count) {
+            readers.other_nodes(key)
+        } else {
+            Vec::new()
+        };
         for node in ctx.peers().map(|peer| &peer.id) {
             if listening.contains(node) || self.watchers.contains(&(key.clone(), node.clone())) {
                 let request = Request::Presence {
@@ -638,16 +662,17 @@ impl<S: SessionHandle> Presence<S> {
         }
     }
 
-    /// Sends the changes of clients to the followers of their rooms. `is_mine` says for which rooms that is this node's task.
+    /// Sends client changes to their rooms' followers. `is_mine` selects the rooms that this node
+    /// is responsible for announcing.
     fn announce_clients(
         &mut self,
         ctx: &Context<'_>,
         changes: &[Change],
         is_mine: impl Fn(&StreamKey) -> bool,
     ) {
-        // Each join is an event of its own, because the client that has joined does not get it.
-        let runs =
-            changes.chunk_by(|one, next| !one.joined && !next.joined && one.room == next.room);
+        // Leaves are batched, but each join is a separate event because the joining client must not
+        // receive it.
+        let runs = changes.chunk_by(|a, b| !a.joined && !b.joined && a.room == b.room);
         for run in runs.flat_map(|run| run.chunks(LEAVES_MAX)) {
             let Change { room, joined, .. } = &run[0];
             let followers = self.rosters.followers(room).to_vec();
@@ -701,30 +726,30 @@ impl<S: SessionHandle> Presence<S> {
     }
 }
 
-/// Returns the nodes that know the users of a room, the owner first.
+/// Returns the nodes that hold a room's roster, owner first.
 fn holders(ctx: &Context<'_>, room: &RoomName) -> Vec<NodeId> {
     let holders = ctx.holders(room.as_str()).map(|member| member.id.clone());
     let holders: Vec<NodeId> = holders.collect();
     if holders.is_empty() {
-        // A node that is not on a ring yet serves every room.
+        // A node that has not joined a ring yet serves every room itself.
         return vec![ctx.me().clone()];
     }
     holders
 }
 
-/// Returns whether a session has this presence subscription. An ended session has none.
+/// Returns whether a session is open and has this presence subscription.
 fn is_watching(session: &impl SessionHandle, key: &StreamKey) -> bool {
     session.subscriptions(|all| all.is_watching(key)) && !session.is_gone()
 }
 
-/// Returns whether followers are told when a client with this profile joins or leaves a room.
+/// Returns whether followers are notified when a client with this profile joins or leaves.
 fn is_announced(ctx: &Context<'_>, room: &RoomName, profile: &Profile) -> bool {
     profile
         .announce
         .unwrap_or_else(|| rule_announces(ctx, room.as_str()))
 }
 
-/// Returns whether the sessions in a room with this number of users are told which users join and leave.
+/// Returns whether user joins and leaves are announced in a room with this many users.
 fn announces_users(ctx: &Context<'_>, room: &StreamKey, users: u64) -> bool {
     users <= RoomConfig::ANNOUNCED_USERS_MAX && rule_announces(ctx, room.as_str())
 }
@@ -735,16 +760,20 @@ fn rule_announces(ctx: &Context<'_>, room: &str) -> bool {
     options.and_then(|options| options.announce).unwrap_or(true)
 }
 
-fn tell_count<S: SessionHandle>(key: &StreamKey, count: u64, sessions: &[Arc<S>]) {
-    let (online, who) = (count > 0, None);
+fn notify_count<S: SessionHandle>(key: &StreamKey, count: u64, sessions: &[Arc<S>]) {
+    let online = count > 0;
     let change = match key.clone() {
         StreamKey::Inbox(user) => Event::UserChanged { user, online },
-        StreamKey::Room(room) => Event::RoomChanged { room, count, who },
+        StreamKey::Room(room) => Event::RoomChanged {
+            room,
+            count,
+            who: None,
+        },
     };
     offer_to_all(sessions, change);
 }
 
-/// Queues an event for several sessions. Those that read too slowly miss it.
+/// Queues an event for several sessions. Slow sessions miss it.
 fn offer_to_all<'a, S: SessionHandle>(
     sessions: impl IntoIterator<Item = &'a Arc<S>>,
     event: Event,

@@ -1,7 +1,8 @@
-//! Questions of clients and backends about presence, on the node that was asked.
+//! Runs presence queries from clients and backends, on the node that received them.
 //!
-//! The owner of a room has its clients in its roster. The owner of a user knows only the nodes of the user's sessions, and those
-//! are asked next. So a session costs nothing for a list that nobody asks for.
+//! A room's owner can list the room's clients from its roster. A user's owner only knows which
+//! nodes the user's sessions are on, so those nodes are queried in a second step. This keeps
+//! sessions free of any overhead until a list is actually requested.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,32 +22,33 @@ use crate::subsystem::{
     Caller, Context, Effects, GatherId, Gathers, OpenRequest, PeerRequest, SessionHandle,
 };
 
-/// A question about presence. Its caller gets `None` if a node has not answered within `--request-timeout`.
+/// A presence query. Its caller receives `None` if a node does not respond within
+/// `--request-timeout`.
 #[derive(Debug)]
 pub enum Query {
-    /// Which of these users are online?
+    /// Checks which of these users are online.
     Online(Vec<UserId>, Caller<Option<Vec<(UserId, bool)>>>),
-    /// Who is in a room? The page begins after the user, if one is given.
+    /// Lists a page of a room's users, starting after the given user, if any.
     Users(RoomName, Option<UserId>, Caller<Option<RosterPage>>),
-    /// Which clients does a stream have? As many are listed as fit into so many bytes.
+    /// Counts a stream's clients, and lists as many as fit in the given number of bytes.
     Clients(StreamKey, u32, Caller<Option<Clients>>),
 }
 
 impl Query {
-    /// Returns a client's question who of `users` is online.
+    /// Builds a client's query for which of `users` are online.
     pub fn online<S: SessionHandle>(session: &Arc<S>, id: &str, users: Vec<UserId>) -> Self {
         let (session, id) = (Arc::clone(session), RequestId::new(id));
-        let answer = move |online| {
+        let respond = move |online| {
             let Some(online) = online else {
-                let message = "a user's node did not answer";
+                let message = "a user's node did not respond";
                 return session.fail(&id, Rejection::new(ErrorCode::Unreachable, message));
             };
             session.send_reply(Reply::Presence { id, online });
         };
-        Self::Online(users, Caller::new(answer))
+        Self::Online(users, Caller::new(respond))
     }
 
-    /// Returns a client's question for the users in a room.
+    /// Builds a client's query for the users in a room.
     pub fn users<S: SessionHandle>(
         session: &Arc<S>,
         id: &str,
@@ -54,44 +56,46 @@ impl Query {
         after: Option<UserId>,
     ) -> Self {
         let request = OpenRequest::begin(session, id, work::PAGE_US);
-        let asked = room.clone();
-        let answer = move |page: Option<RosterPage>| {
+        let queried = room.clone();
+        let respond = move |page: Option<RosterPage>| {
             let Some(page) = page else {
-                return request.unanswered("the room's node did not answer");
+                return request.unanswered("the room's node did not respond");
             };
             let id = request.id.clone();
             request.answer(Reply::RoomPresence { id, room, page });
         };
-        Self::Users(asked, after, Caller::new(answer))
+        Self::Users(queried, after, Caller::new(respond))
     }
 
-    /// Returns a client's question for the clients of a stream: a list of them if it `lists`, and else only their numbers.
+    /// Builds a client's query for a stream's clients. Unless `with_entries` is set, the reply
+    /// contains only counts.
     pub fn clients<S: SessionHandle>(
         session: &Arc<S>,
         id: &str,
         key: StreamKey,
-        lists: bool,
+        with_entries: bool,
     ) -> Self {
-        let (estimate, bytes_max) = if lists {
+        let (estimate, bytes_max) = if with_entries {
             (work::PAGE_US, SESSION_LIST_BYTES)
         } else {
             (0, 0)
         };
         let request = OpenRequest::begin(session, id, estimate);
-        let answer = move |clients: Option<Clients>| {
+        let respond = move |clients: Option<Clients>| {
             let Some(clients) = clients else {
-                return request.unanswered("a node with clients of the channel did not answer");
+                return request.unanswered("a node with clients of the channel did not respond");
             };
             let id = request.id.clone();
             request.answer(Reply::Clients { id, clients });
         };
-        Self::Clients(key, bytes_max, Caller::new(answer))
+        Self::Clients(key, bytes_max, Caller::new(respond))
     }
 }
 
-/// The queries of this node that wait for several others. The limits of sessions and backends bound their number.
+/// This node's queries that are waiting for multiple nodes. Their number is bounded by the limits
+/// on sessions and backends.
 ///
-/// They need no deadline here, because each of their requests has one.
+/// They need no deadline of their own, because each request has one.
 #[derive(Debug, Default)]
 pub struct Queries {
     online: Gathers<OnlineUsers>,
@@ -99,28 +103,28 @@ pub struct Queries {
     requests: Effects<PeerRequest<QueryAwaited>>,
 }
 
-/// A question for another node without a response yet.
+/// A query to a node that is awaiting its response.
 #[derive(Debug)]
 pub enum QueryAwaited {
-    /// Some users of a query, which have the same owner.
+    /// The subset of a query's users that share one owner.
     Online(GatherId, Vec<UserId>),
     Users(Caller<Option<RosterPage>>),
     RoomClients(Caller<Option<Clients>>),
-    /// The owner of a user, who names the nodes of the user's sessions.
+    /// Asks a user's owner which nodes the user's sessions are on.
     Sessions {
         inbox: StreamKey,
         bytes_max: u32,
         deadline: Duration,
         caller: Caller<Option<Clients>>,
     },
-    /// One of these nodes.
+    /// Asks one of those nodes for its clients.
     NodeClients(GatherId),
 }
 
 #[derive(Debug)]
 struct OnlineUsers {
-    asked: usize,
-    answered: Vec<(UserId, bool)>,
+    expected: usize,
+    results: Vec<(UserId, bool)>,
     caller: Caller<Option<Vec<(UserId, bool)>>>,
 }
 
@@ -133,12 +137,12 @@ struct ClientLists {
 }
 
 impl ClientLists {
-    fn answer(self) {
-        let is_whole = self.lists.len() == self.nodes;
+    fn finish(self) {
+        let is_complete = self.lists.len() == self.nodes;
         let count = self.lists.iter().map(|list| list.clients).sum();
         let entries = self.lists.into_iter().flat_map(|list| list.entries);
         let all = Clients::new(count, count.min(1), entries, self.bytes_max);
-        self.caller.answer(is_whole.then_some(all));
+        self.caller.answer(is_complete.then_some(all));
     }
 }
 
@@ -149,39 +153,39 @@ impl Queries {
 
     pub fn begin(&mut self, ctx: &Context<'_>, query: Query) {
         let deadline = ctx.deadline();
-        let (key, question, awaited) = match query {
-            Query::Online(users, caller) => return self.ask_online(ctx, users, caller),
+        let (key, question, pending) = match query {
+            Query::Online(users, caller) => return self.query_online(ctx, users, caller),
             Query::Users(room, after, caller) => {
                 let (key, max) = (StreamKey::Room(room.clone()), ROOM_USERS_MAX);
                 let question = Question::Roster { room, after, max };
                 (key, question, QueryAwaited::Users(caller))
             }
             Query::Clients(StreamKey::Inbox(user), bytes_max, caller) => {
-                let awaited = QueryAwaited::Sessions {
+                let pending = QueryAwaited::Sessions {
                     inbox: StreamKey::from(&user),
                     bytes_max,
                     deadline,
                     caller,
                 };
-                (StreamKey::from(&user), Question::Sessions(user), awaited)
+                (StreamKey::from(&user), Question::Sessions(user), pending)
             }
             Query::Clients(key, bytes_max, caller) => {
-                let awaited = QueryAwaited::RoomClients(caller);
-                (key.clone(), Question::Clients { key, bytes_max }, awaited)
+                let pending = QueryAwaited::RoomClients(caller);
+                (key.clone(), Question::Clients { key, bytes_max }, pending)
             }
         };
-        self.ask(ctx, ctx.owner_of(&key), question, awaited, deadline);
+        self.send(ctx, ctx.owner_of(&key), question, pending, deadline);
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, awaited: QueryAwaited, answer: Answer) {
-        match (awaited, answer) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: QueryAwaited, answer: Answer) {
+        match (pending, answer) {
             (QueryAwaited::Online(id, users), answer) => {
                 if let (Some(query), Answer::Online(online)) = (self.online.state(id), answer) {
-                    query.answered.extend(users.into_iter().zip(online));
+                    query.results.extend(users.into_iter().zip(online));
                 }
                 if let Some(query) = self.online.end_part(id) {
-                    let is_whole = query.answered.len() == query.asked;
-                    query.caller.answer(is_whole.then_some(query.answered));
+                    let is_complete = query.results.len() == query.expected;
+                    query.caller.answer(is_complete.then_some(query.results));
                 }
             }
             (QueryAwaited::Users(caller), Answer::Roster(page)) => caller.answer(Some(page)),
@@ -207,13 +211,13 @@ impl Queries {
                     caller,
                 };
                 if nodes.is_empty() {
-                    return lists.answer();
+                    return lists.finish();
                 }
                 let id = self.clients.begin(nodes.len(), Duration::MAX, lists);
                 for node in nodes {
                     let key = inbox.clone();
                     let question = Question::Clients { key, bytes_max };
-                    self.ask(
+                    self.send(
                         ctx,
                         &node,
                         question,
@@ -230,13 +234,13 @@ impl Queries {
                     query.lists.push(list);
                 }
                 if let Some(query) = self.clients.end_part(id) {
-                    query.answer();
+                    query.finish();
                 }
             }
         }
     }
 
-    fn ask_online(
+    fn query_online(
         &mut self,
         ctx: &Context<'_>,
         users: Vec<UserId>,
@@ -246,8 +250,8 @@ impl Queries {
             return caller.answer(Some(Vec::new()));
         }
         let query = OnlineUsers {
-            asked: users.len(),
-            answered: Vec::new(),
+            expected: users.len(),
+            results: Vec::new(),
             caller,
         };
         let mut by_owner: BTreeMap<&NodeId, Vec<UserId>> = BTreeMap::new();
@@ -258,20 +262,20 @@ impl Queries {
         let id = self.online.begin(by_owner.len(), Duration::MAX, query);
         for (owner, users) in by_owner {
             let question = Question::Online(users.clone());
-            let awaited = QueryAwaited::Online(id, users);
-            self.ask(ctx, owner, question, awaited, ctx.deadline());
+            let pending = QueryAwaited::Online(id, users);
+            self.send(ctx, owner, question, pending, ctx.deadline());
         }
     }
 
-    fn ask(
+    fn send(
         &mut self,
         ctx: &Context<'_>,
         node: &NodeId,
         question: Question,
-        awaited: QueryAwaited,
+        pending: QueryAwaited,
         deadline: Duration,
     ) {
-        let request = PeerRequest::new(ctx, node, Request::Ask(question), Some(awaited));
+        let request = PeerRequest::new(ctx, node, Request::Ask(question), Some(pending));
         self.requests
             .push(request.until(deadline).even_if_disconnected());
     }

@@ -1,29 +1,33 @@
-//! Bounds the joins and leaves that the owner of a room announces in one tick, and remembers who has missed some.
+//! Limits how many joins and leaves a room's owner announces per tick, and tracks which nodes have
+//! missed some.
 
 use std::time::Duration;
 
 use ringpost_base::id::{NodeId, RoomName};
 use ringpost_base::util::map::{Map, Set};
 
-/// Maximum number of changes times followers for one room in one tick. Queueing so many takes a few milliseconds.
+/// Maximum of changes times followers per room and tick. Queueing this many events takes a few
+/// milliseconds.
 const OFFERS_MAX: usize = 64 * 1024;
-/// A change costs at least as much as this number of followers, because it is also encoded and sent to their nodes.
+/// Minimum cost of a change, in followers. It accounts for encoding the change and sending it to
+/// their nodes.
 const OFFERS_MIN: usize = 16;
-/// Time between two reports of gaps. Each makes the followers subscribe again and ask for the clients.
+/// Minimum interval between gap notices. Each one makes the followers resubscribe and fetch the
+/// client list.
 const GAP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the rooms of one shard have announced in this tick, and what they have dropped.
+/// Announcement quotas for one shard's rooms.
 #[derive(Debug, Default)]
 pub struct Quotas {
     spent: Map<RoomName, usize>,
-    /// The nodes whose followers have missed changes of a room, and do not know yet.
+    /// Nodes whose followers have missed changes in a room, and have not been notified yet.
     gaps: Set<(RoomName, NodeId)>,
     gaps_due_at: Duration,
 }
 
 impl Quotas {
-    /// Returns whether a room may announce so many changes to so many followers, and counts them if so. The first ones of a
-    /// tick always pass.
+    /// Returns whether a room may announce `changes` changes to `followers` followers, and if so
+    /// deducts them from its quota. The first announcement in a tick is always allowed.
     pub fn spend(&mut self, room: &RoomName, changes: usize, followers: usize) -> bool {
         let spent = self.spent.entry(room.clone()).or_default();
         let is_allowed = *spent < OFFERS_MAX;
@@ -33,12 +37,12 @@ impl Quotas {
         is_allowed
     }
 
-    /// Records that the followers on a node have missed changes.
+    /// Records that a room's followers on `node` have missed changes.
     pub fn add_gap(&mut self, room: &RoomName, node: &NodeId) {
         self.gaps.insert((room.clone(), node.clone()));
     }
 
-    /// Renews all quotas. Returns the gaps that are to be reported now.
+    /// Resets all quotas. Returns the gaps to report now.
     pub fn tick(&mut self, now: Duration) -> Set<(RoomName, NodeId)> {
         self.spent = Map::default();
         if self.gaps.is_empty() || now < self.gaps_due_at {
@@ -54,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_room_announces_a_bounded_number_of_changes_in_a_tick() {
+    fn limits_changes_per_room_and_tick() {
         let mut quotas = Quotas::default();
         let passed = |quotas: &mut Quotas, room, followers| {
             let room = RoomName::new(room).unwrap();
@@ -69,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_reported_once_and_with_pauses() {
+    fn gaps_are_reported_once_and_throttled() {
         let mut quotas = Quotas::default();
         let (room, node) = (RoomName::new("a").unwrap(), NodeId::new("n1").unwrap());
         let reported = [0, 1, 2].map(|halves| {

@@ -1,15 +1,21 @@
-//! The sessions in each room in the whole cluster, as nodes report them to the holders of the room.
+//! Each room's sessions across the cluster, as reported to the room's holders.
 //!
-//! A session in a room is a *client*. It joins when its node reports it, and leaves when its node reports that, or dies.
-//! A *user* joins with the first client. A user leaves with the last one: at once if that asked to leave, otherwise only
-//! after [`LEAVE_AFTER`], since most clients reconnect. The owner announces all of these. The other holders only keep the
-//! roster, so that the next owner has it. A node that is no longer a holder gets empty reports from all nodes.
+//! A session in a room is a *client*. It joins when its node reports it, and leaves when its node
+//! reports the departure or dies. A *user* joins with their first client and leaves with their
+//! last. An explicit leave takes effect immediately, but a disconnect only after [`LEAVE_AFTER`],
+//! since most clients reconnect.
 //!
-//! A node with a new connection reports everything again. Until then its clients are *in doubt*: they keep no user in the
-//! room, but they leave only if the report does not have them, or does not come within [`LEAVE_AFTER`].
+//! The owner announces these changes. The other holders keep the roster only so that the next owner
+//! has it. When a node stops being a holder, every node sends it an empty report.
 //!
-//! A node that was taken for dead may come back with its clients. An owner that has served the room without them announces
-//! them again.
+//! # Failures
+//!
+//! After a link reconnects, the peer reports all its clients again. Until then they are *in doubt*:
+//! they do not count toward their user's presence, but they leave only if the report omits them or
+//! does not arrive within [`LEAVE_AFTER`].
+//!
+//! A node that was presumed dead may return with its clients. If the owner has served the room
+//! without them, it announces them again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -22,36 +28,37 @@ use ringpost_protocol::client::presence::{ClientEntry, Clients, Profile};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::link::{Extent, MemberReport, PeerId, PresenceState};
 
-/// A user who comes back within this time has not left. A guess: a reconnect with a redirect and some back-off.
+/// Grace period in which a user can reconnect without being announced as having left. It is an
+/// estimate that allows for a redirect and some backoff.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(5);
 
-/// The clients in the rooms of which this node is a holder, for one shard.
+/// The rosters that this node holds in one shard.
 #[derive(Debug, Default)]
 pub struct Rosters {
     by_room: Map<RoomName, Roster>,
-    /// Users who may have left or have clients in doubt, and when that is decided.
+    /// Users who may have left or whose clients are in doubt, with the deadline for deciding.
     leaving: VecDeque<(Duration, RoomName, UserId)>,
-    /// Rooms whose count may have changed since the last tick, also without a [`Change`].
+    /// Rooms whose count may have changed since the last tick, with or without a [`Change`].
     pub recounted: Set<RoomName>,
 }
 
 #[derive(Debug, Default)]
 struct Roster {
-    /// The entries are boxed, because the tree has space for 11 even in a room with one user.
+    /// Boxed because a tree node reserves space for 11 entries, even in a room with one user.
     users: BTreeMap<UserId, Box<RoomUser>>,
-    /// The users with a client that is not hidden, so that a list takes no longer for those that are.
+    /// Users with at least one visible client, so that hidden clients do not slow down listing.
     listed: BTreeSet<UserId>,
     counts: Counts,
 }
 
-/// Sums over the users of a room.
+/// Totals across a room's users.
 #[derive(Debug, Default)]
 struct Counts {
-    /// Users with a client that is not in doubt.
+    /// Users with at least one client that is not in doubt.
     present: usize,
     /// Clients that are not hidden.
     listed_clients: usize,
-    /// The number of followers on each node that has some.
+    /// The number of followers on each node that has any.
     followers: Vec<(NodeId, usize)>,
 }
 
@@ -59,7 +66,7 @@ struct Counts {
 struct RoomUser {
     /// Empty if the user may have left.
     clients: Vec<Client>,
-    /// When the user counts as gone, unless it is present.
+    /// When the user is considered to have left, unless present again by then.
     gone_at: Duration,
 }
 
@@ -69,13 +76,13 @@ struct Client {
     generation: Generation,
     session: SessionId,
     profile: Profile,
-    /// Set while the client is in doubt.
+    /// When the client leaves unless it is reported again. Set only while it is in doubt.
     leaves_at: Option<Duration>,
-    /// Its join is announced when its infos come.
+    /// Whether the join has yet to be announced, which happens once the client's info arrives.
     is_join_due: bool,
 }
 
-/// A user or a client that has joined or left a room, seen over all nodes.
+/// A user or client joining or leaving a room, cluster-wide.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub room: RoomName,
@@ -83,72 +90,75 @@ pub struct Change {
     pub joined: bool,
 }
 
-/// The subject of a [`Change`].
+/// The user or client that a [`Change`] refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Who {
     User(UserId),
     Client(ClientEntry),
 }
 
-/// The outcome of [`Rosters::retain_nodes`].
+/// The result of [`Rosters::retain_nodes`].
 #[derive(Debug, Default)]
 pub struct Lost {
-    /// The nodes that had clients. Some may have started again.
+    /// The nodes whose clients were removed. Some may have restarted since.
     pub nodes: Set<NodeId>,
-    /// The leaves of those clients.
+    /// A leave for each removed client.
     pub changes: Vec<Change>,
 }
 
 impl Rosters {
-    /// Applies a node's report about its sessions in a room. Returns who joined and left. `is_served` means that this node
-    /// already answers who is in the room.
+    /// Applies a node's report of its sessions in a room, and returns the resulting joins and
+    /// leaves. `is_served` means that this node is already serving presence for the room.
     pub fn update(
         &mut self,
         now: Duration,
-        (room, is_served): (&RoomName, bool),
+        room: &RoomName,
+        is_served: bool,
         peer: &PeerId,
-        (extent, members): (Extent, &[MemberReport]),
+        extent: Extent,
+        members: &[MemberReport],
     ) -> Vec<Change> {
         self.recounted.insert(room.clone());
         let (node, mut changes) = (&peer.node, Vec::new());
-        let told = members
-            .iter()
-            .map(|member| (&member.user, member.client.session));
-        let told: Set<_> = told.filter(|_| extent != Extent::Changes).collect();
-        let is_missing = |user: &UserId, client: &Client| {
-            client.node == *node && !told.contains(&(user, client.session))
-        };
         if extent != Extent::Changes {
+            let reported: Set<_> = members
+                .iter()
+                .map(|member| (&member.user, member.client.session))
+                .collect();
+            let is_missing = |user: &UserId, client: &Client| {
+                client.node == *node && !reported.contains(&(user, client.session))
+            };
             for user in self.users_with(room, is_missing) {
                 changes.extend(self.remove(now, room, &user, |client| is_missing(&user, client)));
             }
         }
         if extent == Extent::Released {
-            // The clients are still in the room.
+            // This node is no longer a holder, but the clients are still in the room.
             changes.clear();
         }
         for member in members {
             let standing = member.client.standing;
             if matches!(standing, PresenceState::Came | PresenceState::There) {
-                self.add(now, (room, is_served), peer, member, &mut changes);
+                self.add(now, room, is_served, peer, member, &mut changes);
                 continue;
             }
             let is_same =
                 |client: &Client| client.node == *node && client.session == member.client.session;
             changes.extend(self.remove(now, room, &member.user, is_same));
             if standing == PresenceState::Left {
-                changes.extend(self.forget_if_gone(room, &member.user));
+                changes.extend(self.remove_user_if_empty(room, &member.user));
             }
         }
         changes
     }
 
-    /// Adds a client, or confirms it. Until the room is served, only who has just come is a change: the others were
-    /// announced by an earlier owner.
+    /// Adds or confirms a client. Until the room is served, only newcomers produce a change,
+    /// because a previous owner has already announced the rest.
     fn add(
         &mut self,
         now: Duration,
-        (room, is_served): (&RoomName, bool),
+        room: &RoomName,
+        is_served: bool,
         PeerId { node, generation }: &PeerId,
         member: &MemberReport,
         changes: &mut Vec<Change>,
@@ -164,8 +174,8 @@ impl Rosters {
         let report = &member.client;
         self.change_clients(now, room, user, |clients| {
             let is_same = |client: &Client| client.session == session && client.node == *node;
-            let place = clients.iter().position(is_same).unwrap_or_else(|| {
-                // Nearly every user has one client, and `Vec` would allocate four places.
+            let index = clients.iter().position(is_same).unwrap_or_else(|| {
+                // Almost every user has a single client, but `Vec` would allocate room for four.
                 clients.reserve_exact(1);
                 clients.push(Client {
                     node: node.clone(),
@@ -177,8 +187,9 @@ impl Rosters {
                 });
                 clients.len() - 1
             });
-            let client = &mut clients[place];
-            (client.generation, client.leaves_at) = (*generation, None);
+            let client = &mut clients[index];
+            client.generation = *generation;
+            client.leaves_at = None;
             match &report.profile {
                 Some(flags) if report.infos_follow => {
                     client.profile = flags.with_infos_of(&client.profile);
@@ -192,17 +203,17 @@ impl Rosters {
         });
     }
 
-    /// Removes some clients of a user, and returns their changes.
+    /// Removes a user's clients that match `predicate`, and returns their leaves.
     fn remove(
         &mut self,
         now: Duration,
         room: &RoomName,
         user: &UserId,
-        which: impl Fn(&Client) -> bool,
+        predicate: impl Fn(&Client) -> bool,
     ) -> Vec<Change> {
         let mut left = Vec::new();
         self.change_clients(now, room, user, |clients| {
-            let removed = clients.extract_if(.., |client| which(client));
+            let removed = clients.extract_if(.., |client| predicate(client));
             let removed = removed.filter(|client| !client.is_join_due);
             left.extend(
                 removed.map(|client| Change::new(room, Who::Client(client.entry(user)), false)),
@@ -211,7 +222,8 @@ impl Rosters {
         left
     }
 
-    /// Changes the clients of a user who is in the room. It keeps the counts right, and notices when the user may have left.
+    /// Applies `change` to a user's clients, if the user is in the room. Keeps the counts up to
+    /// date, and starts the grace period if the user is no longer present.
     fn change_clients(
         &mut self,
         now: Duration,
@@ -246,13 +258,12 @@ impl Rosters {
         }
     }
 
-    /// Removes a user who has no clients, and returns that change.
-    fn forget_if_gone(&mut self, room: &RoomName, user: &UserId) -> Option<Change> {
+    /// Removes a user who has no clients left, and returns the leave.
+    fn remove_user_if_empty(&mut self, room: &RoomName, user: &UserId) -> Option<Change> {
         let roster = self.by_room.get_mut(room)?;
-        roster
-            .users
-            .get(user)
-            .filter(|entry| entry.clients.is_empty())?;
+        if !roster.users.get(user)?.clients.is_empty() {
+            return None;
+        }
         roster.users.remove(user);
         if roster.users.is_empty() {
             self.by_room.swap_remove(room);
@@ -260,23 +271,30 @@ impl Rosters {
         Some(Change::new(room, Who::User(user.clone()), false))
     }
 
-    /// Returns the users in a room who have such a client.
-    fn users_with(&self, room: &RoomName, which: impl Fn(&UserId, &Client) -> bool) -> Vec<UserId> {
-        let entries = self
-            .by_room
+    /// Returns the users in a room who have a client matching `predicate`.
+    fn users_with(
+        &self,
+        room: &RoomName,
+        predicate: impl Fn(&UserId, &Client) -> bool,
+    ) -> Vec<UserId> {
+        self.by_room
             .get(room)
             .into_iter()
-            .flat_map(|roster| &roster.users);
-        let entries =
-            entries.filter(|(user, entry)| entry.clients.iter().any(|client| which(user, client)));
-        entries.map(|(user, _)| user.clone()).collect()
+            .flat_map(|roster| &roster.users)
+            .filter(|(user, entry)| entry.clients.iter().any(|client| predicate(user, client)))
+            .map(|(user, _)| user.clone())
+            .collect()
     }
 
-    /// Returns the users with such a client, each with the room, and marks the rooms as recounted.
-    fn users_anywhere(&mut self, which: impl Fn(&Client) -> bool) -> Vec<(RoomName, UserId)> {
+    /// Returns every room and user with a client matching `predicate`, and marks those rooms as
+    /// recounted.
+    fn users_in_all_rooms(
+        &mut self,
+        predicate: impl Fn(&Client) -> bool,
+    ) -> Vec<(RoomName, UserId)> {
         let mut found = Vec::new();
         for room in self.by_room.keys() {
-            let users = self.users_with(room, |_, client| which(client));
+            let users = self.users_with(room, |_, client| predicate(client));
             if !users.is_empty() {
                 self.recounted.insert(room.clone());
             }
@@ -285,7 +303,8 @@ impl Rosters {
         found
     }
 
-    /// Removes the clients of each generation of a node for which `keep` is false, because it has ended.
+    /// Removes the clients of node processes that have exited, which are those for which `keep`
+    /// returns `false`.
     pub fn retain_nodes(
         &mut self,
         now: Duration,
@@ -293,7 +312,7 @@ impl Rosters {
     ) -> Lost {
         let is_lost = |client: &Client| !keep(&client.node, client.generation);
         let mut lost = Lost::default();
-        for (room, user) in self.users_anywhere(is_lost) {
+        for (room, user) in self.users_in_all_rooms(is_lost) {
             let clients = self.by_room[&room].users[&user].clients.iter();
             lost.nodes.extend(
                 clients
@@ -305,10 +324,10 @@ impl Rosters {
         lost
     }
 
-    /// Puts the clients of a node in doubt, because it reports them all again.
-    pub fn doubt(&mut self, now: Duration, node: &NodeId) {
+    /// Puts a node's clients in doubt, because it is about to report them all again.
+    pub fn mark_in_doubt(&mut self, now: Duration, node: &NodeId) {
         let leaves_at = now + LEAVE_AFTER;
-        for (room, user) in self.users_anywhere(|client| client.node == *node) {
+        for (room, user) in self.users_in_all_rooms(|client| client.node == *node) {
             self.change_clients(now, &room, &user, |clients| {
                 for client in clients.iter_mut().filter(|client| client.node == *node) {
                     client.leaves_at.get_or_insert(leaves_at);
@@ -321,7 +340,8 @@ impl Rosters {
         }
     }
 
-    /// Returns the clients that were not confirmed in time, and the users who did not come back in time.
+    /// Removes the clients that were not confirmed in time and the users who did not reconnect in
+    /// time. Returns their leaves.
     pub fn expire(&mut self, now: Duration) -> Vec<Change> {
         let mut left = Vec::new();
         while self.leaving.front().is_some_and(|(at, ..)| *at <= now)
@@ -331,13 +351,13 @@ impl Rosters {
             left.extend(self.remove(now, &room, &user, is_due));
             let entry = self.by_room.get(&room).and_then(|r| r.users.get(&user));
             if entry.is_some_and(|entry| entry.gone_at == at) {
-                left.extend(self.forget_if_gone(&room, &user));
+                left.extend(self.remove_user_if_empty(&room, &user));
             }
         }
         left
     }
 
-    /// Returns up to `max` users of a room whose ids sort behind `after`.
+    /// Returns up to `max` of a room's users whose IDs sort after `after`.
     pub fn page(&self, room: &RoomName, after: Option<&UserId>, max: usize) -> RosterPage {
         let Some(roster) = self.by_room.get(room) else {
             return RosterPage::default();
@@ -353,8 +373,9 @@ impl Rosters {
         }
     }
 
-    /// Returns the users who have joined and not left yet, including those who may reconnect. A
-    /// room that is too large for announcements has `more` instead.
+    /// Returns the users who have been announced as joined and not yet as left, including those who
+    /// may still reconnect. If the room is too large for announcements, the page is empty and
+    /// `more` is set.
     pub fn announced(&self, room: &RoomName) -> RosterPage {
         let Some(roster) = self.by_room.get(room) else {
             return RosterPage::default();
@@ -376,7 +397,7 @@ impl Rosters {
         self.by_room.keys()
     }
 
-    /// Returns the numbers of a room's clients and their users, and as many clients as fit into `bytes_max` bytes.
+    /// Counts a room's clients and their users, and lists as many clients as fit in `bytes_max`.
     pub fn clients(&self, room: &RoomName, bytes_max: u32) -> Clients {
         let Some(Roster {
             users,
@@ -393,24 +414,30 @@ impl Rosters {
         Clients::new(clients, listed.len() as u64, entries, bytes_max)
     }
 
-    /// Returns the number of users in a room, without those that may have left.
+    /// Returns the number of users in a room, excluding those who may have left.
     pub fn count(&self, room: &RoomName) -> u64 {
         self.by_room
             .get(room)
             .map_or(0, |roster| roster.counts.present as u64)
     }
 
-    /// Returns the nodes with followers in a room, each with their number.
+    /// Returns the nodes that have followers in a room, and how many each has.
     pub fn followers(&self, room: &RoomName) -> &[(NodeId, usize)] {
         self.by_room
             .get(room)
             .map_or(&[], |roster| &roster.counts.followers)
     }
 
-    /// All rooms with their users and the nodes of each user's clients. A user without a node may have left.
+    /// Returns each room with its users, and the nodes that each user's clients are on. A user with
+    /// no nodes may have left.
     pub fn all(&self) -> impl Iterator<Item = (&RoomName, Vec<(UserId, Vec<NodeId>)>)> {
         self.by_room.iter().map(|(room, roster)| {
-            let nodes = |entry: &RoomUser| entry.sure().map(|client| client.node.clone()).collect();
+            let nodes = |entry: &RoomUser| {
+                entry
+                    .confirmed()
+                    .map(|client| client.node.clone())
+                    .collect()
+            };
             let users = roster.users.iter();
             let users = users.map(|(user, entry)| (user.clone(), nodes(entry)));
             (room, users.collect())
@@ -419,17 +446,20 @@ impl Rosters {
 }
 
 impl Counts {
-    /// Adds a user to the sums, or takes it out of them, as `apply` does with each sum and the user's part of it.
+    /// Adds a user's contribution to the totals, or subtracts it. `apply` is called with each total
+    /// and the user's share of it.
     fn apply(&mut self, entry: &RoomUser, apply: impl Fn(&mut usize, usize)) {
-        apply(&mut self.present, entry.is_present().into());
+        if entry.is_present() {
+            apply(&mut self.present, 1);
+        }
         apply(&mut self.listed_clients, entry.listed().count());
         for Client { node, .. } in entry.clients.iter().filter(|client| client.profile.follows) {
-            let place = self.followers.iter().position(|(known, _)| known == node);
-            let place = place.unwrap_or_else(|| {
+            let index = self.followers.iter().position(|(known, _)| known == node);
+            let index = index.unwrap_or_else(|| {
                 self.followers.push((node.clone(), 0));
                 self.followers.len() - 1
             });
-            apply(&mut self.followers[place].1, 1);
+            apply(&mut self.followers[index].1, 1);
         }
         self.followers.retain(|(_, count)| *count > 0);
     }
@@ -437,7 +467,7 @@ impl Counts {
 
 impl RoomUser {
     /// Returns the clients that are not in doubt.
-    fn sure(&self) -> impl Iterator<Item = &Client> {
+    fn confirmed(&self) -> impl Iterator<Item = &Client> {
         self.clients
             .iter()
             .filter(|client| client.leaves_at.is_none())
@@ -454,7 +484,7 @@ impl RoomUser {
     }
 
     fn is_present(&self) -> bool {
-        self.sure().next().is_some()
+        self.confirmed().next().is_some()
     }
 }
 

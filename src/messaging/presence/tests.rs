@@ -4,7 +4,7 @@ use super::*;
 use crate::subsystem::Caller;
 use crate::subsystem::testing::{TestNode, TestSession};
 
-/// No user is online, and the node `n2` has listeners in each room.
+/// A fake in which no user is online and `n2` has listeners in every room.
 struct ListenersAtN2;
 
 impl Readership for ListenersAtN2 {
@@ -17,9 +17,10 @@ impl Readership for ListenersAtN2 {
     }
 }
 
-/// Lets this node take its own reports, and returns what else presence wants.
-fn carry_out(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<String> {
-    let (ctx, mut wanted) = (node.ctx(), Vec::new());
+/// Drains the effects, applying this node's reports to itself. Returns a description of all other
+/// effects.
+fn run_effects(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<String> {
+    let (ctx, mut effects) = (node.ctx(), Vec::new());
     while let Some(effect) = presence.next_effect() {
         match effect {
             Effect::Request(PeerRequest {
@@ -38,21 +39,21 @@ fn carry_out(node: &TestNode, presence: &mut Presence<TestSession>) -> Vec<Strin
                     generation: Generation(1),
                 };
                 let outcome =
-                    presence.take_report(&ctx, &ListenersAtN2, (&me, &room), (extent, &members));
+                    presence.take_report(&ctx, &ListenersAtN2, &me, &room, extent, &members);
                 presence.resume(&ctx, then.unwrap(), &outcome.into());
             }
-            Effect::Request(request) => wanted.push(format!("report to {}", request.to)),
-            Effect::Announce(to, _) => wanted.push(format!("announce to {to}")),
-            Effect::Confirmed(..) => wanted.push("confirmed".to_owned()),
-            Effect::UserChanged { user, joined, .. } => wanted.push(format!("{user} {joined}")),
-            Effect::Notice(_) => wanted.push("notice".to_owned()),
+            Effect::Request(request) => effects.push(format!("report to {}", request.to)),
+            Effect::Announce(to, _) => effects.push(format!("announce to {to}")),
+            Effect::Confirmed(..) => effects.push("confirmed".to_owned()),
+            Effect::UserChanged { user, joined, .. } => effects.push(format!("{user} {joined}")),
+            Effect::Notice(_) => effects.push("notice".to_owned()),
         }
     }
-    wanted
+    effects
 }
 
 #[test]
-fn a_user_joins_with_its_first_session_and_leaves_with_its_last() {
+fn user_joins_with_first_session_and_leaves_with_last() {
     let (node, mut presence) = (TestNode::among(&["n1", "n2"]), Presence::default());
     let (room, alice) = (node.room_at("n1"), UserId::new("alice").unwrap());
     let mut join = |id| {
@@ -62,7 +63,7 @@ fn a_user_joins_with_its_first_session_and_leaves_with_its_last() {
             &room,
             JoinPresence::default(),
         );
-        carry_out(&node, &mut presence)
+        run_effects(&node, &mut presence)
     };
     assert_eq!(
         join(1),
@@ -72,16 +73,16 @@ fn a_user_joins_with_its_first_session_and_leaves_with_its_last() {
     assert_eq!(presence.user_count(&room), 1);
 
     presence.leave(&node.ctx(), &room, SessionId(1), PresenceState::Left);
-    assert!(!carry_out(&node, &mut presence).contains(&"alice false".to_owned()));
+    assert!(!run_effects(&node, &mut presence).contains(&"alice false".to_owned()));
     presence.leave(&node.ctx(), &room, SessionId(2), PresenceState::Left);
     assert_eq!(
-        carry_out(&node, &mut presence),
+        run_effects(&node, &mut presence),
         ["report to n2", "alice false", "announce to n2"]
     );
 }
 
 #[test]
-fn a_holder_without_a_connection_gets_its_report_with_the_next_one() {
+fn disconnected_holder_receives_report_on_reconnect() {
     let (mut node, mut presence) = (TestNode::among(&["n1", "n2"]), Presence::default());
     node.is_connected = false;
     let session = TestSession::new(1, &node.user_at("n1"));
@@ -92,29 +93,29 @@ fn a_holder_without_a_connection_gets_its_report_with_the_next_one() {
         JoinPresence::default(),
     );
     presence.tick(&node.ctx(), &ListenersAtN2, Set::default());
-    assert_eq!(carry_out(&node, &mut presence), [""; 0]);
+    assert_eq!(run_effects(&node, &mut presence), [""; 0]);
 
     node.is_connected = true;
     presence.start_over_at(&node.ctx(), &NodeId::new("n2").unwrap());
-    assert_eq!(carry_out(&node, &mut presence), ["report to n2"]);
+    assert_eq!(run_effects(&node, &mut presence), ["report to n2"]);
 }
 
 #[test]
-fn a_question_who_is_online_needs_the_answers_of_all_owners() {
+fn online_query_needs_responses_from_all_owners() {
     let node = TestNode::among(&["n1", "n2"]);
     let users = vec![node.user_at("n1"), node.user_at("n2")];
-    let whole = vec![(users[0].clone(), true), (users[1].clone(), false)];
-    for (of_n2, expected) in [
-        (Answer::Online(vec![false]), Some(whole)),
+    let complete = vec![(users[0].clone(), true), (users[1].clone(), false)];
+    for (n2_response, expected) in [
+        (Answer::Online(vec![false]), Some(complete)),
         (Answer::None, None),
     ] {
         let (mut queries, (sender, result)) = (Queries::default(), std::sync::mpsc::channel());
         let caller = Caller::new(move |online| sender.send(online).unwrap());
         queries.begin(&node.ctx(), Query::Online(users.clone(), caller));
-        for answer in [Answer::Online(vec![true]), of_n2] {
+        for answer in [Answer::Online(vec![true]), n2_response] {
             assert!(result.try_recv().is_err());
-            let awaited = queries.next_request().unwrap().then.unwrap();
-            queries.resume(&node.ctx(), awaited, answer);
+            let pending = queries.next_request().unwrap().then.unwrap();
+            queries.resume(&node.ctx(), pending, answer);
         }
         assert_eq!(result.try_recv(), Ok(expected));
     }

@@ -14,7 +14,7 @@ fn nodes(names: &[&str]) -> Vec<NodeId> {
     names.iter().map(|name| node(name)).collect()
 }
 
-/// Adds a session to a room whose holders are `n1` and `n2`.
+/// Adds a session to a room held by `n1` and `n2`.
 fn join(clients: &mut TestClients, number: u64, user: &str, profile: Profile) -> Vec<Report> {
     let client = ClientEntry {
         user: UserId::new(user).unwrap(),
@@ -24,21 +24,21 @@ fn join(clients: &mut TestClients, number: u64, user: &str, profile: Profile) ->
     clients.put(&lobby(), client, &(), || nodes(&["n1", "n2"]))
 }
 
-/// Answers reports with success. Returns their receivers, and the users in each.
-fn answer_all(clients: &mut TestClients, reports: Vec<Report>) -> Vec<String> {
-    let answer = |report: Report| {
+/// Acknowledges the reports. Returns each one's recipient and users.
+fn ack_all(clients: &mut TestClients, reports: Vec<Report>) -> Vec<String> {
+    let ack = |report: Report| {
         let users = report.members.iter();
         let users = users.map(|member| format!(" {} {:?}", member.user, member.standing));
         let text = format!("{}:{}", report.id.holder, users.collect::<String>());
-        clients.answered(report.id, Outcome::Done);
+        clients.handle_response(report.id, Outcome::Done);
         text
     };
-    reports.into_iter().map(answer).collect()
+    reports.into_iter().map(ack).collect()
 }
 
-fn answer_full_reports(clients: &mut TestClients) -> Vec<String> {
+fn ack_full_reports(clients: &mut TestClients) -> Vec<String> {
     let reports = clients.take_full_reports();
-    answer_all(clients, reports)
+    ack_all(clients, reports)
 }
 
 #[test]
@@ -48,9 +48,12 @@ fn only_the_owner_confirms_a_session() {
         let reports = join(&mut clients, number, "a", Profile::default());
         let [to_owner, to_replica] = reports.try_into().unwrap();
         assert_eq!(to_owner.members[0].client.standing, PresenceState::Came);
-        assert_eq!(clients.answered(to_replica.id, Outcome::NotOwner).0, None);
         assert_eq!(
-            clients.answered(to_owner.id, Outcome::Done).0,
+            clients.handle_response(to_replica.id, Outcome::NotOwner).0,
+            None
+        );
+        assert_eq!(
+            clients.handle_response(to_owner.id, Outcome::Done).0,
             Some(confirmed)
         );
     }
@@ -58,48 +61,48 @@ fn only_the_owner_confirms_a_session() {
 }
 
 #[test]
-fn a_user_has_come_until_the_owner_knows_one_of_its_sessions() {
+fn user_is_new_until_owner_confirms_a_session() {
     let mut clients = TestClients::default();
     let first = join(&mut clients, 1, "a", Profile::default());
-    assert_eq!(
-        answer_all(&mut clients, first),
-        ["n1: a Came", "n2: a Came"]
-    );
+    assert_eq!(ack_all(&mut clients, first), ["n1: a Came", "n2: a Came"]);
     let second = join(&mut clients, 2, "a", Profile::default());
     assert_eq!(
-        answer_all(&mut clients, second),
+        ack_all(&mut clients, second),
         ["n1: a There", "n2: a There"]
     );
 
     let failed = join(&mut clients, 3, "b", Profile::default()).remove(0);
-    assert_eq!(clients.answered(failed.id, Outcome::Unknown), (None, None));
     assert_eq!(
-        answer_full_reports(&mut clients),
+        clients.handle_response(failed.id, Outcome::Unknown),
+        (None, None)
+    );
+    assert_eq!(
+        ack_full_reports(&mut clients),
         ["n1: a There a There b Came"]
     );
-    clients.forgotten_by(&node("n1"));
+    clients.resend_all_to(&node("n1"));
     assert_eq!(
-        answer_full_reports(&mut clients),
+        ack_full_reports(&mut clients),
         ["n1: a There a There b There"]
     );
 }
 
 #[test]
-fn after_a_change_of_holders_new_ones_get_reports_and_old_ones_empty_reports() {
+fn new_holders_get_full_reports_and_former_holders_empty_ones() {
     let mut clients = TestClients::default();
     let first = join(&mut clients, 1, "a", Profile::default());
-    answer_all(&mut clients, first);
+    ack_all(&mut clients, first);
     clients.update_holders(|_| nodes(&["n1", "n2"]));
     assert_eq!(clients.take_full_reports(), []);
     clients.update_holders(|_| nodes(&["n2", "n3"]));
     assert_eq!(
-        answer_full_reports(&mut clients),
+        ack_full_reports(&mut clients),
         ["n1:", "n2: a There", "n3: a There"]
     );
-    clients.forgotten_by(&node("n1"));
+    clients.resend_all_to(&node("n1"));
     assert_eq!(clients.take_full_reports(), []);
 
-    // The report about the last user may get lost.
+    // The report of the last user leaving can be lost.
     let lost = clients
         .remove(&lobby(), SessionId(1), PresenceState::Left)
         .remove(0);
@@ -107,11 +110,12 @@ fn after_a_change_of_holders_new_ones_get_reports_and_old_ones_empty_reports() {
         clients.remove(&lobby(), SessionId(1), PresenceState::Left),
         []
     );
-    clients.answered(lost.id, Outcome::Unknown);
-    assert_eq!(answer_full_reports(&mut clients), ["n2:"]);
+    clients.handle_response(lost.id, Outcome::Unknown);
+    assert_eq!(ack_full_reports(&mut clients), ["n2:"]);
 }
 
-/// Returns a room with 200 followers, whose infos need four reports. `n1` needs a full one. Only the session 1 has just come.
+/// Returns a room with 200 followers whose info spans four reports. `n1` needs a full report, and
+/// only session 1 is unconfirmed.
 fn with_large_infos() -> TestClients {
     let mut clients = TestClients::default();
     let profile = Profile::from(ProfileFields {
@@ -122,15 +126,15 @@ fn with_large_infos() -> TestClients {
     for number in 0..200 {
         let reports = join(&mut clients, number, "a", profile.clone());
         if number != 1 {
-            answer_all(&mut clients, reports);
+            ack_all(&mut clients, reports);
         }
     }
-    clients.forgotten_by(&node("n1"));
+    clients.resend_all_to(&node("n1"));
     clients
 }
 
-/// Returns the sessions whose infos a report has.
-fn described(report: &Report) -> Vec<u64> {
+/// Returns the sessions whose info is included in a report.
+fn sessions_with_info(report: &Report) -> Vec<u64> {
     let clients = report.members.iter().map(|member| &member.client);
     let with_infos = clients.filter(|client| {
         let profile = client.profile.as_ref().unwrap();
@@ -141,22 +145,26 @@ fn described(report: &Report) -> Vec<u64> {
 }
 
 #[test]
-fn a_full_report_has_all_sessions_and_large_infos_follow_it_in_bounded_parts() {
+fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
     let mut clients = with_large_infos();
     let first = clients.take_full_reports().remove(0);
     assert_eq!((first.extent, first.members.len()), (Extent::Whole, 200));
-    let mut all = described(&first);
+    let mut all = sessions_with_info(&first);
     assert!(all.contains(&1) && all.len() * 2048 <= REPORT_INFO_BYTES);
 
     // This session leaves before its info is sent.
     clients.remove(&lobby(), SessionId(0), PresenceState::Left);
-    let (confirmed, mut next) = clients.answered(first.id, Outcome::Done);
-    assert_eq!(confirmed, Some(Confirmed::All), "a join waits for no infos");
+    let (confirmed, mut next) = clients.handle_response(first.id, Outcome::Done);
+    assert_eq!(
+        confirmed,
+        Some(Confirmed::All),
+        "a join does not wait for the info"
+    );
     while let Some(part) = next {
         assert_eq!(part.extent, Extent::Changes);
         assert!(part.members.len() * 2048 <= REPORT_INFO_BYTES);
-        all.extend(described(&part));
-        next = clients.answered(part.id, Outcome::Done).1;
+        all.extend(sessions_with_info(&part));
+        next = clients.handle_response(part.id, Outcome::Done).1;
     }
     all.sort_unstable();
     assert_eq!(all, (1..200).collect::<Vec<_>>());
@@ -167,24 +175,28 @@ fn a_full_report_has_all_sessions_and_large_infos_follow_it_in_bounded_parts() {
 }
 
 #[test]
-fn a_holder_gets_one_chain_of_reports_at_a_time() {
+fn one_chain_is_in_flight_per_holder() {
     let mut clients = with_large_infos();
     let only_report = |clients: &mut TestClients| {
         let [report] = clients.take_full_reports().try_into().unwrap();
         report.id
     };
     let report = only_report(&mut clients);
-    assert_eq!(clients.answered(report, Outcome::NotOwner), (None, None));
+    assert_eq!(
+        clients.handle_response(report, Outcome::NotOwner),
+        (None, None)
+    );
     let report = only_report(&mut clients);
-    let part = clients.answered(report, Outcome::Done).1.unwrap();
+    let part = clients.handle_response(report, Outcome::Done).1.unwrap();
     clients.outdated.insert((lobby(), node("n1")));
     assert_eq!(clients.take_full_reports(), []);
-    assert_eq!(clients.answered(part.id, Outcome::Done).1, None);
+    assert_eq!(clients.handle_response(part.id, Outcome::Done).1, None);
     let old = only_report(&mut clients);
 
-    // A new connection waits for no answer, and a late one does not continue its chain.
-    clients.forgotten_by(&node("n1"));
+    // A reconnect does not wait for the outstanding response, and a late response does not continue
+    // the old chain.
+    clients.resend_all_to(&node("n1"));
     let new = only_report(&mut clients);
-    assert_eq!(clients.answered(old, Outcome::Done), (None, None));
-    assert!(clients.answered(new, Outcome::Done).1.is_some());
+    assert_eq!(clients.handle_response(old, Outcome::Done), (None, None));
+    assert!(clients.handle_response(new, Outcome::Done).1.is_some());
 }

@@ -32,25 +32,27 @@ fn report_at(
     now: Duration,
     rosters: &mut Rosters,
     by: &str,
-    whole: bool,
+    is_full: bool,
     users: &[(&str, PresenceState)],
 ) -> Vec<(String, bool)> {
-    // Each user has one session on a node.
+    // Each user has one session per node.
     let users = users.iter().map(|(name, standing)| MemberReport {
         user: user(name),
         standing: *standing,
         ..client(1, *standing, None)
     });
-    let extent = if whole {
+    let extent = if is_full {
         Extent::Whole
     } else {
         Extent::Changes
     };
     names(rosters.update(
         now,
-        (&lobby(), false),
+        &lobby(),
+        false,
         &peer(by),
-        (extent, &users.collect::<Vec<_>>()),
+        extent,
+        &users.collect::<Vec<_>>(),
     ))
 }
 
@@ -62,7 +64,7 @@ fn names(changes: Vec<Change>) -> Vec<(String, bool)> {
     users.collect()
 }
 
-fn there(rosters: &Rosters) -> Vec<String> {
+fn present(rosters: &Rosters) -> Vec<String> {
     let page = rosters.page(&lobby(), None, 100);
     assert_eq!(page.count, page.users.len() as u64);
     page.users.iter().map(|u| u.as_str().to_owned()).collect()
@@ -77,7 +79,7 @@ fn left(name: &str) -> (String, bool) {
 }
 
 #[test]
-fn a_user_reported_by_several_nodes_joins_once() {
+fn user_reported_by_several_nodes_joins_once() {
     let mut rosters = Rosters::default();
     assert_eq!(
         report(&mut rosters, "n1", &[("a", PresenceState::Came)]),
@@ -91,22 +93,22 @@ fn a_user_reported_by_several_nodes_joins_once() {
         report(&mut rosters, "n1", &[("a", PresenceState::Left)]),
         []
     );
-    assert_eq!(there(&rosters), ["a"]);
+    assert_eq!(present(&rosters), ["a"]);
     assert_eq!(
         report(&mut rosters, "n2", &[("a", PresenceState::Left)]),
         [left("a")]
     );
-    assert!(there(&rosters).is_empty() && rosters.all().next().is_none());
+    assert!(present(&rosters).is_empty() && rosters.all().next().is_none());
 }
 
 #[test]
-fn users_who_were_in_the_room_before_are_not_announced() {
+fn existing_users_are_not_announced() {
     let mut rosters = Rosters::default();
     assert_eq!(
         report(&mut rosters, "n1", &[("a", PresenceState::There)]),
         []
     );
-    assert_eq!(there(&rosters), ["a"]);
+    assert_eq!(present(&rosters), ["a"]);
     assert_eq!(
         report(&mut rosters, "n1", &[("a", PresenceState::Left)]),
         [left("a")]
@@ -114,14 +116,14 @@ fn users_who_were_in_the_room_before_are_not_announced() {
 }
 
 #[test]
-fn a_user_who_returns_in_time_has_not_left() {
+fn user_who_reconnects_in_time_does_not_leave() {
     let mut rosters = Rosters::default();
     report(&mut rosters, "n1", &[("a", PresenceState::Came)]);
     assert_eq!(
         report(&mut rosters, "n1", &[("a", PresenceState::Gone)]),
         []
     );
-    assert!(there(&rosters).is_empty(), "the user is gone");
+    assert!(present(&rosters).is_empty(), "the user is gone");
     let soon = NOW + LEAVE_AFTER / 2;
     assert!(rosters.expire(soon).is_empty());
     assert_eq!(
@@ -129,8 +131,8 @@ fn a_user_who_returns_in_time_has_not_left() {
         []
     );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
-    assert_eq!(there(&rosters), ["a"]);
-    // The user leaves again, which restarts the time.
+    assert_eq!(present(&rosters), ["a"]);
+    // The user disconnects again, which restarts the grace period.
     report_at(
         soon,
         &mut rosters,
@@ -144,7 +146,7 @@ fn a_user_who_returns_in_time_has_not_left() {
 }
 
 #[test]
-fn users_missing_in_a_full_report_are_gone() {
+fn removes_users_missing_from_full_report() {
     let mut rosters = Rosters::default();
     report(
         &mut rosters,
@@ -156,17 +158,17 @@ fn users_missing_in_a_full_report_are_gone() {
         "n2",
         &[("b", PresenceState::Came), ("c", PresenceState::Came)],
     );
-    let whole = [("d", PresenceState::Came)];
+    let full = [("d", PresenceState::Came)];
     assert_eq!(
-        report_at(NOW, &mut rosters, "n1", true, &whole),
+        report_at(NOW, &mut rosters, "n1", true, &full),
         [joined("d")]
     );
-    assert_eq!(there(&rosters), ["b", "c", "d"]);
+    assert_eq!(present(&rosters), ["b", "c", "d"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
 }
 
 #[test]
-fn the_users_of_a_dead_node_are_gone() {
+fn removes_users_of_dead_node() {
     let mut rosters = Rosters::default();
     report(
         &mut rosters,
@@ -175,12 +177,12 @@ fn the_users_of_a_dead_node_are_gone() {
     );
     report(&mut rosters, "n2", &[("b", PresenceState::Came)]);
     rosters.retain_nodes(NOW, |name, _| *name != node("n1"));
-    assert_eq!(there(&rosters), ["b"]);
+    assert_eq!(present(&rosters), ["b"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
 }
 
 #[test]
-fn the_users_of_a_room_are_returned_in_pages() {
+fn paginates_room_users() {
     let mut rosters = Rosters::default();
     let users = ["c", "a", "b", "e", "d"].map(|name| (name, PresenceState::Came));
     report(&mut rosters, "n1", &users);
@@ -203,7 +205,7 @@ fn the_users_of_a_room_are_returned_in_pages() {
 }
 
 #[test]
-fn every_report_and_every_dead_node_marks_the_count_as_changed() {
+fn reports_and_dead_nodes_mark_room_as_recounted() {
     let mut rosters = Rosters::default();
     let mut is_recounted = |act: &mut dyn FnMut(&mut Rosters)| {
         act(&mut rosters);
@@ -232,7 +234,7 @@ fn every_report_and_every_dead_node_marks_the_count_as_changed() {
     ));
 }
 
-/// Returns the report about a session of the user `a`.
+/// Returns a report entry for one of user `a`'s sessions.
 fn client(session: u64, standing: PresenceState, profile: Option<ProfileFields>) -> MemberReport {
     MemberReport {
         user: user("a"),
@@ -246,19 +248,19 @@ fn client(session: u64, standing: PresenceState, profile: Option<ProfileFields>)
     }
 }
 
-/// Describes changes, such as `+a +1` for a user who joins with the session 1.
-fn shown(changes: &[Change]) -> String {
-    let shown = changes.iter().map(|change| {
+/// Formats changes, for example `+a +1` when user `a` joins with session 1.
+fn format_changes(changes: &[Change]) -> String {
+    let parts = changes.iter().map(|change| {
         let sign = if change.joined { '+' } else { '-' };
         match &change.who {
             Who::User(user) => format!("{sign}{user}"),
             Who::Client(client) => format!("{sign}{}", client.session.0),
         }
     });
-    shown.collect::<Vec<_>>().join(" ")
+    parts.collect::<Vec<_>>().join(" ")
 }
 
-fn take(
+fn apply_report(
     rosters: &mut Rosters,
     by: &str,
     extent: Extent,
@@ -268,19 +270,20 @@ fn take(
         .iter()
         .map(|(id, standing)| client(*id, *standing, None));
     let members = members.collect::<Vec<_>>();
-    shown(&rosters.update(NOW, (&lobby(), false), &peer(by), (extent, &members)))
+    format_changes(&rosters.update(NOW, &lobby(), false, &peer(by), extent, &members))
 }
 
 #[test]
-fn each_client_joins_and_leaves_at_once_and_its_user_with_the_first_and_after_the_last() {
+fn user_joins_with_first_client_and_leaves_after_last() {
     let mut rosters = Rosters::default();
-    let mut change = |by, id, standing| take(&mut rosters, by, Extent::Changes, &[(id, standing)]);
+    let mut change =
+        |by, id, standing| apply_report(&mut rosters, by, Extent::Changes, &[(id, standing)]);
     assert_eq!(change("n1", 1, PresenceState::Came), "+a +1");
     assert_eq!(change("n1", 2, PresenceState::Came), "+2");
     assert_eq!(
         change("n1", 2, PresenceState::Came),
         "",
-        "a repeated report"
+        "a duplicate report"
     );
     assert_eq!(
         change("n2", 3, PresenceState::There),
@@ -290,50 +293,56 @@ fn each_client_joins_and_leaves_at_once_and_its_user_with_the_first_and_after_th
     assert_eq!(change("n1", 1, PresenceState::Left), "-1");
     assert_eq!(change("n1", 2, PresenceState::Gone), "-2");
     assert_eq!(
-        shown(&rosters.retain_nodes(NOW, |_, _| false).changes),
+        format_changes(&rosters.retain_nodes(NOW, |_, _| false).changes),
         "-3"
     );
-    assert_eq!(shown(&rosters.expire(NOW + LEAVE_AFTER)), "-a");
+    assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER)), "-a");
 }
 
 #[test]
-fn after_a_new_connection_only_clients_that_are_not_reported_again_leave() {
+fn only_unreported_clients_leave_after_reconnect() {
     let mut rosters = Rosters::default();
     let came = [1, 2].map(|id| (id, PresenceState::Came));
-    take(&mut rosters, "n1", Extent::Changes, &came);
-    take(
+    apply_report(&mut rosters, "n1", Extent::Changes, &came);
+    apply_report(
         &mut rosters,
         "n2",
         Extent::Changes,
         &[(3, PresenceState::Came)],
     );
     for name in ["n1", "n2"] {
-        rosters.doubt(NOW, &node(name));
+        rosters.mark_in_doubt(NOW, &node(name));
     }
-    assert!(there(&rosters).is_empty());
-    assert_eq!(take(&mut rosters, "n1", Extent::Whole, &came[..1]), "-2");
-    assert_eq!(shown(&rosters.expire(NOW + LEAVE_AFTER / 2)), "");
-    assert_eq!(shown(&rosters.expire(NOW + LEAVE_AFTER)), "-3");
-    rosters.doubt(NOW + LEAVE_AFTER, &node("n1"));
-    assert_eq!(shown(&rosters.expire(NOW + 2 * LEAVE_AFTER)), "-1 -a");
+    assert!(present(&rosters).is_empty());
+    assert_eq!(
+        apply_report(&mut rosters, "n1", Extent::Whole, &came[..1]),
+        "-2"
+    );
+    assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER / 2)), "");
+    assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER)), "-3");
+    rosters.mark_in_doubt(NOW + LEAVE_AFTER, &node("n1"));
+    assert_eq!(
+        format_changes(&rosters.expire(NOW + 2 * LEAVE_AFTER)),
+        "-1 -a"
+    );
     assert!(rosters.all().next().is_none());
 }
 
 #[test]
-fn a_former_holder_drops_clients_without_a_change() {
+fn former_holder_drops_clients_silently() {
     let mut rosters = Rosters::default();
-    take(
+    apply_report(
         &mut rosters,
         "n1",
         Extent::Changes,
         &[(1, PresenceState::Came)],
     );
-    assert_eq!(take(&mut rosters, "n1", Extent::Released, &[]), "");
+    assert_eq!(apply_report(&mut rosters, "n1", Extent::Released, &[]), "");
     assert_eq!(rosters.clients(&lobby(), 0), Clients::default());
 }
 
 #[test]
-fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_node() {
+fn bounds_lists_omits_hidden_clients_and_counts_followers() {
     let mut rosters = Rosters::default();
     let follower = |is_hidden| ProfileFields {
         session_info: Some("1".into()),
@@ -346,14 +355,9 @@ fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_n
         .zip(members)
         .map(|(id, profile)| client(id, PresenceState::Came, profile));
     let members = members.collect::<Vec<_>>();
-    rosters.update(
-        NOW,
-        (&lobby(), false),
-        &peer("n1"),
-        (Extent::Changes, &members),
-    );
-    // A report without profiles leaves them as they are.
-    take(
+    rosters.update(NOW, &lobby(), false, &peer("n1"), Extent::Changes, &members);
+    // A report without profiles leaves the existing ones unchanged.
+    apply_report(
         &mut rosters,
         "n1",
         Extent::Whole,
@@ -365,7 +369,7 @@ fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_n
     assert_eq!(*all.entries[0].profile, follower(false));
     let some = rosters.clients(&lobby(), u32::try_from(all.size() - 1).unwrap());
     assert_eq!((some.clients, &some.entries[..]), (2, &all.entries[..1]));
-    take(
+    apply_report(
         &mut rosters,
         "n1",
         Extent::Whole,
@@ -375,9 +379,9 @@ fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_n
 }
 
 #[test]
-fn a_node_that_has_started_again_loses_only_the_clients_of_its_earlier_generation() {
+fn restarted_node_loses_only_clients_of_previous_generation() {
     let mut rosters = Rosters::default();
-    take(
+    apply_report(
         &mut rosters,
         "n1",
         Extent::Changes,
@@ -386,37 +390,43 @@ fn a_node_that_has_started_again_loses_only_the_clients_of_its_earlier_generatio
     let mut again = peer("n1");
     again.generation = Generation(2);
     let members = [client(2, PresenceState::Came, None)];
-    rosters.update(NOW, (&lobby(), false), &again, (Extent::Changes, &members));
+    rosters.update(NOW, &lobby(), false, &again, Extent::Changes, &members);
     let lost = rosters.retain_nodes(NOW, |_, generation| generation == again.generation);
-    assert_eq!(shown(&lost.changes), "-1");
+    assert_eq!(format_changes(&lost.changes), "-1");
     assert_eq!(Vec::from_iter(lost.nodes), [node("n1")]);
 }
 
 #[test]
-fn the_clients_of_a_node_that_was_taken_for_dead_join_again_in_a_room_that_is_served() {
+fn clients_of_node_presumed_dead_rejoin_served_room() {
     let mut rosters = Rosters::default();
     let members = [MemberReport {
         standing: PresenceState::There,
         ..client(1, PresenceState::There, None)
     }];
     let report = |rosters: &mut Rosters, is_served| {
-        let report = (Extent::Whole, &members[..]);
-        shown(&rosters.update(NOW, (&lobby(), is_served), &peer("n1"), report))
+        format_changes(&rosters.update(
+            NOW,
+            &lobby(),
+            is_served,
+            &peer("n1"),
+            Extent::Whole,
+            &members,
+        ))
     };
     assert_eq!(report(&mut rosters, false), "");
     assert_eq!(report(&mut rosters, true), "");
     assert_eq!(
-        shown(&rosters.retain_nodes(NOW, |_, _| false).changes),
+        format_changes(&rosters.retain_nodes(NOW, |_, _| false).changes),
         "-1"
     );
     assert_eq!(report(&mut rosters, true), "+1");
     rosters.retain_nodes(NOW, |_, _| false);
-    assert_eq!(shown(&rosters.expire(NOW + LEAVE_AFTER)), "-a");
+    assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER)), "-a");
     assert_eq!(report(&mut rosters, true), "+a +1");
 }
 
 #[test]
-fn a_client_whose_infos_follow_counts_at_once_keeps_known_infos_and_is_announced_with_them() {
+fn client_with_deferred_info_counts_immediately_but_is_announced_later() {
     let mut rosters = Rosters::default();
     let report = |rosters: &mut Rosters, id, info: Option<&str>| {
         let profile = ProfileFields {
@@ -426,8 +436,7 @@ fn a_client_whose_infos_follow_counts_at_once_keeps_known_infos_and_is_announced
         };
         let mut member = client(id, PresenceState::Came, Some(profile));
         member.client.infos_follow = info.is_none();
-        let report = (Extent::Whole, &[member][..]);
-        shown(&rosters.update(NOW, (&lobby(), false), &peer("n1"), report))
+        format_changes(&rosters.update(NOW, &lobby(), false, &peer("n1"), Extent::Whole, &[member]))
     };
     assert_eq!(report(&mut rosters, 1, None), "+a");
     assert_eq!(rosters.clients(&lobby(), 0).clients, 1);
@@ -440,18 +449,15 @@ fn a_client_whose_infos_follow_counts_at_once_keeps_known_infos_and_is_announced
 }
 
 #[test]
-fn a_list_visits_only_users_with_a_client_that_is_not_hidden() {
+fn listing_skips_users_with_only_hidden_clients() {
     let mut rosters = Rosters::default();
     for is_hidden in [true, false, true] {
         let profile = ProfileFields {
             is_hidden,
             ..ProfileFields::default()
         };
-        let report = (
-            Extent::Changes,
-            &[client(1, PresenceState::Came, Some(profile))][..],
-        );
-        rosters.update(NOW, (&lobby(), false), &peer("n1"), report);
+        let members = [client(1, PresenceState::Came, Some(profile))];
+        rosters.update(NOW, &lobby(), false, &peer("n1"), Extent::Changes, &members);
         assert_eq!(rosters.by_room[&lobby()].listed.is_empty(), is_hidden);
         assert_eq!(rosters.clients(&lobby(), 0).users, u64::from(!is_hidden));
     }
