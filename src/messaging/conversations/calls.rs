@@ -1,4 +1,4 @@
-//! The calls about conversations, each as a series of rounds.
+//! Conversation calls, each implemented as a state machine that advances one round at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,51 +16,61 @@ use crate::auth::access::{Action, Decision, Subject};
 use crate::auth::login::SessionClaims;
 use crate::subsystem::{Caller, Context};
 
-/// Time for a round whose caller can do without some of the results.
-pub(super) const SHORT_TIME: Duration = Duration::from_secs(2);
-/// Time after which a list names a room as unavailable although its partition is not known to wait for absent nodes. It outlasts
-/// a failover, because the users of a dead node ask for their lists just then.
-const SUMMARY_TIME: Duration = Duration::from_secs(5);
+/// Timeout for a round whose caller can tolerate missing results.
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout after which a room list reports a room as unavailable, even though its partition is not
+/// known to be. It is longer than a failover, because that is exactly when a dead node's users
+/// request their lists.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(5);
 
-const NOT_CONFIRMED: &str = "too few nodes have confirmed the change in time; it may have happened all the same, so repeat the call";
+const NOT_CONFIRMED: &str = "too few nodes confirmed the change in time; it may still have been applied, so retry the request";
 
-/// Takes the result of a call.
+/// Receives a call's result.
 type Done<T> = Caller<Result<T, Rejection>>;
 
-/// A call of a backend or a client about conversations. The last field of each takes the result.
+/// A conversation operation requested by a backend or a client. The last field of each variant
+/// receives the result.
 #[derive(Debug)]
 pub enum Call {
-    /// Adds and removes members of a room. The result is their number, once the room, the indexes of the users and their open
-    /// sessions have the change. A refusal for a limit or for memory has changed nothing.
+    /// Adds and removes members. Completes with the member count once the room, the users' indexes
+    /// and their open sessions all reflect the change. If the call is rejected for a limit or for
+    /// lack of memory, nothing has changed.
     UpdateMembers(RoomName, MemberUpdate, Done<u64>),
-    /// Erases the messages and the members of a room. The result is the number of the messages. A repeat with the same key
-    /// erases nothing.
+    /// Erases a room's messages and members. Completes with the number of messages erased. A retry
+    /// with the same key erases nothing.
     EraseRoom(RoomName, Option<MessageKey>, Done<u64>),
-    /// Ends all memberships of a user, also those that the user's index lacks. A repeat with the same key ends none that has
-    /// begun since.
+    /// Ends all of a user's memberships, including any that are missing from the user's index. A
+    /// retry with the same key does not affect memberships added since.
     EraseMemberships(UserId, Option<MessageKey>, Done<()>),
-    /// Lists the members of a room. A client has to be one of them; a backend is no [`Asker`].
-    ListMembers(RoomName, MembersQuery, Option<Asker>, Done<MemberPage>),
-    /// Lists the rooms of a user. A client sees only the last messages that the rules let it read.
-    ListRooms(UserId, RoomSelection, Option<Asker>, Done<Conversations>),
+    /// Lists a room's members. A client must be a member itself. For a backend, the [`Requester`]
+    /// is `None`.
+    ListMembers(RoomName, MembersQuery, Option<Requester>, Done<MemberPage>),
+    /// Lists a user's rooms. A client sees a room's last message only if the access rules allow it.
+    ListRooms(
+        UserId,
+        RoomSelection,
+        Option<Requester>,
+        Done<Conversations>,
+    ),
     /// Reads the data of a room that has members.
     ReadData(RoomName, Done<Data>),
-    /// Reads the settings of a member.
+    /// Reads a member's settings.
     ReadPrefs(RoomName, UserId, Done<Prefs>),
-    /// Moves the read position of a member. The result is the number of its copies.
-    MarkRead(RoomName, Option<Position>, Asker, Done<u8>),
+    /// Moves a member's read position. Completes with the number of replicas that have stored it.
+    MarkRead(RoomName, Option<Position>, Requester, Done<u8>),
 }
 
-/// The client that makes a call.
+/// The client making a call.
 #[derive(Debug)]
-pub struct Asker {
+pub struct Requester {
     pub(super) user: UserId,
     pub(super) claims: Option<Arc<SessionClaims>>,
 }
 
-impl Asker {
-    /// Returns the refusal of the first of these actions that a rule gives to `nobody`. Being a member does not help then.
-    fn closed(&self, ctx: &Context<'_>, actions: &[Action<'_>]) -> Option<Rejection> {
+impl Requester {
+    /// Returns an error for the first of `actions` that a rule restricts to `nobody`. Membership
+    /// does not override such a rule.
+    fn blanket_denial(&self, ctx: &Context<'_>, actions: &[Action<'_>]) -> Option<Rejection> {
         let (access, subject) = (
             ctx.access.load(),
             Subject::new(&self.user, self.claims.as_deref()),
@@ -80,27 +90,28 @@ pub struct NextRound {
     pub stage: Stage,
 }
 
-/// A call that waits for the results of a round.
+/// A call that is waiting for a round's results.
 #[derive(Debug)]
 pub enum Stage {
-    /// Each added user gets a place among its rooms. The update has the same deadline.
+    /// Reserving a room slot for each added user. The update that follows shares this deadline.
     Reserving(RoomName, MemberUpdate, Duration, Done<u64>),
     Updating {
         room: RoomName,
-        /// The users whose places are reserved.
+        /// The users whose slots are reserved.
         reserved: Vec<UserId>,
         removes: bool,
         done: Done<u64>,
     },
-    /// The places of a refused call are given back, before the caller learns of it and perhaps needs them for another.
+    /// Releasing a rejected call's slots. This happens before responding, since the caller may need
+    /// them for its next call.
     Releasing(Rejection, Done<u64>),
     ErasingRoom(Done<u64>),
     ErasingMemberships(Done<()>),
     ListingMembers(Done<MemberPage>),
     ReadingIndex(RoomList),
-    /// Each of these rooms is summarised without its last message.
-    Summarising(RoomList, Vec<RoomName>),
-    /// The rooms that were chosen for the page are summarised with theirs.
+    /// Fetching a summary of each of these rooms, without the last message.
+    Summarizing(RoomList, Vec<RoomName>),
+    /// Fetching full summaries of the rooms chosen for the page.
     Filling(Conversations, Vec<Chosen>, Done<Conversations>),
     ReadingData(Done<Data>),
     ReadingPrefs(Done<Prefs>),
@@ -111,12 +122,12 @@ pub enum Stage {
 pub struct RoomList {
     user: UserId,
     selection: RoomSelection,
-    asker: Option<Asker>,
+    requester: Option<Requester>,
     done: Done<Conversations>,
 }
 
 impl Call {
-    /// Returns the first round, or `None` if the call is refused at once.
+    /// Returns the first round, or `None` if the call was rejected immediately.
     pub fn begin(self, ctx: &Context<'_>) -> Option<NextRound> {
         let deadline = ctx.deadline();
         let (steps, stage) = match self {
@@ -135,29 +146,34 @@ impl Call {
                 vec![Step::EraseUser { user, id }],
                 Stage::ErasingMemberships(done),
             ),
-            Self::ListMembers(room, query, asker, done) => {
+            Self::ListMembers(room, query, requester, done) => {
                 let presence = Action::RoomPresence {
                     room: &room,
                     is_subscriber: true,
                 };
                 let actions = [Action::Join(&room), presence];
-                if let Some(rejection) =
-                    asker.as_ref().and_then(|asker| asker.closed(ctx, &actions))
+                if let Some(rejection) = requester
+                    .as_ref()
+                    .and_then(|requester| requester.blanket_denial(ctx, &actions))
                 {
                     ctx.counters.not_allowed.inc();
-                    return end(done, Err(rejection));
+                    return complete(done, Err(rejection));
                 }
-                let asker = asker.map(|asker| asker.user);
+                let user = requester.map(|requester| requester.user);
                 (
-                    vec![Step::Members { room, asker, query }],
+                    vec![Step::Members {
+                        room,
+                        asker: user,
+                        query,
+                    }],
                     Stage::ListingMembers(done),
                 )
             }
-            Self::ListRooms(user, selection, asker, done) => {
+            Self::ListRooms(user, selection, requester, done) => {
                 let list = RoomList {
                     user,
                     selection,
-                    asker,
+                    requester,
                     done,
                 };
                 if let RoomSelection::Named(rooms) = &list.selection {
@@ -177,12 +193,12 @@ impl Call {
                 };
                 (vec![step], Stage::ReadingPrefs(done))
             }
-            Self::MarkRead(room, position, asker, done) => {
-                if let Some(rejection) = asker.closed(ctx, &[Action::Join(&room)]) {
+            Self::MarkRead(room, position, requester, done) => {
+                if let Some(rejection) = requester.blanket_denial(ctx, &[Action::Join(&room)]) {
                     ctx.counters.not_allowed.inc();
-                    return end(done, Err(rejection));
+                    return complete(done, Err(rejection));
                 }
-                let user = asker.user;
+                let user = requester.user;
                 (
                     vec![Step::Read {
                         room,
@@ -202,25 +218,29 @@ impl Call {
 }
 
 impl Stage {
-    /// Takes the results of a round, one for each step. Returns the next round, or `None` if the caller has its result.
+    /// Handles a round's results, one per step. Returns the next round, or `None` if the call has
+    /// completed.
     pub fn advance(self, ctx: &Context<'_>, mut results: Vec<StepResult>) -> Option<NextRound> {
-        let mut only = || results.pop().expect("each step has a result");
+        let mut single_result = || results.pop().expect("each step has a result");
         match self {
             Self::Reserving(room, update, deadline, done) => {
-                Some(update_room(ctx, (room, update, deadline), results, done))
+                Some(update_room(ctx, room, update, deadline, results, done))
             }
             Self::Updating {
                 room,
                 reserved,
                 removes,
                 done,
-            } => match only() {
-                Ok(StepAnswer::Count(members)) => end(done, Ok(members)),
-                // The room may have the members, whose places must stay until their indexes are written.
+            } => match single_result() {
+                Ok(StepAnswer::Count(members)) => complete(done, Ok(members)),
+                // The members may have been added, so their slots must stay reserved until their
+                // indexes are written.
                 Err(Outcome::Unknown) if !removes => {
-                    end(done, Err(Rejection::new(ErrorCode::Unknown, NOT_CONFIRMED)))
+                    complete(done, Err(Rejection::new(ErrorCode::Unknown, NOT_CONFIRMED)))
                 }
-                result @ Err(Outcome::Unknown) => end(done, Err(change_rejected(ctx, &result))),
+                result @ Err(Outcome::Unknown) => {
+                    complete(done, Err(change_rejected(ctx, &result)))
+                }
                 result => Some(release(
                     ctx,
                     &room,
@@ -229,44 +249,53 @@ impl Stage {
                     done,
                 )),
             },
-            Self::Releasing(rejection, done) => end(done, Err(rejection)),
-            Self::ErasingRoom(done) => match only() {
-                Ok(StepAnswer::Count(messages)) => end(done, Ok(messages)),
-                result => end(done, Err(change_rejected(ctx, &result))),
+            Self::Releasing(rejection, done) => complete(done, Err(rejection)),
+            Self::ErasingRoom(done) => match single_result() {
+                Ok(StepAnswer::Count(messages)) => complete(done, Ok(messages)),
+                result => complete(done, Err(change_rejected(ctx, &result))),
             },
-            Self::ErasingMemberships(done) => match only() {
-                Ok(_) => end(done, Ok(())),
-                result => end(done, Err(change_rejected(ctx, &result))),
+            Self::ErasingMemberships(done) => match single_result() {
+                Ok(_) => complete(done, Ok(())),
+                result => complete(done, Err(change_rejected(ctx, &result))),
             },
-            Self::ListingMembers(done) => match only() {
-                Ok(StepAnswer::Members(page)) => end(done, Ok(page)),
-                Ok(StepAnswer::NotMember) => end(done, Err(not_a_member(ctx))),
-                _ => end(done, Err(unanswered("the room's node did not answer"))),
+            Self::ListingMembers(done) => match single_result() {
+                Ok(StepAnswer::Members(page)) => complete(done, Ok(page)),
+                Ok(StepAnswer::NotMember) => complete(done, Err(not_a_member(ctx))),
+                _ => complete(
+                    done,
+                    Err(unreachable_error("the room's node did not respond")),
+                ),
             },
-            Self::ReadingIndex(list) => match only() {
+            Self::ReadingIndex(list) => match single_result() {
                 Ok(StepAnswer::Rooms(rooms)) => Some(list.summarize(ctx, rooms)),
-                _ => end(list.done, Err(unanswered("the user's node did not answer"))),
+                _ => complete(
+                    list.done,
+                    Err(unreachable_error("the user's node did not respond")),
+                ),
             },
-            Self::Summarising(list, rooms) => Some(list.choose(ctx, rooms, results)),
+            Self::Summarizing(list, rooms) => Some(list.choose(ctx, rooms, results)),
             Self::Filling(page, chosen, done) => {
                 let page = lists::fill(page, chosen.into_iter().zip(results));
                 ctx.counters
                     .rooms_unavailable
                     .inc_by(page.unavailable.len() as u64);
-                end(done, Ok(page))
+                complete(done, Ok(page))
             }
-            Self::ReadingData(done) => match only() {
-                Ok(StepAnswer::Data(data)) => end(done, Ok(data)),
-                result => end(done, Err(read_rejected(&result, "the room has no members"))),
+            Self::ReadingData(done) => match single_result() {
+                Ok(StepAnswer::Data(data)) => complete(done, Ok(data)),
+                result => complete(done, Err(read_rejected(&result, "the room has no members"))),
             },
-            Self::ReadingPrefs(done) => match only() {
-                Ok(StepAnswer::Summary(summary)) => end(done, Ok(summary.prefs)),
-                result => end(
+            Self::ReadingPrefs(done) => match single_result() {
+                Ok(StepAnswer::Summary(summary)) => complete(done, Ok(summary.prefs)),
+                result => complete(
                     done,
-                    Err(read_rejected(&result, "the user is no member of the room")),
+                    Err(read_rejected(
+                        &result,
+                        "the user is not a member of the room",
+                    )),
                 ),
             },
-            Self::MarkingRead(done) => end(done, copies_of_read(ctx, &only())),
+            Self::MarkingRead(done) => complete(done, mark_read_result(ctx, &single_result())),
         }
     }
 }
@@ -277,12 +306,12 @@ impl RoomList {
         let steps = rooms.iter().map(|room| lists::summary(room, &self.user));
         NextRound {
             steps: steps.collect(),
-            deadline: deadline_within(ctx, SUMMARY_TIME),
-            stage: Stage::Summarising(self, rooms),
+            deadline: deadline_within(ctx, SUMMARY_TIMEOUT),
+            stage: Stage::Summarizing(self, rooms),
         }
     }
 
-    /// Chooses the rooms of the page from the summaries of all, and asks for their last messages.
+    /// Chooses the page's rooms based on all summaries, and requests their last messages.
     fn choose(
         self,
         ctx: &Context<'_>,
@@ -295,9 +324,9 @@ impl RoomList {
                 is_subscriber: true,
             };
             let actions = [Action::Join(room), history];
-            self.asker
+            self.requester
                 .as_ref()
-                .is_none_or(|asker| asker.closed(ctx, &actions).is_none())
+                .is_none_or(|requester| requester.blanket_denial(ctx, &actions).is_none())
         };
         let (page, chosen) = lists::choose(
             rooms.into_iter().zip(summaries),
@@ -306,26 +335,29 @@ impl RoomList {
         );
         NextRound {
             steps: chosen.iter().map(|room| room.summary(&self.user)).collect(),
-            deadline: deadline_within(ctx, SUMMARY_TIME),
+            deadline: deadline_within(ctx, SUMMARY_TIMEOUT),
             stage: Stage::Filling(page, chosen, self.done),
         }
     }
 }
 
-/// Returns the deadline of a round that begins now, and may take at most `time`.
+/// Returns the deadline for a round starting now, capped at `time`.
 pub(super) fn deadline_within(ctx: &Context<'_>, time: Duration) -> Duration {
     ctx.deadline().min(ctx.now + time)
 }
 
-fn end<T>(done: Done<T>, result: Result<T, Rejection>) -> Option<NextRound> {
+fn complete<T>(done: Done<T>, result: Result<T, Rejection>) -> Option<NextRound> {
     done.answer(result);
     None
 }
 
-/// Updates the room if each added user has got its place.
+/// Returns the round that updates the room if every added user got a slot, or else the round that
+/// releases the slots.
 fn update_room(
     ctx: &Context<'_>,
-    (room, update, deadline): (RoomName, MemberUpdate, Duration),
+    room: RoomName,
+    update: MemberUpdate,
+    deadline: Duration,
     results: Vec<StepResult>,
     done: Done<u64>,
 ) -> NextRound {
@@ -372,13 +404,13 @@ fn release(
     };
     NextRound {
         steps: users.into_iter().map(release).collect(),
-        // A place that is not given back expires.
-        deadline: deadline_within(ctx, SHORT_TIME),
+        // A slot that is not released expires on its own.
+        deadline: deadline_within(ctx, SHORT_TIMEOUT),
         stage: Stage::Releasing(rejection, done),
     }
 }
 
-fn copies_of_read(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Rejection> {
+fn mark_read_result(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Rejection> {
     match *result {
         Ok(StepAnswer::Count(copies)) => Ok(u8::try_from(copies).unwrap_or(u8::MAX)),
         Ok(StepAnswer::NotMember) => Err(not_a_member(ctx)),
@@ -387,8 +419,8 @@ fn copies_of_read(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Rejectio
             "the room has no such position",
         )),
         Err(Outcome::Unknown) => Err(ErrorCode::Unknown.into()),
-        _ => Err(unanswered(
-            "the room's node, or enough nodes for its copies, did not answer",
+        _ => Err(unreachable_error(
+            "the room's owner did not respond, or too few of its replicas did",
         )),
     }
 }
@@ -406,7 +438,7 @@ fn reservation_rejected(ctx: &Context<'_>, user: &UserId, result: &StepResult) -
         Err(Outcome::NodeFull) => change_rejected(ctx, result),
         _ => {
             let message = format!(
-                "the node that owns {user}, or enough nodes for its copies, did not answer; nothing has changed"
+                "the node that owns {user} did not respond, or too few replicas did; nothing has changed"
             );
             Rejection::new(ErrorCode::Unreachable, message)
         }
@@ -430,24 +462,25 @@ fn change_rejected(ctx: &Context<'_>, result: &StepResult) -> Rejection {
                 "a node has no memory left; nothing has changed",
             )
         }
-        _ => unanswered(NOT_CONFIRMED),
+        _ => unreachable_error(NOT_CONFIRMED),
     }
 }
 
-/// Counts and returns the refusal of a request that only a member may make.
+/// Returns the error for a members-only request from a non-member, and counts it.
 fn not_a_member(ctx: &Context<'_>) -> Rejection {
     ctx.counters.not_allowed.inc();
     Rejection::new(ErrorCode::NotAllowed, "you are not a member of this room")
 }
 
-/// Returns the refusal of a call that reads what only members have. `missing` says who is no member.
+/// Returns the error for a failed read of member data. `missing` is the message to use if the
+/// membership does not exist.
 fn read_rejected(result: &StepResult, missing: &'static str) -> Rejection {
     match result {
         Ok(_) => Rejection::new(ErrorCode::NotFound, missing),
-        Err(_) => unanswered("the room's node did not answer"),
+        Err(_) => unreachable_error("the room's node did not respond"),
     }
 }
 
-fn unanswered(message: &'static str) -> Rejection {
+fn unreachable_error(message: &'static str) -> Rejection {
     Rejection::new(ErrorCode::Unreachable, message)
 }

@@ -1,7 +1,12 @@
-//! Makes a page of the rooms of a user from the answers of their owners.
+//! Assembles one page of a user's room list from the responses of the rooms' owners.
 //!
-//! A list takes three rounds: the user's index, a summary of each room without its last message and its data, and the summaries of
-//! one page with these. So a page costs the same bytes whatever the other rooms hold.
+//! A list takes three rounds:
+//!
+//! 1. Read the user's room index.
+//! 2. Fetch a summary of every room, without its last message or data.
+//! 3. Fetch those fields for the rooms on the requested page only.
+//!
+//! The bytes transferred for a page are therefore independent of what the other rooms contain.
 
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_protocol::client::conversation::{
@@ -9,22 +14,22 @@ use ringpost_protocol::client::conversation::{
 };
 use ringpost_protocol::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
 
-/// A room of the page, as the second round has found it.
+/// A room selected for the page, as of the second round.
 #[derive(Debug)]
 pub struct Chosen {
-    place: RoomCursor,
+    cursor: RoomCursor,
     /// See [`RoomSummary::alerting`].
     unread: u64,
-    /// The size of its last message and its data.
+    /// Combined size of the room's last message and data.
     bytes: usize,
     shows_last: bool,
 }
 
 impl Chosen {
-    /// Returns the step of the third round.
+    /// Returns this room's step for the third round.
     pub fn summary(&self, user: &UserId) -> Step {
         Step::Summary {
-            room: self.place.room().clone(),
+            room: self.cursor.room().clone(),
             user: user.clone(),
             wants_last: self.shows_last,
             wants_data: true,
@@ -32,7 +37,7 @@ impl Chosen {
     }
 }
 
-/// Returns the step of the second round.
+/// Returns a room's step for the second round.
 pub fn summary(room: &RoomName, user: &UserId) -> Step {
     Step::Summary {
         room: room.clone(),
@@ -42,7 +47,8 @@ pub fn summary(room: &RoomName, user: &UserId) -> Step {
     }
 }
 
-/// Returns the summary in a result. A room whose owner has not answered is added to `unavailable`.
+/// Extracts the summary from a step's result. If the owner did not respond, adds the room to
+/// `unavailable`.
 fn summary_in(
     result: StepResult,
     room: &RoomName,
@@ -50,14 +56,15 @@ fn summary_in(
 ) -> Option<RoomSummary> {
     match result {
         Ok(StepAnswer::Summary(summary)) => return Some(*summary),
-        // The index is only a hint.
+        // The index is only a hint, so it may list rooms that the user is not in.
         Ok(StepAnswer::NotMember) => {}
         _ => unavailable.push(room.clone()),
     }
     None
 }
 
-/// Chooses the rooms of a page from the summaries of all. Returns them, and the page without them and their counts.
+/// Selects a page's rooms based on the summaries of all rooms. Returns the page, which does not yet
+/// include the selected rooms or their unread counts, and the selection.
 pub fn choose(
     summaries: impl Iterator<Item = (RoomName, StepResult)>,
     selection: &RoomSelection,
@@ -73,20 +80,20 @@ pub fn choose(
             continue;
         };
         let shows_last = shows_last(&room);
-        let place = summary.cursor(room, shows_last);
-        if after.is_some_and(|after| place <= *after) {
+        let cursor = summary.cursor(room, shows_last);
+        if after.is_some_and(|after| cursor <= *after) {
             page.unread = page.unread.saturating_add(summary.alerting());
             continue;
         }
+        let last_bytes = if shows_last { summary.last_bytes } else { 0 };
         chosen.push(Chosen {
-            place,
+            cursor,
             unread: summary.alerting(),
-            bytes: summary.data_bytes as usize
-                + usize::from(shows_last) * summary.last_bytes as usize,
+            bytes: summary.data_bytes as usize + last_bytes as usize,
             shows_last,
         });
     }
-    chosen.sort_unstable_by(|one, other| one.place.cmp(&other.place));
+    chosen.sort_unstable_by(|a, b| a.cursor.cmp(&b.cursor));
     let mut bytes = 0;
     let fitting = chosen.iter().take(limit).take_while(|entry| {
         let fits = bytes < LIST_BYTES;
@@ -95,8 +102,8 @@ pub fn choose(
     });
     let later = chosen.split_off(fitting.count());
     if let RoomSelection::Named(_) = selection {
-        // Such a reply has no next page. The client requests unavailable rooms again.
-        let rooms = later.iter().map(|entry| entry.place.room().clone());
+        // A selection by name has no next page, so the client requests the unavailable rooms again.
+        let rooms = later.iter().map(|entry| entry.cursor.room().clone());
         page.unavailable.extend(rooms);
         return (page, chosen);
     }
@@ -106,25 +113,26 @@ pub fn choose(
     page.next = chosen
         .last()
         .filter(|_| !later.is_empty())
-        .map(|entry| entry.place.clone());
+        .map(|entry| entry.cursor.clone());
     (page, chosen)
 }
 
-/// Adds the chosen rooms to a page, as they are now: a count and a last message must be true for the same position.
+/// Adds the chosen rooms to a page. Only their latest summaries are used, so that each unread count
+/// and last message refer to the same position.
 pub fn fill(
     mut page: Conversations,
     summaries: impl Iterator<Item = (Chosen, StepResult)>,
 ) -> Conversations {
     let mut rooms = Vec::new();
     for (chosen, result) in summaries {
-        let room = chosen.place.room();
+        let room = chosen.cursor.room();
         if let Some(summary) = summary_in(result, room, &mut page.unavailable) {
             page.unread = page.unread.saturating_add(summary.alerting());
-            let place = summary.cursor(room.clone(), chosen.shows_last);
-            rooms.push((place, summary.into_conversation(room.clone())));
+            let cursor = summary.cursor(room.clone(), chosen.shows_last);
+            rooms.push((cursor, summary.into_conversation(room.clone())));
         }
     }
-    rooms.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+    rooms.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     page.rooms = rooms.into_iter().map(|(_, room)| room).collect();
     page.unavailable.sort_unstable();
     page
@@ -161,7 +169,8 @@ mod tests {
         }))
     }
 
-    /// Returns the names on each page. Every page must count `unread` messages, and name the room `down`.
+    /// Returns the room names on each page. Asserts that every page counts `unread` messages, and
+    /// reports the room `down` as unavailable.
     fn pages(rooms: &[(&str, StepResult)], limit: u32, unread: u64) -> Vec<String> {
         let (mut query, mut pages) = (RoomsQuery { after: None, limit }, Vec::new());
         let down = ("down", Err(Outcome::Unknown));
@@ -174,7 +183,7 @@ mod tests {
             let again = chosen.into_iter().map(|entry| {
                 let (_, result) = all
                     .clone()
-                    .find(|(room, _)| room == entry.place.room())
+                    .find(|(room, _)| room == entry.cursor.room())
                     .unwrap();
                 (entry, result)
             });
@@ -190,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn rooms_sort_by_their_last_visible_message_or_else_by_when_the_user_was_added() {
+    fn rooms_sort_by_last_visible_message_or_membership_start() {
         let rooms = [
             ("empty", Ok(found(0, 0))),
             ("old", Ok(found(1, 9))),
@@ -202,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_ends_when_its_last_messages_are_too_large() {
+    fn page_is_truncated_at_byte_limit() {
         let rooms = [("a", 3), ("b", 2), ("c", 1)].map(|(name, ts)| (name, Ok(found(ts, 300_000))));
         assert_eq!(pages(&rooms, 50, 3), ["a b", "c"]);
     }

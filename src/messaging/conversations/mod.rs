@@ -1,18 +1,43 @@
-//! Conversations: the members of rooms, their read positions, and the index of a user's rooms. The rules are in
-//! `docs/concepts/data-model.md`, section "Members".
+//! Conversations: room members, their read positions, and each user's room index. See "Members" in
+//! `docs/concepts/data-model.md` for the semantics.
 //!
-//! The node that is asked turns a [`Call`] into *steps* for the owners of rooms and users. The steps that go out together are
-//! a *round*, and the results of one round decide the next. An owner that has changed members begins a round, too, which brings
-//! the change to the indexes of the users.
+//! The node that receives a [`Call`] breaks it into *steps* for the owners of the rooms and users
+//! involved. Steps that are sent together form a *round*, and each round's results determine the
+//! next. An owner that changes a room's members also starts a round, to propagate the change to the
+//! users' indexes.
 //!
-//! | file | subject |
-//! | --- | --- |
-//! | this one | `Conversations`, once for each node: runs the rounds |
-//! | `calls`, `requests`, `lists` | the rounds of each call; the calls of clients; the page of a user's rooms |
-//! | `owner` | `Owner`, once for each shard: carries out steps |
-//! | `rounds` | repeats steps until each has a result |
-//! | `repair` | finds the changes that no index has got |
-//! | `reservations` | keeps `--max-rooms-per-user` between concurrent calls |
+//! - [`Conversations`], one per node, runs the rounds, and `rounds` retries their steps.
+//! - `calls` defines the rounds for each call, [`requests`] builds calls for clients, and `lists`
+//!   assembles room lists.
+//! - [`owner::Owner`], one per shard, executes steps.
+//! - `reservations` enforces `--max-rooms-per-user` across concurrent calls.
+//! - `repair` finds changes that never reached an index.
+//!
+//! # The room index
+//!
+//! A user's inbox has a keyed entry for each of the user's rooms. This index is only a hint: it
+//! identifies which owners to query, and grants no permissions. A membership change proceeds as
+//! follows:
+//!
+//! 1. For an addition, the user's owner checks the room limit and reserves a slot in memory. It
+//!    returns the highest version that the index has for the room, including tombstones. The
+//!    addition uses a higher version, so it does not depend on two clocks agreeing.
+//! 2. The room is written, and the same operation marks the membership as *pending*. Once that
+//!    commits, the room's owner sends the change to the user's owner.
+//! 3. The index keeps whichever version is higher, so duplicates and reordering are harmless. A
+//!    removal leaves a tombstone.
+//! 4. The user's owner responds once the entry is committed and the user's sessions have applied
+//!    the change. The room's owner then clears *pending*, if the membership still has that version.
+//!
+//! Owners keep retrying pending changes, so a crash between the two writes is harmless. A restore
+//! also marks the memberships that it changes as pending, and a pending removal never expires.
+//!
+//! A room that has no record of a member may have lost it. An index entry is therefore removed only
+//! by a higher version, and room lists simply omit such rooms.
+//!
+//! Erasing a user writes an "all rooms" tombstone to the index. For each entry that it covers,
+//! including entries written late, the user's owner asks the room's owner to remove the membership
+//! unless it has a higher version.
 
 mod calls;
 mod lists;
@@ -28,8 +53,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use self::calls::NextRound;
-pub use self::calls::{Asker, Call};
-use self::calls::{SHORT_TIME, Stage, deadline_within};
+pub use self::calls::{Call, Requester};
+use self::calls::{SHORT_TIMEOUT, Stage, deadline_within};
 use self::owner::{Changes, Propagation};
 pub use self::repair::Task;
 use ringpost_base::config::millis;
@@ -48,36 +73,39 @@ use self::repair::{Bookmark, Sweep, Walk, WalkStep};
 use self::rounds::{Attempt, Ended, RoundId, Rounds};
 use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
 
-/// Maximum number of changes that one sweep has under way. With a tick of 50 ms it repairs up to 40,000 a second.
-const SWEPT_MAX: usize = 2048;
-/// Number of memberships that a walk looks at in one tick: up to 10,000 a second.
+/// Maximum number of changes in flight per sweep. With a 50 ms tick, a sweep repairs up to 40,000
+/// per second.
+const SWEEP_IN_FLIGHT_MAX: usize = 2048;
+/// Number of memberships that a walk scans per tick, which is up to 10,000 per second.
 pub const WALK_STEP: usize = 512;
-/// Time for which the notice of a loss may wait for a connection. The daily walk makes up for one that is lost.
-const NOTICE_TIME: Duration = Duration::from_secs(60);
+/// How long a data loss notice may wait for a connection. If the notice is dropped, the daily walk
+/// covers for it.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The work for conversations that is under way on one node.
+/// Runs one node's conversation calls, step batches and index repairs.
 #[derive(Debug)]
 pub struct Conversations<C> {
     rounds: Rounds<Purpose<C>>,
-    /// The requests with steps that this node carries out as an owner. The rounds of their senders bound their number.
+    /// Batches of steps that this node is executing as an owner. Bounded by the senders' rounds.
     batches: Gathers<Batch<C>>,
-    /// The changes that rounds carry to indexes, or to rooms for an erased user. The repair leaves them out.
-    under_way: Set<IndexChange>,
+    /// Changes that rounds are currently sending to indexes, or to rooms for an erased user. Sweeps
+    /// skip them.
+    in_flight: Set<IndexChange>,
     indexing: Sweep,
     expelling: Sweep,
     walk: Walk,
     effects: Effects<Effect<C>>,
 }
 
-/// What follows a round.
+/// What to do with a round's results.
 #[derive(Debug)]
 enum Purpose<C> {
     Call(Stage),
-    /// Each step carries one of these changes.
+    /// Each of the round's steps carries one of these changes.
     Changes(Task, Vec<IndexChange>, Cause<C>),
 }
 
-/// Why changes of members are sent.
+/// Why membership changes are being sent.
 #[derive(Debug)]
 enum Cause<C> {
     /// See [`Propagation`].
@@ -86,9 +114,9 @@ enum Cause<C> {
         result: StepResult,
         needs_all: bool,
     },
-    /// A sweep has found them in this shard.
+    /// A sweep found them in this shard.
     Sweep(usize),
-    /// A step of the walk has gone up to this membership.
+    /// A walk step found them, and stopped at this membership.
     Walk(WalkStep, Option<Bookmark>),
 }
 
@@ -98,48 +126,50 @@ struct Batch<C> {
     reply_to: C,
 }
 
-/// What conversations want from others.
+/// Actions for the router to perform on behalf of [`Conversations`].
 #[derive(Debug)]
 pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
     Answer(C, Response),
-    /// Give this to [`owner::Owner::take_step`] in the shard of the step's stream.
+    /// Pass this to [`owner::Owner::execute_step`] in the shard that contains the step's stream.
     Step {
         step: Step,
         not_after_ms: u64,
         then: Awaited,
     },
-    /// Give these to [`owner::Owner::write_indexes`] in the shard of the partition.
+    /// Pass these to [`owner::Owner::write_indexes`] in the partition's shard.
     WriteIndexes(PartitionId, Vec<(IndexWrite, Awaited)>),
-    /// A round of a call has ended with these results. Give them to [`Stage::advance`], and the next round to
-    /// [`Conversations::go_on`]. That may sort thousands of rooms, and needs no state, so no other call has to wait for it.
+    /// A call's round has finished. Pass the results to [`Stage::advance`], and the next round to
+    /// [`Conversations::start_round`]. Advancing may sort thousands of rooms but needs no shared
+    /// state, so running it as an effect avoids blocking other calls.
     Advance(Stage, Vec<StepResult>),
-    /// The indexes have these changes of one room, so they are no longer pending there. Call [`Conversations::cleared`] afterwards.
+    /// These changes to one room have reached the indexes. Clear their pending flag in the room,
+    /// then call [`Conversations::clear_in_flight`].
     ClearPending(Vec<IndexChange>),
 }
 
-/// Something without a response yet.
+/// An operation that is awaiting its response.
 #[derive(Debug)]
 pub enum Awaited {
-    /// The clock of the owner that is to get these steps.
+    /// A clock reading from the owner that these steps will be sent to.
     Clock(Box<Part>),
     Steps {
         round: RoundId,
         indexes: Vec<usize>,
-        /// Until then the owner may still carry out steps that take a new version.
+        /// Until this time, the owner may still execute the steps that assign a new version.
         valid_until: Option<Duration>,
     },
-    /// One step of a batch.
+    /// One step in a batch that this node is executing.
     Step(GatherId, usize),
 }
 
-/// The steps of one round for one owner.
+/// The part of a round that is addressed to one owner.
 #[derive(Debug)]
 pub struct Part {
     round: RoundId,
     deadline: Duration,
     owner: NodeId,
-    /// The index of each step in its round.
+    /// Each step's index within the round.
     indexes: Vec<usize>,
     steps: Vec<Step>,
 }
@@ -149,7 +179,7 @@ impl<C> Default for Conversations<C> {
         Self {
             rounds: Rounds::default(),
             batches: Gathers::default(),
-            under_way: Set::default(),
+            in_flight: Set::default(),
             indexing: Sweep::default(),
             expelling: Sweep::default(),
             walk: Walk::default(),
@@ -163,12 +193,13 @@ impl<C> Conversations<C> {
         self.effects.pop()
     }
 
-    /// Begins a round of a call. [`Call::begin`] has the first one.
+    /// Starts a call's next round. The first one comes from [`Call::begin`].
     pub fn go_on(&mut self, ctx: &Context<'_>, round: NextRound) {
         self.begin_round(ctx, round.steps, round.deadline, Purpose::Call(round.stage));
     }
 
-    /// Sends the changes that a step has committed at this node, and then answers the step.
+    /// Sends the changes that a step has committed on this node to the other owners, then responds
+    /// to the step.
     pub fn propagate(&mut self, ctx: &Context<'_>, propagation: Propagation<C>) {
         let Propagation {
             changes,
@@ -179,7 +210,7 @@ impl<C> Conversations<C> {
         let deadline = if needs_all {
             ctx.deadline()
         } else {
-            deadline_within(ctx, SHORT_TIME)
+            deadline_within(ctx, SHORT_TIMEOUT)
         };
         let cause = Cause::Step {
             reply_to,
@@ -189,19 +220,20 @@ impl<C> Conversations<C> {
         self.send_changes(ctx, changes, deadline, cause);
     }
 
-    /// Carries out steps for streams that this node owns. `reply_to` gets their results when the last one has ended.
+    /// Executes steps for streams that this node owns. `reply_to` receives all results once the
+    /// last step has finished.
     pub fn take_steps(&mut self, ctx: &Context<'_>, steps: Steps, reply_to: C) {
         let batch = Batch {
             results: vec![Err(Outcome::Unknown); steps.all.len()],
             reply_to,
         };
         if steps.all.is_empty() {
-            return self.answer_batch(batch);
+            return self.finish_batch(batch);
         }
-        // By then the sender has given up, and so has any round that a step begins.
+        // By this time the sender has timed out, as has any round started by one of the steps.
         let deadline = ctx.deadline() + ctx.settings.limits.request_timeout;
         let id = self.batches.begin(steps.all.len(), deadline, batch);
-        // One operation writes all indexes of a partition.
+        // Group index writes by partition, so that each group is a single operation.
         let mut writes: BTreeMap<PartitionId, Vec<_>> = BTreeMap::new();
         for (index, step) in steps.all.into_iter().enumerate() {
             let (then, not_after_ms) = (Awaited::Step(id, index), steps.not_after_ms);
@@ -221,8 +253,8 @@ impl<C> Conversations<C> {
             .extend(writes.map(|(partition, writes)| Effect::WriteIndexes(partition, writes)));
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, awaited: Awaited, response: Response) {
-        match (awaited, response.answer) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited, response: Response) {
+        match (pending, response.answer) {
             (Awaited::Clock(part), Answer::Count(owner_ms)) => {
                 self.send_steps(ctx, *part, Some(owner_ms));
             }
@@ -232,12 +264,13 @@ impl<C> Conversations<C> {
             (Awaited::Steps { round, indexes, .. }, Answer::Steps(results))
                 if results.len() == indexes.len() =>
             {
-                let ended = self
-                    .rounds
-                    .answered(ctx.now, round, indexes.into_iter().zip(results));
+                let ended =
+                    self.rounds
+                        .record_results(ctx.now, round, indexes.into_iter().zip(results));
                 self.end_rounds(ctx, ended);
             }
-            // The steps were not sent. `Unreachable` would say that their partitions wait, which only an owner knows.
+            // The steps were never sent. Report `Busy`, because `Unreachable` would mean that their
+            // partitions are unavailable, which only an owner can know.
             (Awaited::Steps { round, indexes, .. }, _)
                 if matches!(response.outcome, Outcome::Unreachable | Outcome::Busy) =>
             {
@@ -251,7 +284,7 @@ impl<C> Conversations<C> {
                 },
                 _,
             ) => {
-                // The steps may still be on their way, and must not come after their own repeat.
+                // The steps may still be in transit, and must not arrive after their own retry.
                 self.rounds.pause(round, valid_until.unwrap_or_default());
                 self.fail_steps(ctx, round, indexes, Outcome::Unknown);
             }
@@ -266,28 +299,29 @@ impl<C> Conversations<C> {
                     };
                 }
                 if let Some(batch) = self.batches.end_part(id) {
-                    self.answer_batch(batch);
+                    self.finish_batch(batch);
                 }
             }
         }
     }
 
-    /// Repeats the steps that are due, ends what is late, and begins a walk when one is needed.
+    /// Retries the steps that are due, times out overdue rounds and batches, and starts a walk if
+    /// one is needed.
     pub fn tick(&mut self, ctx: &Context<'_>) {
-        let (attempts, late) = self.rounds.tick(ctx.now);
+        let (attempts, expired) = self.rounds.tick(ctx.now);
         for attempt in attempts {
             self.send_attempt(ctx, attempt);
         }
-        self.end_rounds(ctx, late);
+        self.end_rounds(ctx, expired);
         for batch in self.batches.expire(ctx.now) {
-            self.answer_batch(batch);
+            self.finish_batch(batch);
         }
         let lost = std::mem::take(&mut self.walk.lost);
         if !lost.is_empty() {
             for peer in ctx.peers() {
                 let notice = Request::Reindex(lost.iter().copied().collect());
                 let notice =
-                    PeerRequest::new(ctx, &peer.id, notice, None).until(ctx.now + NOTICE_TIME);
+                    PeerRequest::new(ctx, &peer.id, notice, None).until(ctx.now + NOTICE_TIMEOUT);
                 self.effects
                     .push(Effect::Request(notice.even_if_disconnected()));
             }
@@ -296,12 +330,13 @@ impl<C> Conversations<C> {
         if self.walk.is_new_day(ctx.unix_ms()) {
             self.reindex(ctx, ctx.view.partitions.all());
         }
-        self.walk.repeat_failed(ctx.now, ctx.view.partitions.all());
+        self.walk.retry_failed(ctx.now, ctx.view.partitions.all());
     }
 
-    // ---- repair ---------------------------------------------------------------------------------
+    // ---- Index repair ---------------------------------------------------------------------------
 
-    /// Begins to send the users of these partitions all their memberships in the rooms of this node.
+    /// Starts a walk that resends the memberships in this node's rooms to the users in
+    /// `partitions`.
     pub fn reindex(
         &mut self,
         ctx: &Context<'_>,
@@ -311,7 +346,8 @@ impl<C> Conversations<C> {
             .begin(ctx.now, partitions, ctx.view.partitions.all());
     }
 
-    /// Records that this node has begun to serve a partition. If that `follows_loss`, the indexes in it may lack entries.
+    /// Records that this node has started serving a partition. If `follows_loss` is set, the
+    /// partition's indexes may be missing entries.
     pub fn opened(&mut self, ctx: &Context<'_>, partition: PartitionId, follows_loss: bool) {
         self.walk.opened(ctx.now, partition);
         if follows_loss {
@@ -319,20 +355,22 @@ impl<C> Conversations<C> {
         }
     }
 
-    /// Records that these changes are no longer under way.
+    /// Records that these changes are no longer in flight.
     pub fn cleared(&mut self, changes: &[IndexChange]) {
         for change in changes {
-            self.under_way.swap_remove(change);
+            self.in_flight.swap_remove(change);
         }
     }
 
-    /// Returns the shard whose turn it is in a sweep, unless enough of its changes are under way.
+    /// Returns the next shard to sweep, or `None` if the sweep already has too many changes in
+    /// flight.
     pub fn shard_to_sweep(&mut self, task: Task) -> Option<usize> {
-        let sweep = self.sweep_of(task);
-        (sweep.under_way < SWEPT_MAX).then_some(sweep.shard)
+        let sweep = self.sweep_mut(task);
+        (sweep.in_flight < SWEEP_IN_FLIGHT_MAX).then_some(sweep.shard)
     }
 
-    /// Sends the changes of that shard which nobody is sending, and which have not failed in this turn. There are so many `shards`.
+    /// Sends the current shard's outstanding changes, except those that are already in flight or
+    /// have failed during this visit. `shards` is the total number of shards.
     pub fn sweep<W>(
         &mut self,
         ctx: &Context<'_>,
@@ -340,41 +378,46 @@ impl<C> Conversations<C> {
         task: Task,
         shards: usize,
     ) {
-        let sweep = *self.sweep_of(task);
-        let space = SWEPT_MAX.saturating_sub(sweep.under_way);
+        let sweep = *self.sweep_mut(task);
+        let capacity = SWEEP_IN_FLIGHT_MAX.saturating_sub(sweep.in_flight);
         let take = |all: &mut dyn Iterator<Item = IndexChange>| -> Vec<IndexChange> {
-            let idle = all.filter(|change| !self.under_way.contains(change));
-            idle.skip(sweep.failed).take(space).collect()
+            let idle = all.filter(|change| !self.in_flight.contains(change));
+            idle.skip(sweep.failed).take(capacity).collect()
         };
         let changes = match task {
             Task::Index => Changes::for_indexes(ctx, streams, take(&mut streams.pending_changes())),
             Task::Expel => Changes::for_rooms(take(&mut streams.covered_rooms())),
         };
         let count = changes.all.len();
-        self.sweep_of(task).took(count, count < space, shards);
+        self.sweep_mut(task)
+            .record_sent(count, count < capacity, shards);
         self.send_changes(
             ctx,
             changes,
-            deadline_within(ctx, SHORT_TIME),
+            deadline_within(ctx, SHORT_TIMEOUT),
             Cause::Sweep(sweep.shard),
         );
     }
 
-    /// Returns the partition in which the walk goes on, unless it waits for its last step or has ended.
+    /// Returns the next partition to walk, or `None` if the walk has finished or its last step is
+    /// still in flight.
     pub fn partition_to_walk(&self) -> Option<PartitionId> {
         self.walk.next_partition()
     }
 
-    /// Takes the next step of the walk, if that is in this partition. Returns the number of memberships that it has looked at.
+    /// Runs the walk's next step, if it is in `partition`. Returns the number of memberships
+    /// scanned.
     pub fn walk<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &PartitionSet<W>,
         partition: PartitionId,
     ) -> usize {
-        // A new walk may have begun while the caller has waited for the shard.
-        let is_next = self.walk.next_partition() == Some(partition);
-        let Some(step) = is_next.then(|| self.walk.step()).flatten() else {
+        // A new walk may have started while the caller was waiting for the shard's lock.
+        if self.walk.next_partition() != Some(partition) {
+            return 0;
+        }
+        let Some(step) = self.walk.step() else {
             return 0;
         };
         let after = step.after.as_ref().map(|(room, user)| (room, user));
@@ -390,20 +433,20 @@ impl<C> Conversations<C> {
         self.send_changes(
             ctx,
             changes,
-            deadline_within(ctx, SHORT_TIME),
+            deadline_within(ctx, SHORT_TIMEOUT),
             Cause::Walk(step, last),
         );
         seen
     }
 
-    fn sweep_of(&mut self, task: Task) -> &mut Sweep {
+    fn sweep_mut(&mut self, task: Task) -> &mut Sweep {
         match task {
             Task::Index => &mut self.indexing,
             Task::Expel => &mut self.expelling,
         }
     }
 
-    // ---- rounds ---------------------------------------------------------------------------------
+    // ---- Rounds ---------------------------------------------------------------------------------
 
     fn send_changes(
         &mut self,
@@ -413,7 +456,7 @@ impl<C> Conversations<C> {
         cause: Cause<C>,
     ) {
         let Changes { task, all, steps } = changes;
-        self.under_way.extend(all.iter().cloned());
+        self.in_flight.extend(all.iter().cloned());
         self.begin_round(ctx, steps, deadline, Purpose::Changes(task, all, cause));
     }
 
@@ -448,7 +491,7 @@ impl<C> Conversations<C> {
                             Err(_) => failed.push(change),
                         }
                     }
-                    self.changes_sent(ctx, (task, cause), &done, &failed);
+                    self.changes_sent(ctx, task, cause, &done, &failed);
                 }
             }
         }
@@ -457,14 +500,16 @@ impl<C> Conversations<C> {
     fn changes_sent(
         &mut self,
         ctx: &Context<'_>,
-        (task, cause): (Task, Cause<C>),
+        task: Task,
+        cause: Cause<C>,
         done: &[IndexChange],
         failed: &[IndexChange],
     ) {
         self.cleared(failed);
         if task == Task::Index {
-            // These count as under way until their rooms know. Otherwise a sweep could find them in between, and repeat them.
-            let by_room = done.chunk_by(|one, next| one.room == next.room);
+            // Keep these marked as in flight until their rooms have cleared the pending flag.
+            // Otherwise a sweep could find them in between and send them again.
+            let by_room = done.chunk_by(|a, b| a.room == b.room);
             self.effects
                 .extend(by_room.map(|changes| Effect::ClearPending(changes.to_vec())));
         } else {
@@ -486,20 +531,26 @@ impl<C> Conversations<C> {
             }
             Cause::Sweep(shard) => {
                 ctx.counters.index_repairs.inc_by(done.len() as u64);
-                self.sweep_of(task)
-                    .ended(shard, done.len() + failed.len(), failed.len());
+                self.sweep_mut(task).record_finished(
+                    shard,
+                    done.len() + failed.len(),
+                    failed.len(),
+                );
             }
             Cause::Walk(step, last) => {
                 let failed = failed
                     .iter()
                     .map(|change| ctx.view.partition(change.user.as_str()));
-                self.walk.stepped(&step, last, failed);
+                self.walk.finish_step(&step, last, failed);
             }
         }
     }
 
-    /// Sends steps to their present owners. Those that take a new version get a time limit on the owner's own clock, which is
-    /// asked for first. So an owner that stood still does not carry them out late, and the clocks of the nodes need not agree.
+    /// Sends steps to their current owners.
+    ///
+    /// Steps that assign a new version carry a deadline on the owner's own clock, which is
+    /// requested first. This stops a stalled owner from executing them late, without requiring
+    /// synchronized clocks.
     fn send_attempt(&mut self, ctx: &Context<'_>, attempt: Attempt) {
         let mut by_owner: BTreeMap<&NodeId, Vec<(usize, Step)>> = BTreeMap::new();
         for (index, step) in attempt.steps {
@@ -518,8 +569,8 @@ impl<C> Conversations<C> {
                     steps,
                 };
                 if part.steps.iter().any(Step::takes_new_version) {
-                    let awaited = Some(Awaited::Clock(Box::new(part)));
-                    let request = PeerRequest::new(ctx, owner, Request::Clock, awaited);
+                    let pending = Some(Awaited::Clock(Box::new(part)));
+                    let request = PeerRequest::new(ctx, owner, Request::Clock, pending);
                     self.effects
                         .push(Effect::Request(request.until(attempt.deadline)));
                 } else {
@@ -529,14 +580,15 @@ impl<C> Conversations<C> {
         }
     }
 
-    /// Sends steps. `owner_ms` is a reading of the owner's wall clock that is not from the future.
+    /// Sends one owner's steps. `owner_ms` is a past reading of that owner's wall clock.
     fn send_steps(&mut self, ctx: &Context<'_>, part: Part, owner_ms: Option<u64>) {
-        // A standstill before the reading of the owner's clock shows here, and one after it makes the steps late at the owner.
-        let began = part
+        // If this process stalled before the clock reading, that is detected here. If it stalls
+        // afterward, the owner rejects the steps as late.
+        let started_at = part
             .deadline
             .saturating_sub(ctx.settings.limits.request_timeout);
-        if ctx.now >= part.deadline || owner_ms.is_some() && (ctx.is_stale)(began) {
-            self.rounds.give_up(part.round);
+        if ctx.now >= part.deadline || owner_ms.is_some() && (ctx.is_stale)(started_at) {
+            self.rounds.abort(part.round);
             return self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
         }
         let valid_for = DELAY_MAX.min(part.deadline.saturating_sub(ctx.now));
@@ -544,12 +596,12 @@ impl<C> Conversations<C> {
             all: part.steps,
             not_after_ms: owner_ms.map_or(0, |owner_ms| owner_ms.saturating_add(millis(valid_for))),
         });
-        let awaited = Awaited::Steps {
+        let pending = Awaited::Steps {
             round: part.round,
             indexes: part.indexes,
             valid_until: owner_ms.map(|_| ctx.now + valid_for),
         };
-        let request = PeerRequest::new(ctx, &part.owner, request, Some(awaited));
+        let request = PeerRequest::new(ctx, &part.owner, request, Some(pending));
         self.effects
             .push(Effect::Request(request.until(part.deadline)));
     }
@@ -562,11 +614,11 @@ impl<C> Conversations<C> {
         outcome: Outcome,
     ) {
         let results = indexes.into_iter().map(|index| (index, Err(outcome)));
-        let ended = self.rounds.answered(ctx.now, round, results);
+        let ended = self.rounds.record_results(ctx.now, round, results);
         self.end_rounds(ctx, ended);
     }
 
-    fn answer_batch(&mut self, Batch { results, reply_to }: Batch<C>) {
+    fn finish_batch(&mut self, Batch { results, reply_to }: Batch<C>) {
         self.effects.push(Effect::Answer(
             reply_to,
             Response::done(Answer::Steps(results)),

@@ -1,4 +1,4 @@
-//! Carries out steps at the owners of rooms and users.
+//! Executes conversation steps on the node that owns the room or user.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
@@ -18,54 +18,56 @@ use super::repair::Task;
 use super::reservations::Reservations;
 use crate::subsystem::{Context, Effects, Response};
 
-/// The owner's part in conversations, for the rooms and users of one shard.
+/// Executes steps for one shard's rooms and users.
 #[derive(Debug)]
 pub struct Owner<C> {
     reservations: Reservations,
     effects: Effects<Effect<C>>,
 }
 
-/// What an owner wants from others.
+/// Actions for the router to perform on behalf of [`Owner`].
 #[derive(Debug)]
 pub enum Effect<C> {
     Answer(C, Response),
-    /// Give this to [`Conversations::propagate`](super::Conversations::propagate).
+    /// Pass this to [`Conversations::propagate`](super::Conversations::propagate).
     Propagate(Propagation<C>),
-    /// Tell the sessions of a user of a committed change of its index, and then answer `Done`.
+    /// Notify a user's sessions of a committed index change, then respond with `Done`.
     Announce(Announcement, C),
 }
 
-/// Steps that wait for the replicas of their partition.
+/// Steps that are waiting for their partition's replicas.
 #[derive(Debug)]
 pub enum Awaited<C> {
     Step(Written, C),
     Indexes(Vec<(IndexWrite, C)>),
 }
 
-/// What a step has done, and what follows when that is committed.
+/// What a step has written, which determines what happens once it commits.
 #[derive(Debug)]
 pub enum Written {
-    /// Nothing. No commit stands behind such a result, so the replicas have to confirm that this node is still the owner.
+    /// The step wrote nothing. No commit backs its result, so the replicas must confirm that this
+    /// node is still the owner.
     Nothing(StepResult),
     Members(RoomName, Vec<IndexChange>),
-    /// The mark that erases a room with so many messages.
+    /// A tombstone that erases a room, and the number of messages erased.
     RoomErased(RoomName, u64),
-    /// The mark "all rooms" in an index, which covers these memberships.
+    /// An "all rooms" tombstone in an index, and the memberships that it covers.
     IndexErased(Vec<IndexChange>),
     ReadPosition,
 }
 
-/// Committed changes that other owners need, and the step that waits for that.
+/// Committed changes to send to other owners, and the step that is waiting for them to arrive.
 #[derive(Debug)]
 pub struct Propagation<C> {
     pub(super) changes: Changes,
     pub(super) reply_to: C,
     pub(super) result: StepResult,
-    /// The result is unknown unless all owners have answered. Otherwise it waits for them only briefly.
+    /// If set, the result is `Unknown` unless every owner responds. Otherwise the step waits only
+    /// briefly, and succeeds regardless.
     pub(super) needs_all: bool,
 }
 
-/// Changes of members, each with the step that carries it to another owner.
+/// Membership changes, each paired with the step that carries it to another owner.
 #[derive(Debug)]
 pub(super) struct Changes {
     pub task: Task,
@@ -74,20 +76,21 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Returns the steps that bring committed changes in the rooms of `streams` to the indexes of their users.
+    /// Builds the steps that write committed changes in the rooms of `streams` to their users'
+    /// indexes.
     pub fn for_indexes<W>(
         ctx: &Context<'_>,
         streams: &PartitionSet<W>,
         all: Vec<IndexChange>,
     ) -> Self {
         let mut steps = Vec::with_capacity(all.len());
-        for of_room in all.chunk_by(|one, next| one.room == next.room) {
-            let conversation = streams.live_conversation(ctx, &of_room[0].room);
-            steps.extend(of_room.iter().map(|change| {
+        for room_changes in all.chunk_by(|a, b| a.room == b.room) {
+            let conversation = streams.live_conversation(ctx, &room_changes[0].room);
+            steps.extend(room_changes.iter().map(|change| {
                 let member = conversation
                     .as_ref()
                     .and_then(|room| room.member(&change.user));
-                // If the membership has changed again, sessions must not take more from this write than the least.
+                // If the membership has changed again since, announce only the lowest permissions.
                 let member = member.filter(|member| member.version == change.version);
                 let permissions = member.map_or(Permissions::Read, |member| member.permissions);
                 Step::Index(IndexWrite {
@@ -102,7 +105,7 @@ impl Changes {
         Self { task, all, steps }
     }
 
-    /// Returns the steps that remove erased users from their rooms.
+    /// Builds the steps that remove erased users from their rooms.
     pub fn for_rooms(all: Vec<IndexChange>) -> Self {
         let expel = |covered: &IndexChange| Step::Expel {
             room: covered.room.clone(),
@@ -128,30 +131,33 @@ impl<C> Owner<C> {
         self.effects.pop()
     }
 
-    /// Frees the reserved places whose calls are over.
+    /// Releases expired reservations.
     pub fn tick(&mut self, ctx: &Context<'_>) {
         self.reservations.expire(ctx.now);
     }
 
-    /// Carries out a step, unless it takes a new version and the wall clock is past `not_after_ms`. `waiter` turns what waits
-    /// for the replicas into a waiter of `streams`.
+    /// Executes a step. One that assigns a new version is rejected if the wall clock has passed
+    /// `not_after_ms`.
+    ///
+    /// `waiter` converts a step that must wait for the replicas into the waiter type of `streams`.
     pub fn take_step<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
-        (step, not_after_ms): (Step, u64),
+        step: Step,
+        not_after_ms: u64,
         reply_to: C,
         waiter: impl Fn(Awaited<C>) -> W,
     ) {
-        let (stream, needs_no_copy) = (step.stream(), matches!(step, Step::Release { .. }));
+        let (stream, is_local_only) = (step.stream(), matches!(step, Step::Release { .. }));
         let mut reply_to = Some(reply_to);
         let mut wait = |written| {
             waiter(Awaited::Step(
                 written,
-                reply_to.take().expect("a step waits once"),
+                reply_to.take().expect("a step waits at most once"),
             ))
         };
-        // The version would come from this same reading of the clock.
+        // The new version would come from this same clock reading.
         let result = if step.takes_new_version() && ctx.unix_ms() > not_after_ms {
             ctx.counters.member_steps_late.inc();
             Err(Outcome::Busy)
@@ -160,17 +166,18 @@ impl<C> Owner<C> {
         };
         match result.transpose() {
             None => {}
-            Some(result @ (Ok(_) | Err(Outcome::TooMany))) if !needs_no_copy => {
+            Some(result @ (Ok(_) | Err(Outcome::TooMany))) if !is_local_only => {
                 streams.confirm(ctx, &stream, wait(Written::Nothing(result)));
             }
             Some(result) => {
-                self.effects
-                    .extend(reply_to.map(|to| Effect::Answer(to, response(result))));
+                if let Some(to) = reply_to {
+                    self.respond(to, result);
+                }
             }
         }
     }
 
-    /// Begins a step. Returns its answer, or `None` if it has written something, and has called `wait`.
+    /// Starts a step. Returns its result, or `None` if it has written something and called `wait`.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of step")]
     fn begin<W>(
         &mut self,
@@ -254,7 +261,10 @@ impl<C> Owner<C> {
                 if asker.is_some_and(|asker| conversation.member(&asker).is_none()) {
                     return Ok(Some(StepAnswer::NotMember));
                 }
-                Ok(Some(StepAnswer::Members(page_of(&conversation, &query))))
+                Ok(Some(StepAnswer::Members(member_page(
+                    &conversation,
+                    &query,
+                ))))
             }
             Step::Summary {
                 room,
@@ -262,7 +272,7 @@ impl<C> Owner<C> {
                 wants_last,
                 wants_data,
             } => {
-                let summary = summary_of(
+                let summary = room_summary(
                     &streams.conversation(ctx, &room)?,
                     &user,
                     wants_last,
@@ -287,7 +297,7 @@ impl<C> Owner<C> {
                 self.reservations.release(&user, &room);
                 Ok(Some(StepAnswer::Done))
             }
-            Step::Index(_) => unreachable!("`write_indexes` takes these"),
+            Step::Index(_) => unreachable!("index writes go through `write_indexes`"),
         }
     }
 
@@ -301,7 +311,7 @@ impl<C> Owner<C> {
         let index = streams.user_index(ctx, user)?;
         let version = index.version(&room);
         if !index.has(&room) {
-            if index.count() + self.reservations.others(user, &room)
+            if index.count() + self.reservations.count_others(user, &room)
                 >= ctx.settings.room.per_user_max
             {
                 return Err(Outcome::TooMany);
@@ -314,13 +324,14 @@ impl<C> Owner<C> {
         Ok(StepAnswer::Version(version))
     }
 
-    /// Writes the indexes of users in one partition. Each write is answered when the user's sessions know. `waiter` is as in
-    /// [`Self::take_step`].
+    /// Writes to the indexes of users in one partition. Each write completes once the user's
+    /// sessions have been notified. `waiter` is as in [`Self::execute_step`].
     pub fn write_indexes<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &mut PartitionSet<W>,
-        (partition, mut writes): (PartitionId, Vec<(IndexWrite, C)>),
+        partition: PartitionId,
+        mut writes: Vec<(IndexWrite, C)>,
         waiter: impl FnOnce(Awaited<C>) -> W,
     ) {
         let changes = writes.iter().map(|(write, _)| IndexChange {
@@ -341,33 +352,31 @@ impl<C> Owner<C> {
         }
     }
 
-    /// Goes on with steps whose operations are committed, or have failed.
+    /// Resumes steps whose operations have committed or failed.
     pub fn resume<W>(
         &mut self,
         ctx: &Context<'_>,
         streams: &PartitionSet<W>,
-        awaited: Awaited<C>,
+        pending: Awaited<C>,
         committed: &Response,
     ) {
         let is_done = committed.outcome == Outcome::Done;
-        let (written, reply_to) = match awaited {
+        let (written, reply_to) = match pending {
             Awaited::Indexes(writes) if is_done => return self.announce(ctx, streams, writes),
             Awaited::Indexes(writes) => return self.fail(writes, Outcome::Unknown),
             Awaited::Step(written, reply_to) => (written, reply_to),
         };
         let (changes, result, needs_all) = match (written, &committed.answer) {
             (Written::Nothing(result), _) => {
-                return self.answer(
-                    reply_to,
-                    if is_done {
-                        result
-                    } else {
-                        Err(committed.outcome)
-                    },
-                );
+                let result = if is_done {
+                    result
+                } else {
+                    Err(committed.outcome)
+                };
+                return self.respond(reply_to, result);
             }
             (Written::ReadPosition, &Answer::Appended { copies, .. }) if is_done => {
-                return self.answer(reply_to, Ok(StepAnswer::Count(copies.into())));
+                return self.respond(reply_to, Ok(StepAnswer::Count(copies.into())));
             }
             (Written::Members(room, changes), _) if is_done => {
                 let count = streams
@@ -376,8 +385,9 @@ impl<C> Owner<C> {
                 let result = count.map(StepAnswer::Count).ok_or(Outcome::Unknown);
                 (Changes::for_indexes(ctx, streams, changes), result, true)
             }
-            // The memberships have ended with the mark, so the result does not depend on the indexes. It waits briefly for those
-            // of a small room, and the repair does the rest.
+            // The tombstone has already ended the memberships, so the result does not depend on the
+            // indexes. Wait briefly for them, which is enough for a small room, and leave the rest
+            // to the repair.
             (Written::RoomErased(room, messages), _) if is_done => {
                 let first = streams.pending_changes().take(ENTRIES_MAX as usize);
                 let changes = first.filter(|change| change.room == room).collect();
@@ -390,7 +400,7 @@ impl<C> Owner<C> {
             (Written::IndexErased(covered), _) if is_done => {
                 (Changes::for_rooms(covered), Ok(StepAnswer::Done), true)
             }
-            _ => return self.answer(reply_to, Err(Outcome::Unknown)),
+            _ => return self.respond(reply_to, Err(Outcome::Unknown)),
         };
         self.effects.push(Effect::Propagate(Propagation {
             changes,
@@ -400,7 +410,8 @@ impl<C> Owner<C> {
         }));
     }
 
-    /// Tells the sessions of users what their indexes have now, which may be later than these committed writes.
+    /// Announces the current state of each written index entry to the user's sessions. It may be
+    /// newer than these committed writes.
     fn announce<W>(
         &mut self,
         ctx: &Context<'_>,
@@ -412,11 +423,12 @@ impl<C> Owner<C> {
             let (is_member, version) = match index {
                 Ok(index) => (index.has(&write.room), index.version(&write.room)),
                 Err(outcome) => {
-                    self.answer(reply_to, Err(outcome));
+                    self.respond(reply_to, Err(outcome));
                     continue;
                 }
             };
-            // The index has no rights. Those of a later change come with its own write.
+            // The index does not store permissions. Those of a newer change arrive with that
+            // change's own write.
             let permissions = write.permissions.filter(|_| write.version == version);
             let announcement = Announcement {
                 user: write.user,
@@ -430,21 +442,21 @@ impl<C> Owner<C> {
 
     fn fail(&mut self, writes: Vec<(IndexWrite, C)>, outcome: Outcome) {
         for (_, reply_to) in writes {
-            self.answer(reply_to, Err(outcome));
+            self.respond(reply_to, Err(outcome));
         }
     }
 
-    fn answer(&mut self, to: C, result: StepResult) {
+    fn respond(&mut self, to: C, result: StepResult) {
         self.effects.push(Effect::Answer(to, response(result)));
     }
 }
 
-/// Returns the response that carries the result of one step.
+/// Wraps a single step's result in a response.
 pub(super) fn response(result: StepResult) -> Response {
     Response::done(Answer::Steps(vec![result]))
 }
 
-fn page_of(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage {
+fn member_page(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage {
     let mut all = conversation.members(query.after.as_ref());
     let (mut members, mut bytes) = (Vec::new(), 0);
     while members.len() < query.limit as usize
@@ -470,7 +482,7 @@ fn page_of(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage 
     }
 }
 
-fn summary_of(
+fn room_summary(
     conversation: &Conversation<'_>,
     user: &UserId,
     wants_last: bool,

@@ -1,5 +1,10 @@
-//! How far the repair of the users' indexes is. It keeps them right without a caller: after a crash between the write of a room and
-//! that of an index, after a restore, and after a loss.
+//! Progress tracking for the background repair of room indexes. There are two mechanisms:
+//!
+//! - A [`Sweep`] retries changes that are still marked as pending, for example after a restore, or
+//!   after a crash between writing the room and writing the index.
+//! - A [`Walk`] resends all memberships to indexes that may have lost data. A node that opens a
+//!   partition after a loss notifies its peers, and each starts a walk. Every node also walks once
+//!   a day, in case a notice was lost or a walk did not complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,69 +15,75 @@ use ringpost_cluster::ring::PartitionId;
 /// What a sweep looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// Pending changes of members, for the owners of their users.
+    /// Pending membership changes, to be sent to the users' owners.
     Index,
-    /// Entries that a mark "all rooms" covers, for the owners of their rooms.
+    /// Index entries covered by an "all rooms" tombstone, to be sent to the rooms' owners.
     Expel,
 }
 
-/// A walk through the shards, in a circle. It passes over what has failed, so an owner that is stuck starves no other.
+/// A round-robin scan over the shards. It skips changes that have failed, so that one stuck owner
+/// cannot starve the others.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sweep {
-    /// The shard whose turn it is.
+    /// The shard currently being swept.
     pub shard: usize,
-    /// Number of its changes that have failed in this turn.
+    /// Number of that shard's changes that have failed during this visit.
     pub failed: usize,
-    /// Number of changes from all shards that have no result yet.
-    pub under_way: usize,
+    /// Number of changes awaiting a result, across all shards.
+    pub in_flight: usize,
 }
 
 impl Sweep {
-    /// Records that changes of the present shard are sent. After its last ones it is the turn of the next of `shards`.
-    pub fn took(&mut self, count: usize, are_last: bool, shards: usize) {
-        self.under_way += count;
+    /// Records that `count` of the current shard's changes were sent. If they were its last, moves
+    /// on to the next of `shards` shards.
+    pub fn record_sent(&mut self, count: usize, are_last: bool, shards: usize) {
+        self.in_flight += count;
         if are_last {
-            (self.shard, self.failed) = ((self.shard + 1) % shards, 0);
+            self.shard = (self.shard + 1) % shards;
+            self.failed = 0;
         }
     }
 
-    /// Records the end of `count` changes of a shard, of which some have `failed`.
-    pub fn ended(&mut self, shard: usize, count: usize, failed: usize) {
-        self.under_way -= count;
+    /// Records that `count` of a shard's changes have finished, `failed` of them unsuccessfully.
+    pub fn record_finished(&mut self, shard: usize, count: usize, failed: usize) {
+        self.in_flight -= count;
         if shard == self.shard {
             self.failed += failed;
         }
     }
 }
 
-/// Time after the notice of a loss in which partitions that this node begins to serve are walked, too. Their last owner may
-/// not have finished.
+/// How long after a loss notice newly opened partitions are added to the walk, since their previous
+/// owner may not have finished walking them.
 const WALK_TIME: Duration = Duration::from_secs(600);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The last membership that a walk has passed in a partition.
+/// The last membership that a walk has visited in a partition.
 pub type Bookmark = (RoomName, UserId);
 
-/// A walk through all memberships of this node, which sends them again to indexes that may have lost them. It passes over
-/// the users of a partition that has failed, and makes another *pass* for them. So an owner that is stuck starves no other.
+/// A scan over all memberships in this node's rooms, which resends them to indexes that may have
+/// lost them.
+///
+/// If a write to a partition fails, that partition's users are skipped and retried in another
+/// *pass*, so that one stuck owner cannot starve the others.
 #[derive(Debug, Default)]
 pub struct Walk {
-    /// The partitions of the users whose memberships are sent.
-    wanted: BTreeSet<PartitionId>,
-    /// Those of them that this pass is for, if it repeats what has failed.
-    repeated: Option<BTreeSet<PartitionId>>,
-    /// Those of them that have failed in this pass.
+    /// The partitions whose users need their memberships resent.
+    targets: BTreeSet<PartitionId>,
+    /// The subset of `targets` that the current pass covers, if it is a retry.
+    retrying: Option<BTreeSet<PartitionId>>,
+    /// The subset of `targets` that has failed during the current pass.
     failed: BTreeSet<PartitionId>,
-    /// The partitions of rooms that are still to be walked, each with the place to go on from.
+    /// The room partitions left to scan, each with the position to resume from.
     remaining: BTreeMap<PartitionId, Option<Bookmark>>,
-    /// Until then, opened partitions are added and further passes begin.
+    /// Until this time, newly opened partitions are added and failed passes are retried.
     until: Duration,
-    /// Counts the beginnings, so that a step of an earlier walk does not move this one.
+    /// Incremented on every restart, so that a step from an earlier walk cannot advance this one.
     number: u64,
-    is_under_way: bool,
-    /// The day of the wall clock at the last tick.
+    is_in_flight: bool,
+    /// The wall-clock day as of the last tick.
     day: Option<u64>,
-    /// Partitions that this node has opened after a loss, of which the members have not been told.
+    /// Partitions that this node opened after a loss, and has not yet notified its peers about.
     pub lost: BTreeSet<PartitionId>,
 }
 
@@ -85,72 +96,77 @@ pub struct WalkStep {
 }
 
 impl Walk {
-    /// Begins anew through `all` partitions, for the users in `wanted` and those of a walk that has not ended.
+    /// Restarts the walk over `all` partitions, for the users in `targets` plus those of any
+    /// unfinished walk.
     pub fn begin(
         &mut self,
         now: Duration,
-        wanted: impl IntoIterator<Item = PartitionId>,
+        targets: impl IntoIterator<Item = PartitionId>,
         all: impl Iterator<Item = PartitionId>,
     ) {
         if now >= self.until && self.remaining.is_empty() {
-            self.wanted.clear();
+            self.targets.clear();
         }
-        self.wanted.extend(wanted);
-        (self.repeated, self.failed) = (None, BTreeSet::new());
+        self.targets.extend(targets);
+        self.retrying = None;
+        self.failed.clear();
         self.remaining = all.map(|partition| (partition, None)).collect();
-        (self.until, self.number) = (now + WALK_TIME, self.number + 1);
+        self.until = now + WALK_TIME;
+        self.number += 1;
     }
 
-    /// Records that this node has begun to serve a partition.
+    /// Records that this node has started serving a partition.
     pub fn opened(&mut self, now: Duration, partition: PartitionId) {
         if now < self.until {
             self.remaining.insert(partition, None);
-            // No pass has sent the memberships of this partition.
-            self.repeated = None;
+            // No pass has covered this partition yet, so it must be sent to all targets.
+            self.retrying = None;
         }
     }
 
-    /// Begins another pass through `all` partitions, if the last one has ended and has passed over some users.
-    pub fn repeat_failed(&mut self, now: Duration, all: impl Iterator<Item = PartitionId>) {
+    /// Starts another pass over `all` partitions if the previous one has finished and skipped some
+    /// users.
+    pub fn retry_failed(&mut self, now: Duration, all: impl Iterator<Item = PartitionId>) {
         if !self.remaining.is_empty() || self.failed.is_empty() {
             return;
         }
-        self.repeated = Some(std::mem::take(&mut self.failed));
-        // Later the daily walk makes up for it.
+        self.retrying = Some(std::mem::take(&mut self.failed));
+        // After the deadline, leave them to the daily walk.
         if now < self.until {
             self.remaining = all.map(|partition| (partition, None)).collect();
         }
     }
 
-    /// Returns true once for each new day of the wall clock, which a restart does not put off.
+    /// Returns `true` once per new wall-clock day. Using the wall clock means that restarts do not
+    /// postpone the daily walk.
     pub fn is_new_day(&mut self, unix_ms: u64) -> bool {
         let today = unix_ms / DAY_MS;
         self.day.replace(today).is_some_and(|day| day != today)
     }
 
-    /// Returns true if the users of a partition get their memberships in this pass.
+    /// Returns `true` if the current pass sends memberships to the users in `partition`.
     pub fn wants(&self, partition: PartitionId) -> bool {
-        let wanted = self.repeated.as_ref().unwrap_or(&self.wanted);
-        wanted.contains(&partition) && !self.failed.contains(&partition)
+        let targets = self.retrying.as_ref().unwrap_or(&self.targets);
+        targets.contains(&partition) && !self.failed.contains(&partition)
     }
 
-    /// Returns the partition of the next step, unless one is under way or the walk has ended.
+    /// Returns the next step's partition, or `None` if a step is in flight or the walk has
+    /// finished.
     pub fn next_partition(&self) -> Option<PartitionId> {
-        self.remaining
-            .keys()
-            .next()
-            .copied()
-            .filter(|_| !self.is_under_way)
+        if self.is_in_flight {
+            return None;
+        }
+        self.remaining.keys().next().copied()
     }
 
-    /// Begins the next step, unless one is under way or the walk has ended.
+    /// Starts the next step. Returns `None` if a step is in flight or the walk has finished.
     pub fn step(&mut self) -> Option<WalkStep> {
-        let (&partition, after) = self
-            .remaining
-            .first_key_value()
-            .filter(|_| !self.is_under_way)?;
+        if self.is_in_flight {
+            return None;
+        }
+        let (&partition, after) = self.remaining.first_key_value()?;
         let (after, number) = (after.clone(), self.number);
-        self.is_under_way = true;
+        self.is_in_flight = true;
         Some(WalkStep {
             partition,
             after,
@@ -158,14 +174,15 @@ impl Walk {
         })
     }
 
-    /// Ends a step that went up to `last`, or to the end of its partition. The users in `failed` have not got all of it.
-    pub fn stepped(
+    /// Finishes a step that stopped at `last`, or at the end of its partition if that is `None`.
+    /// `failed` lists the user partitions that did not receive everything.
+    pub fn finish_step(
         &mut self,
         step: &WalkStep,
         last: Option<Bookmark>,
         failed: impl IntoIterator<Item = PartitionId>,
     ) {
-        self.is_under_way = false;
+        self.is_in_flight = false;
         if step.number != self.number || self.remaining.get(&step.partition) != Some(&step.after) {
             return;
         }
@@ -186,25 +203,25 @@ mod tests {
         (0..3).map(PartitionId)
     }
 
-    /// Makes the next pass, in which the users of `stuck` fail. Each partition of rooms has members in all partitions.
-    /// Returns the partitions of the users that each step was for.
+    /// Runs the next pass, in which writes to the `stuck` partition fail. Every room partition has
+    /// members in all partitions. Returns the user partitions that each step targeted.
     fn pass(walk: &mut Walk, now: Duration, stuck: Option<u16>) -> Vec<Vec<u16>> {
-        walk.repeat_failed(now, all());
+        walk.retry_failed(now, all());
         let step = || {
             let step = walk.step()?;
             let sent: Vec<_> = all()
-                .filter(|pending| walk.wants(*pending))
-                .map(|pending| pending.0)
+                .filter(|partition| walk.wants(*partition))
+                .map(|partition| partition.0)
                 .collect();
-            let failed = stuck.filter(|room| sent.contains(room));
-            walk.stepped(&step, None, failed.map(PartitionId));
+            let failed = stuck.filter(|partition| sent.contains(partition));
+            walk.finish_step(&step, None, failed.map(PartitionId));
             Some(sent)
         };
         std::iter::from_fn(step).take(10).collect()
     }
 
     #[test]
-    fn a_walk_passes_over_a_partition_that_fails_and_returns_to_it() {
+    fn walk_skips_failing_partition_and_retries_it() {
         let (mut walk, now) = (Walk::default(), Duration::ZERO);
         walk.begin(now, all(), all());
         let first = pass(&mut walk, now, Some(1));

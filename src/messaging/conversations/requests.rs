@@ -1,4 +1,5 @@
-//! The calls of clients. Each counts as a page that the session waits for, which bounds their number.
+//! Builds conversation calls from client requests. A call counts against the session's limit on
+//! outstanding pages, which bounds their number.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,25 +12,25 @@ use ringpost_protocol::client::conversation::{
 };
 use ringpost_protocol::client::{Receipt, Reply};
 
-use super::calls::{Asker, Call};
+use super::calls::{Call, Requester};
 use crate::limits::work;
 use crate::subsystem::{Caller, OpenRequest, SessionHandle, Subscriptions};
 
-/// Maximum number of members of a room for which a client may ask who of them is online.
+/// Largest room, in members, for which a client may ask which members are online.
 const PRESENCE_MEMBERS_MAX: u32 = 100;
 
-/// Books the work of [`rooms`], and returns the time until its turn. A session books nothing else
-/// meanwhile, so the number of the user's sessions bounds that time.
+/// Reserves CPU budget for [`rooms`], and returns the delay until the request may run. A session
+/// makes no other reservation while it waits, so the delay is bounded by the user's session count.
 pub fn book_rooms(session: &impl SessionHandle, selection: &RoomSelection) -> Duration {
     let wait = session.book(estimate_list(session, selection), Duration::MAX);
     wait.unwrap_or_default()
 }
 
-/// Returns a client's call for the rooms of its user.
+/// Builds the call that lists a client's rooms.
 pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Call {
     let estimate = estimate_list(&**session, &selection);
     let request = OpenRequest::begin(session, id, estimate);
-    let answer = move |page: Result<Conversations, Rejection>| {
+    let respond = move |page: Result<Conversations, Rejection>| {
         let mut page = match page {
             Ok(page) => page,
             Err(rejection) => return request.fail(rejection),
@@ -43,12 +44,12 @@ pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelect
     Call::ListRooms(
         session.user().clone(),
         selection,
-        Some(asker(&**session)),
-        Caller::new(answer),
+        Some(requester(&**session)),
+        Caller::new(respond),
     )
 }
 
-/// Returns a client's call for the members of a room.
+/// Builds the call that lists a room's members for a client.
 pub fn members<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
@@ -56,18 +57,24 @@ pub fn members<S: SessionHandle>(
     query: MembersQuery,
 ) -> Call {
     let request = OpenRequest::begin(session, id, work::of_stored(query.limit as usize, 0));
-    let asked = room.clone();
-    let answer = move |page: Result<MemberPage, Rejection>| match page {
+    let queried = room.clone();
+    let respond = move |page: Result<MemberPage, Rejection>| match page {
         Ok(page) => {
             let id = request.id.clone();
             request.answer(Reply::Members { id, room, page });
         }
         Err(rejection) => request.fail(rejection),
     };
-    Call::ListMembers(asked, query, Some(asker(&**session)), Caller::new(answer))
+    Call::ListMembers(
+        queried,
+        query,
+        Some(requester(&**session)),
+        Caller::new(respond),
+    )
 }
 
-/// Returns the call for the members whose presence a client asks for. It is refused like [`members`].
+/// Builds the call that looks up the members whose presence a client has requested. It is rejected
+/// in the same cases as [`members`].
 pub fn members_for_presence(
     session: &impl SessionHandle,
     room: RoomName,
@@ -84,42 +91,44 @@ pub fn members_for_presence(
         }
         Ok(page.members.into_iter().map(|member| member.user).collect())
     };
-    let answer = move |page: Result<MemberPage, Rejection>| done(page.and_then(users));
-    Call::ListMembers(room, query, Some(asker(session)), Caller::new(answer))
+    let respond = move |page: Result<MemberPage, Rejection>| done(page.and_then(users));
+    Call::ListMembers(room, query, Some(requester(session)), Caller::new(respond))
 }
 
-/// Returns a client's call that moves its user's read position in a room. The receipt comes when that is committed.
+/// Builds the call that moves a client's read position in a room. The receipt is sent once the
+/// position is committed.
 pub fn mark_read<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
     room: RoomName,
     position: Option<Position>,
 ) -> Call {
-    let (request, stream) = (
-        OpenRequest::begin(session, id, 0),
-        StreamKey::Room(room.clone()),
-    );
-    let answer = move |copies: Result<u8, Rejection>| match copies {
+    let request = OpenRequest::begin(session, id, 0);
+    let stream = StreamKey::Room(room.clone());
+    let respond = move |copies: Result<u8, Rejection>| match copies {
         Ok(copies) => {
             request.session.note_acknowledged(&stream, position);
-            let (ids, duplicate) = (smallvec::smallvec![request.id.clone()], false);
-            let receipt = Receipt::Accepted { copies, duplicate };
+            let ids = smallvec::smallvec![request.id.clone()];
+            let receipt = Receipt::Accepted {
+                copies,
+                duplicate: false,
+            };
             request.session.send_reply(Reply::Receipts { ids, receipt });
             request.end();
         }
         Err(rejection) => request.fail(rejection),
     };
-    Call::MarkRead(room, position, asker(&**session), Caller::new(answer))
+    Call::MarkRead(room, position, requester(&**session), Caller::new(respond))
 }
 
-fn asker(session: &impl SessionHandle) -> Asker {
-    Asker {
+fn requester(session: &impl SessionHandle) -> Requester {
+    Requester {
         user: session.user().clone(),
         claims: session.claims(),
     }
 }
 
-/// Estimates a room list by the number of rooms whose owners it consults.
+/// Estimates the cost of a room list from the number of rooms involved.
 fn estimate_list(session: &impl SessionHandle, selection: &RoomSelection) -> u32 {
     work::of_conversations(match selection {
         RoomSelection::Page(_) => session.subscriptions(Subscriptions::member_room_count),

@@ -1,7 +1,9 @@
-//! Rounds: steps for the owners of many streams, which are repeated until each has a result or the deadline has passed.
+//! Retry logic for rounds. A *round* is a set of steps for the owners of many streams, which are
+//! retried until each has a final result or the deadline passes.
 //!
-//! A link repeats nothing, and owners change. So the caller sends the steps that [`Rounds`] hands out to their present
-//! owners, and reports the answers. Every step must be safe to repeat.
+//! Links never retry, and ownership can change at any time. The caller therefore sends each
+//! [`Attempt`] to the steps' current owners, and reports the results back to [`Rounds`]. Every step
+//! must be idempotent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,16 +11,16 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_protocol::link::conversations::{Step, StepResult};
 
-/// Shortest pause before a step is repeated.
+/// Minimum delay before a step is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Longest such pause. In between it is an eighth of the time that the round has taken.
+/// Maximum retry delay. Within these bounds, the delay is one eighth of the round's age.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Names a round on its node.
+/// Identifies a round within its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoundId(u64);
 
-/// Steps of one round that are to be sent now, each with its place in the round.
+/// The steps of a round to send now, each with its index in the round.
 #[derive(Debug)]
 pub struct Attempt {
     pub round: RoundId,
@@ -26,35 +28,35 @@ pub struct Attempt {
     pub steps: Vec<(usize, Step)>,
 }
 
-/// A round that has ended.
+/// A finished round.
 #[derive(Debug)]
 pub struct Ended<T> {
-    /// What the caller has begun it with.
+    /// The value passed to [`Rounds::begin`].
     pub then: T,
-    /// One for each step, in order. A step that ran out of time has [`Outcome::Unknown`] if it may have been carried out,
-    /// and else [`Outcome::Unreachable`].
+    /// One result per step, in order. A step that timed out has [`Outcome::Unknown`] if it may have
+    /// been executed, and [`Outcome::Unreachable`] otherwise.
     pub results: Vec<StepResult>,
 }
 
 #[derive(Debug)]
 struct Round<T> {
     steps: Vec<Step>,
-    /// What each step would end with now, unless it is under way.
+    /// Each step's result if the round ended now. Ignored for steps in flight.
     results: Vec<StepResult>,
-    under_way: Vec<bool>,
+    in_flight: Vec<bool>,
     /// Number of steps without a final result.
     open: usize,
-    /// Places of the steps that wait for `repeat_at`.
+    /// Indexes of the steps waiting for `retry_at`.
     waiting: Vec<usize>,
-    repeat_at: Duration,
-    began: Duration,
+    retry_at: Duration,
+    started_at: Duration,
     deadline: Duration,
     then: T,
 }
 
 impl<T> Round<T> {
     fn end(self) -> Ended<T> {
-        let results = self.results.into_iter().zip(self.under_way);
+        let results = self.results.into_iter().zip(self.in_flight);
         let results = results.map(|(result, is_sent)| {
             if is_sent {
                 Err(Outcome::Unknown)
@@ -69,7 +71,7 @@ impl<T> Round<T> {
     }
 }
 
-/// The rounds of a node that have not ended. Those who begin them bound their number.
+/// A node's unfinished rounds. Callers are responsible for bounding their number.
 #[derive(Debug)]
 pub struct Rounds<T> {
     all: BTreeMap<RoundId, Round<T>>,
@@ -84,7 +86,8 @@ impl<T> Default for Rounds<T> {
 }
 
 impl<T> Rounds<T> {
-    /// Begins a round of at least one step. `then` comes back exactly once, in an [`Ended`].
+    /// Starts a round, which must have at least one step. `then` is handed back exactly once, in an
+    /// [`Ended`].
     pub fn begin(
         &mut self,
         now: Duration,
@@ -101,12 +104,12 @@ impl<T> Rounds<T> {
         };
         let round = Round {
             results: vec![Err(Outcome::Unreachable); steps.len()],
-            under_way: vec![true; steps.len()],
+            in_flight: vec![true; steps.len()],
             open: steps.len(),
             steps,
             waiting: Vec::new(),
-            repeat_at: now,
-            began: now,
+            retry_at: now,
+            started_at: now,
             deadline,
             then,
         };
@@ -114,8 +117,9 @@ impl<T> Rounds<T> {
         attempt
     }
 
-    /// Takes the results of some steps of an [`Attempt`], each with its place. Returns the round if these were the last.
-    pub fn answered(
+    /// Records the results of some of an [`Attempt`]'s steps, by index. Returns the round if it is
+    /// now finished.
+    pub fn record_results(
         &mut self,
         now: Duration,
         id: RoundId,
@@ -123,11 +127,12 @@ impl<T> Rounds<T> {
     ) -> Option<Ended<T>> {
         use Outcome::{Busy, NotOwner, Unknown, Unreachable};
         let round = self.all.get_mut(&id)?;
-        for (place, result) in results {
-            let slot = &mut round.results[place];
-            // The partition waits for absent nodes, and a list does not wait with it.
+        for (index, result) in results {
+            let slot = &mut round.results[index];
+            // The partition is unavailable until absent nodes return, and lists do not wait for
+            // that.
             let is_final = matches!(
-                (&round.steps[place], &result),
+                (&round.steps[index], &result),
                 (
                     Step::Rooms(_) | Step::Summary { .. } | Step::Members { .. },
                     Err(Unreachable)
@@ -138,16 +143,16 @@ impl<T> Rounds<T> {
                     *slot = result;
                 }
                 if round.waiting.is_empty() {
-                    let spent = now.saturating_sub(round.began);
+                    let spent = now.saturating_sub(round.started_at);
                     let pause = (spent / 8).clamp(PAUSE_MIN, PAUSE_MAX);
-                    round.repeat_at = round.repeat_at.max(now + pause);
+                    round.retry_at = round.retry_at.max(now + pause);
                 }
-                round.waiting.push(place);
+                round.waiting.push(index);
             } else {
                 *slot = result;
                 round.open -= 1;
             }
-            round.under_way[place] = false;
+            round.in_flight[index] = false;
         }
         if round.open > 0 {
             return None;
@@ -155,30 +160,30 @@ impl<T> Rounds<T> {
         self.all.remove(&id).map(Round::end)
     }
 
-    /// Repeats no step of a round before this time.
+    /// Delays all of a round's retries until at least `until`.
     pub fn pause(&mut self, id: RoundId, until: Duration) {
         if let Some(round) = self.all.get_mut(&id) {
-            round.repeat_at = round.repeat_at.max(until);
+            round.retry_at = round.retry_at.max(until);
         }
     }
 
-    /// Ends a round with the next tick, as if its deadline had passed.
-    pub fn give_up(&mut self, id: RoundId) {
+    /// Makes a round time out on the next tick.
+    pub fn abort(&mut self, id: RoundId) {
         if let Some(round) = self.all.get_mut(&id) {
             round.deadline = Duration::ZERO;
         }
     }
 
-    /// Returns the steps that are to be repeated now, and the rounds whose deadline has passed.
+    /// Returns the steps to retry now, and the rounds that have timed out.
     pub fn tick(&mut self, now: Duration) -> (Vec<Attempt>, Vec<Ended<T>>) {
-        let (mut attempts, mut late) = (Vec::new(), Vec::new());
+        let (mut attempts, mut expired) = (Vec::new(), Vec::new());
         for (&id, round) in &mut self.all {
             if now >= round.deadline {
-                late.push(id);
-            } else if now >= round.repeat_at && !round.waiting.is_empty() {
-                let steps = round.waiting.drain(..).map(|place| {
-                    round.under_way[place] = true;
-                    (place, round.steps[place].clone())
+                expired.push(id);
+            } else if now >= round.retry_at && !round.waiting.is_empty() {
+                let steps = round.waiting.drain(..).map(|index| {
+                    round.in_flight[index] = true;
+                    (index, round.steps[index].clone())
                 });
                 attempts.push(Attempt {
                     round: id,
@@ -187,8 +192,8 @@ impl<T> Rounds<T> {
                 });
             }
         }
-        let late = late.iter().filter_map(|id| self.all.remove(id));
-        (attempts, late.map(Round::end).collect())
+        let expired = expired.iter().filter_map(|id| self.all.remove(id));
+        (attempts, expired.map(Round::end).collect())
     }
 }
 
@@ -205,7 +210,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn begun(steps: usize) -> (Rounds<()>, RoundId) {
+    fn started(steps: usize) -> (Rounds<()>, RoundId) {
         let mut rounds = Rounds::default();
         let steps = vec![Step::Rooms(UserId::new("u").unwrap()); steps];
         let id = rounds.begin(ms(0), ms(1000), steps, ()).round;
@@ -213,47 +218,47 @@ mod tests {
     }
 
     #[test]
-    fn only_steps_without_a_final_result_are_repeated() {
-        let (mut rounds, id) = begun(3);
+    fn retries_only_steps_without_final_result() {
+        let (mut rounds, id) = started(3);
         let first = [DONE, Err(Outcome::NotOwner), Err(Outcome::TooMany)];
         assert!(
             rounds
-                .answered(ms(1), id, first.into_iter().enumerate())
+                .record_results(ms(1), id, first.into_iter().enumerate())
                 .is_none()
         );
         assert!(rounds.tick(ms(2)).0.is_empty());
         let (attempts, _) = rounds.tick(ms(50));
         assert!(matches!(attempts[0].steps[..], [(1, _)]));
         assert!(rounds.tick(ms(900)).0.is_empty());
-        let ended = rounds.answered(ms(901), id, [(1, DONE)]).unwrap();
+        let ended = rounds.record_results(ms(901), id, [(1, DONE)]).unwrap();
         assert_eq!(ended.results, [DONE, DONE, Err(Outcome::TooMany)]);
     }
 
     #[test]
-    fn a_paused_round_repeats_nothing() {
-        let (mut rounds, id) = begun(1);
+    fn paused_round_does_not_retry() {
+        let (mut rounds, id) = started(1);
         rounds.pause(id, ms(800));
-        rounds.answered(ms(1), id, [(0, Err(Outcome::Unknown))]);
+        rounds.record_results(ms(1), id, [(0, Err(Outcome::Unknown))]);
         assert!(rounds.tick(ms(799)).0.is_empty());
         assert_eq!(rounds.tick(ms(800)).0.len(), 1);
     }
 
     #[test]
-    fn at_the_deadline_a_step_is_unknown_if_any_try_may_have_been_carried_out() {
+    fn timed_out_step_is_unknown_if_any_attempt_may_have_executed() {
         use Outcome::{Busy, Unknown, Unreachable};
-        let (mut rounds, id) = begun(4);
-        rounds.answered(
+        let (mut rounds, id) = started(4);
+        rounds.record_results(
             ms(1),
             id,
             [(0, Err(Busy)), (1, Err(Unknown)), (2, Err(Busy))],
         );
         rounds.tick(ms(500));
-        rounds.answered(ms(999), id, [(0, Err(Busy)), (1, Err(Busy))]);
+        rounds.record_results(ms(999), id, [(0, Err(Busy)), (1, Err(Busy))]);
         let (_, ended) = rounds.tick(ms(1000));
         assert_eq!(
             ended[0].results,
             [Unreachable, Unknown, Unknown, Unknown].map(Err)
         );
-        assert!(rounds.answered(ms(1001), id, [(3, DONE)]).is_none());
+        assert!(rounds.record_results(ms(1001), id, [(3, DONE)]).is_none());
     }
 }

@@ -9,7 +9,7 @@ use super::*;
 use crate::subsystem::Caller;
 use crate::subsystem::testing::TestNode;
 
-/// A call that adds a user of each node to a room of `n2`.
+/// A call that adds one user from each node to a room owned by `n2`.
 struct Addition {
     node: TestNode,
     conversations: Conversations<()>,
@@ -32,9 +32,9 @@ impl Addition {
         }
     }
 
-    /// Answers all requests, until there are none. `owner` gives the result of a step, or `None` if the request gets lost.
-    /// Returns the kinds of the steps.
-    fn answer(&mut self, owner: impl Fn(&NodeId, &Step) -> Option<StepResult>) -> Vec<String> {
+    /// Responds to requests until none are left. `owner` returns each step's result, or `None` to
+    /// lose the request. Returns the kinds of steps that were sent.
+    fn run(&mut self, owner: impl Fn(&NodeId, &Step) -> Option<StepResult>) -> Vec<String> {
         let mut kinds = Vec::new();
         while let Some(request) = self.next_request() {
             let response = match &request.request {
@@ -56,7 +56,7 @@ impl Addition {
         kinds
     }
 
-    /// Returns the next request, and lets the call advance until it has one.
+    /// Advances the call until it produces a request, and returns that request.
     fn next_request(&mut self) -> Option<PeerRequest<Awaited>> {
         loop {
             match self.conversations.next_effect()? {
@@ -65,7 +65,7 @@ impl Addition {
                     let round = stage.advance(&self.node.ctx(), results)?;
                     self.conversations.go_on(&self.node.ctx(), round);
                 }
-                other => panic!("a call has no such effect: {other:?}"),
+                other => panic!("unexpected effect: {other:?}"),
             }
         }
     }
@@ -76,8 +76,11 @@ impl Addition {
     }
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "it stands for an owner")]
-fn agrees(_: &NodeId, step: &Step) -> Option<StepResult> {
+#[expect(
+    clippy::unnecessary_wraps,
+    reason = "matches the signature that `run` expects"
+)]
+fn accept_all(_: &NodeId, step: &Step) -> Option<StepResult> {
     Some(Ok(match step {
         Step::Reserve { .. } => StepAnswer::Version(Version(7)),
         Step::Update {
@@ -88,20 +91,20 @@ fn agrees(_: &NodeId, step: &Step) -> Option<StepResult> {
 }
 
 #[test]
-fn a_room_is_updated_when_each_added_user_has_a_place() {
+fn updates_room_once_every_user_has_a_slot() {
     let mut call = Addition::begin();
-    assert_eq!(call.answer(agrees), ["Reserve", "Reserve", "Update"]);
+    assert_eq!(call.run(accept_all), ["Reserve", "Reserve", "Update"]);
     assert_eq!(call.result.try_recv(), Ok(Ok(2)));
 }
 
 #[test]
-fn if_one_user_has_no_place_the_others_give_theirs_back_and_the_room_stays_as_it_is() {
+fn failed_reservation_releases_other_slots_and_skips_update() {
     let mut call = Addition::begin();
     let n2_is_full = |node: &NodeId, step: &Step| match node.as_str() {
         "n2" => Some(Err(Outcome::TooMany)),
-        _ => agrees(node, step),
+        _ => accept_all(node, step),
     };
-    assert_eq!(call.answer(n2_is_full), ["Reserve", "Reserve", "Release"]);
+    assert_eq!(call.run(n2_is_full), ["Reserve", "Reserve", "Release"]);
     assert_eq!(
         call.result.try_recv().unwrap().unwrap_err().code,
         ErrorCode::TooLarge
@@ -109,18 +112,18 @@ fn if_one_user_has_no_place_the_others_give_theirs_back_and_the_room_stays_as_it
 }
 
 #[test]
-fn an_update_without_an_answer_is_repeated_only_when_it_can_no_longer_arrive() {
+fn lost_update_is_retried_only_once_it_can_no_longer_arrive() {
     let mut call = Addition::begin();
-    call.answer(|node, step| agrees(node, step).filter(|_| !step.takes_new_version()));
+    call.run(|node, step| accept_all(node, step).filter(|_| !step.takes_new_version()));
     call.wait(DELAY_MAX / 2);
-    assert_eq!(call.answer(agrees), [""; 0]);
+    assert_eq!(call.run(accept_all), [""; 0]);
     call.wait(DELAY_MAX / 2);
-    assert_eq!(call.answer(agrees), ["Update"]);
+    assert_eq!(call.run(accept_all), ["Update"]);
     assert_eq!(call.result.try_recv(), Ok(Ok(2)));
 }
 
 #[test]
-fn a_request_with_steps_is_answered_when_all_have_ended_or_its_sender_has_given_up() {
+fn batch_completes_when_all_steps_finish_or_sender_times_out() {
     let (mut node, mut conversations) = (TestNode::among(&["n1"]), Conversations::default());
     let erase = |name| Step::EraseRoom {
         room: RoomName::new(name).unwrap(),
@@ -133,7 +136,7 @@ fn a_request_with_steps_is_answered_when_all_have_ended_or_its_sender_has_given_
     conversations.take_steps(&node.ctx(), steps, 'r');
     let effects: Vec<_> = std::iter::from_fn(|| conversations.next_effect()).collect();
     let Ok([Effect::Step { .. }, Effect::Step { then, .. }]) = <[_; 2]>::try_from(effects) else {
-        panic!("each step goes to its shard");
+        panic!("expected one effect per step");
     };
     conversations.resume(&node.ctx(), then, owner::response(Ok(StepAnswer::Count(3))));
     assert!(conversations.next_effect().is_none());
@@ -141,7 +144,7 @@ fn a_request_with_steps_is_answered_when_all_have_ended_or_its_sender_has_given_
     node.now += 2 * node.settings.limits.request_timeout;
     conversations.tick(&node.ctx());
     let Some(Effect::Answer('r', response)) = conversations.next_effect() else {
-        panic!("the request has no answer");
+        panic!("expected a response to the batch");
     };
     assert_eq!(
         response.answer,
