@@ -1,4 +1,5 @@
-//! The events about sessions, nodes and refusals, and their JSON. They are not part of the feed.
+//! Events about sessions, nodes and rejected messages, and their JSON encoding. Unlike feed events,
+//! they are not replicated.
 
 use std::sync::Arc;
 
@@ -10,13 +11,14 @@ use serde::Serialize;
 
 use super::queue::Queueable;
 
-/// Estimated memory of an event without its texts, in bytes.
+/// Estimated size of an event in memory, excluding its strings, in bytes.
 const EVENT_BYTES: usize = 256;
 
-/// Something that has happened to a user, for the backend.
+/// An in-memory event for the backend.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Counts the events of this node since it started. Node id, generation and number are unique for ever.
+    /// Sequence number since this node started. Together with the node ID and generation, it is
+    /// globally unique.
     pub number: u64,
     /// Milliseconds since the Unix epoch.
     pub ts_ms: u64,
@@ -24,19 +26,19 @@ pub struct Event {
     pub payload: Payload,
 }
 
-/// The kinds of [`WebhookEvent`] with their details.
+/// An event's [`WebhookEvent`] kind and details.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Payload {
     Connected(SessionId),
     Disconnected(SessionId),
-    /// A full inbox has refused this message. Its body is left out.
+    /// A full inbox rejected this message. The body is omitted.
     InboxFull(Box<Message>),
-    /// The process of a node with this generation has died. [`Event::user`] holds the node's id.
+    /// The node process with this generation has died. [`Event::user`] holds the node's ID.
     NodeDown(Generation),
 }
 
 impl Payload {
-    /// Returns the kind by which settings and requests name the event.
+    /// Returns the event kind, as named in the configuration and in webhook requests.
     pub fn kind(&self) -> WebhookEvent {
         match self {
             Self::Connected(_) => WebhookEvent::Connected,
@@ -55,7 +57,7 @@ impl Queueable for Event {
     }
 
     fn sender(&self) -> UserId {
-        // Use the account, because an anonymous client gets a new id with each session.
+        // Use the account, because an anonymous client gets a new ID for every session.
         self.rejected()
             .map_or_else(|| self.user.clone(), |message| message.sender().account())
     }
@@ -91,7 +93,7 @@ impl Event {
                 message_id: message.id(),
             },
             Payload::NodeDown(started) => {
-                // Every node reports it, with the same id.
+                // Every node reports this event, so they must all produce the same ID.
                 (node, id) = (user, format!("{user}-{started}-down"));
                 Details::Node {
                     generation: started.0,
@@ -108,7 +110,7 @@ impl Event {
     }
 }
 
-/// An event as the receiver gets it.
+/// An event's wire format.
 #[derive(Serialize)]
 struct EventJson<'a> {
     r#type: &'static str,
@@ -136,7 +138,7 @@ enum Details<'a> {
     },
 }
 
-/// Returns the JSON body of a request with these events of this node.
+/// Encodes this node's events as a webhook request body.
 pub fn body(node: &NodeId, generation: Generation, events: &[Arc<Event>]) -> Vec<u8> {
     #[derive(Serialize)]
     struct Body<'a> {
@@ -154,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_lists_its_events() {
+    fn encodes_events_as_json() {
         let user = |name| UserId::new(name).unwrap();
         let message = Message::new(&user("alice"), "m1", "", 7, false);
         let events = [

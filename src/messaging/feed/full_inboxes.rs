@@ -1,4 +1,4 @@
-//! Finds the messages that a full inbox refuses, for the event `inbox_full`.
+//! Produces `inbox_full` events for messages that were rejected by a full inbox.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
@@ -7,7 +7,7 @@ use ringpost_protocol::link::{Answer, Append};
 
 use super::event::Payload;
 
-/// Messages for an inbox that have no outcome yet.
+/// Messages sent to an inbox that are awaiting their outcome.
 #[derive(Debug)]
 pub struct InboxWatch {
     pub user: UserId,
@@ -15,7 +15,7 @@ pub struct InboxWatch {
 }
 
 impl InboxWatch {
-    /// Returns `None` for the messages to a room.
+    /// Starts watching an append. Returns `None` if it is addressed to a room.
     pub fn of(append: &Append) -> Option<Self> {
         let StreamKey::Inbox(user) = &append.to else {
             return None;
@@ -26,19 +26,18 @@ impl InboxWatch {
         })
     }
 
-    /// Returns the events that the owner's answer causes.
+    /// Returns an event for each new message that the owner rejected for lack of space.
     pub fn events(&self, answer: &Answer) -> impl Iterator<Item = Payload> {
         let outcomes = match answer {
             Answer::Appended { outcomes, .. } => &outcomes[..],
             _ => &[],
         };
-        let rejected = self
-            .messages
+        self.messages
             .iter()
             .zip(outcomes)
             .filter(|(message, outcome)| {
                 matches!(outcome, Outcome::InboxFull | Outcome::NodeFull) && !message.is_change()
-            });
-        rejected.map(|(message, _)| Payload::InboxFull(Box::new(message.without_body())))
+            })
+            .map(|(message, _)| Payload::InboxFull(Box::new(message.without_body())))
     }
 }

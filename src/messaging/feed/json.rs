@@ -1,4 +1,5 @@
-//! The JSON of the feed's events, and their ids. Each event here is a single [part](FeedEvent::part).
+//! JSON encoding and IDs for feed events. Every event passed to this module must be a single
+//! [part](FeedEvent::part).
 
 use std::sync::Arc;
 
@@ -12,11 +13,13 @@ use ringpost_chat::{
 use ringpost_protocol::client::conversation::name_of;
 use serde::Serialize;
 
-/// Returns the id of an event, which is the same on all nodes and at any position: 32 hexadecimal digits.
+/// Returns an event's ID as 32 hexadecimal digits. The ID does not depend on the node or on the
+/// event's position in the feed.
 ///
-/// A message is identified by its stream, its sender and its id. After `dedupe_ms` the same id may name a new
-/// message, so the hash also covers the period of that length in which the message was accepted. It cannot use
-/// the message's version: after a loss of data, a repeat of the same message is accepted with a new version.
+/// A message is identified by its stream, sender and message ID. A message ID can be reused after
+/// `dedupe_ms`, so the hash also covers the `dedupe_ms`-long period in which the message was
+/// accepted. The version itself cannot be used, because a retry after data loss gives the same
+/// message a new version.
 pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
     let message = event.record().map(|record| {
         let period = record.version.unix_ms() / dedupe_ms.max(1);
@@ -42,26 +45,26 @@ pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
         ),
         EventKind::Gap(gap) => (None, [event.at.0, gap.count]),
     };
-    let all = (
+    let identity = (
         event.name().as_str(),
         event.stream.full_name(),
         message,
         user,
         numbers,
     );
-    let hash = digest(&SHA256, &json::to_vec(&all));
+    let hash = digest(&SHA256, &json::to_vec(&identity));
     let first = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
     format!("{:032x}", u128::from_be_bytes(*first))
 }
 
-/// An event as the receiver gets it.
+/// An event's wire format.
 #[derive(Serialize)]
 struct EventJson<'a> {
     r#type: &'static str,
     id: String,
     ts: u64,
     node: &'a str,
-    /// `None` if the event is about many streams.
+    /// `None` if the event affects multiple streams.
     stream: Option<String>,
     #[serde(flatten)]
     message: Option<MessageJson<'a>>,
@@ -208,7 +211,8 @@ fn details(event: &FeedEvent) -> Details<'_> {
     }
 }
 
-/// Returns the JSON body of a request of this node with these events. `dedupe_ms` is for [`event_id`].
+/// Encodes feed events as a webhook request body from `node`. `dedupe_ms` is passed to
+/// [`event_id`].
 pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) -> Vec<u8> {
     #[derive(Serialize)]
     struct Body<'a> {

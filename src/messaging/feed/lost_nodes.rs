@@ -1,30 +1,33 @@
-//! Decides when a node that has gone is reported as dead.
+//! Decides when to report a lost node as dead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringpost_protocol::link::PeerId;
 
-/// A node waits this long before it reports a lost node. If it loses most other
-/// nodes in this time too, then it is the one that is cut off.
+/// Delay before reporting a lost node. If this node loses most of its other peers during the delay,
+/// then it is the one that has been cut off.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
-/// Maximum number of nodes that wait to be reported. Further ones are left out.
+/// Maximum number of nodes waiting to be reported. Any more are ignored.
 const LOST_MAX: usize = 1024;
 
-/// The nodes that have gone without a drain, and are not reported yet.
+/// Nodes that disappeared without draining, and have not been reported yet.
 #[derive(Debug, Default)]
 pub struct LostNodes(BTreeMap<PeerId, Duration>);
 
 impl LostNodes {
-    /// Notes that a node has gone.
+    /// Records that a node has disappeared.
     pub fn lose(&mut self, now: Duration, node: PeerId) {
         if self.0.len() < LOST_MAX {
             self.0.insert(node, now);
         }
     }
 
-    /// Removes and returns the nodes that are due to be reported. Forgets those for which `is_refuted` holds, because
-    /// they are back or have drained. While this node is cut off from most others (`is_cut_off`), it reports none.
+    /// Removes and returns the nodes that are due to be reported.
+    ///
+    /// Nodes for which `is_refuted` returns `true` are discarded, because they have come back or
+    /// drained. Nothing is reported while `is_cut_off` is set, which means that this node cannot
+    /// reach most of its peers.
     pub fn take_dead(
         &mut self,
         now: Duration,
@@ -34,12 +37,18 @@ impl LostNodes {
         let mut dead = Vec::new();
         self.0.retain(|node, since| {
             if is_cut_off {
-                // Restart the wait: when a network partition heals, the other nodes come back one by one.
+                // Restart the delay, because peers come back one by one when a network partition
+                // heals.
                 *since = now;
             }
+            if is_refuted(node) {
+                return false;
+            }
             let is_due = now >= *since + REPORT_DELAY;
-            dead.extend((is_due && !is_refuted(node)).then(|| node.clone()));
-            !is_due && !is_refuted(node)
+            if is_due {
+                dead.push(node.clone());
+            }
+            !is_due
         });
         dead
     }
@@ -52,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_was_cut_off_reports_only_those_that_do_not_come_back() {
+    fn cut_off_node_reports_only_peers_that_do_not_return() {
         let [alive, dead] = ["a", "d"].map(|name| PeerId {
             node: NodeId::new(name).unwrap(),
             generation: Generation(1),

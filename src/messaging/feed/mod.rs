@@ -1,6 +1,10 @@
-//! Events for the operator's backend: their JSON, and the queues that retry them. `backend` has the I/O.
+//! Events for the application's backend: their JSON encoding, and the queues that retry them. The
+//! I/O is in the server's `backend` module.
 //!
-//! Events about stored data come from the *feed*, which the partitions replicate. The others (`event`) exist only in memory.
+//! Events about stored data come from the *event feed*, which is replicated with the partitions and
+//! consumed through [`reader`]. All other events ([`Event`]) exist only in memory.
+//!
+//! *Invariant:* message delivery never waits for a feed consumer.
 
 mod event;
 mod full_inboxes;

@@ -1,17 +1,25 @@
-//! The queues in which events wait for the receiver, and the retries after a failure.
+//! Ordered event queues with batching, retries and poison message isolation.
 //!
-//! Events wait in [`EventQueue`]s. The caller, which has the I/O, sends them in batches and reports
-//! each result. A *lane* is the set of events that must keep their order: those of one user or one
-//! stream. All events of a lane are in one queue, and a queue has one batch in flight, so they arrive
-//! in order. A batch has events of many lanes, so a thousand connects at once become a few requests.
+//! An [`EventQueue`] performs no I/O. The caller takes a batch, sends it to the receiver, and
+//! reports the result.
 //!
-//! A failed request does not tell whether the receiver is down or cannot handle one particular event (a poison message). So
-//! the queue marks the events of the request and their senders as *suspect*, and sends them apart from all others. A suspect
-//! event holds up only its own lane. It is dropped before [`QueueConfig::retry_for`] only if it keeps failing *alone*, in a
-//! request of its own, while the receiver takes other events. The queues of a node share one [`Health`] to know that.
+//! # Ordering
 //!
-//! *Invariant:* an event is sent only after all earlier events of its lane have
-//! left the queue. [`EventQueue::probe`] is the only exception.
+//! A *lane* is a set of events that must stay in order, such as those of one user or one stream.
+//! All of a lane's events go to the same queue, and each queue has at most one batch in flight, so
+//! they arrive in order. A batch can span many lanes, so a burst of a thousand connections takes
+//! only a few requests.
+//!
+//! *Invariant:* an event is sent only after every earlier event in its lane has left the queue.
+//! [`EventQueue::probe`] is the only exception.
+//!
+//! # Poison messages
+//!
+//! A failed request does not reveal whether the receiver is down or cannot handle one particular
+//! event. The queue therefore marks the request's events and their senders as *suspect*, and sends
+//! them separately from all others. A suspect event blocks only its own lane. It is dropped before
+//! [`QueueConfig::retry_for`] only if it keeps failing *alone*, in a request of its own, while the
+//! receiver accepts other events. A node's queues share one [`Health`] to detect this.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Debug;
@@ -23,69 +31,74 @@ use ringpost_base::id::UserId;
 use ringpost_base::util::backoff::Backoff;
 use ringpost_base::util::map::Map;
 
-/// Number of queues of a node, and so the maximum number of requests in flight.
+/// Number of queues per node, which is also the maximum number of requests in flight.
 pub const QUEUES: usize = 16;
 const RETRY_MIN: Duration = Duration::from_millis(50);
-/// Longest pause after the first failure. It doubles with each further failure.
+/// Maximum backoff after the first failure. It doubles with each further failure.
 const RETRY_FIRST: Duration = Duration::from_millis(500);
-/// Longest pause after any failure, and the longest `Retry-After` that is respected.
+/// Upper bound for both the backoff and the receiver's `Retry-After`.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// An event is dropped after this many *strikes*. A strike is a refusal of the event alone while the receiver
-/// takes other events. With 8, a receiver that fails half of all requests at random loses one event in 500.
+/// An event is dropped after this many *strikes*. A strike is a rejection of the event alone while
+/// the receiver is accepting others. With 8, a receiver that randomly fails half of all requests
+/// loses about one event in 500.
 const STRIKES_MAX: u32 = 8;
-/// Number of accepted events that end a sender's probation. With a small number, a sender
-/// could put good events between its bad ones, and each bad one would hold up its lane
-/// for all strikes. The probation also ends when the sender has no events in the queue.
+/// Number of accepted events that ends a sender's probation. If this were small, a sender could
+/// interleave good events with bad ones, and each bad one would block its lane for the full number
+/// of strikes. Probation also ends when the sender has no queued events.
 const PROBATION_EVENTS: usize = 100;
-/// Pause of an event after a strike. All these pauses together outlast a short deployment of some of the receiver's instances.
+/// Delay before retrying an event after a strike. In total, these delays outlast a brief rollout to
+/// some of the receiver's instances.
 const STRIKE_PAUSE: Duration = Duration::from_secs(1);
-/// A probe may overtake an event that has failed for this long, and has been refused alone this often.
+/// A probe may overtake an event once it has been failing for this long, and has been rejected
+/// alone this many times.
 const PROBE_AFTER: (Duration, u32) = (Duration::from_secs(8), 3);
-/// A probe starts at most this long after the start of the refused request. If the receiver recovers in between, the
-/// two events change their order.
+/// A probe must start within this time of the rejected request's start. If the receiver recovers in
+/// between, the two events are reordered.
 const PROBE_WITHIN: Duration = Duration::from_millis(500);
-/// Minimum time between two [throttled](Queueable::is_throttled) events of one lane.
+/// Minimum interval between [throttled](Queueable::is_throttled) events in one lane.
 const THROTTLE_TIME: Duration = Duration::from_secs(10);
-/// Maximum number of lanes whose last throttled event is remembered. Further lanes are not throttled. An estimate.
+/// Rough cap on the number of lanes tracked for throttling. Lanes beyond it are not throttled.
 const THROTTLED_MAX: usize = 1024;
 
-/// What a queue has to know about an event.
+/// An event that can be placed in an [`EventQueue`].
 pub trait Queueable {
-    /// The key of a lane. Events with the same key keep their order.
+    /// Identifies a lane. Events with equal keys stay in order.
     type Lane: Debug + Clone + Eq + Hash;
 
-    /// Returns the lane of the event.
+    /// Returns the event's lane.
     fn lane(&self) -> &Self::Lane;
 
-    /// Returns the user who has caused the event, and has chosen its content.
+    /// Returns the user who caused the event and controls its content.
     fn sender(&self) -> UserId;
 
-    /// Returns the estimated size of the event, in bytes.
+    /// Returns the event's estimated size, in bytes.
     fn size(&self) -> usize;
 
-    /// Returns true if one such event in each [`THROTTLE_TIME`] is enough for its lane, because senders tend to repeat its cause.
+    /// Returns `true` to limit events like this one to one per lane every [`THROTTLE_TIME`]. This
+    /// suits events whose cause senders tend to retry.
     fn is_throttled(&self) -> bool {
         false
     }
 }
 
-/// The limits of a queue.
+/// Limits for an [`EventQueue`].
 #[derive(Debug, Clone, Copy)]
 pub struct QueueConfig {
-    /// Maximum size of the queued events, in bytes. A full queue drops the newest events of the sender who has most.
+    /// Maximum total size of queued events, in bytes. A full queue drops the newest events of the
+    /// sender that is using the most space.
     pub bytes_max: usize,
-    /// An event older than this is dropped when the next request fails.
+    /// Events older than this are dropped the next time a request fails.
     pub retry_for: Duration,
-    /// Maximum number of events in one request.
+    /// Maximum number of events per request.
     pub batch_events_max: usize,
-    /// Maximum size of the events in one request, in bytes. A single event may exceed it.
+    /// Maximum total size of the events in a request, in bytes. A single event may exceed it.
     pub batch_bytes_max: usize,
-    /// Longest pause of the queue after failures.
+    /// Maximum backoff after failures.
     pub pause_max: Duration,
 }
 
 impl QueueConfig {
-    /// Batches of a size that suits a webhook, and no limit that drops an event.
+    /// Batch sizes suitable for a webhook, and no limits that would drop events.
     pub const DEFAULT: Self = Self {
         bytes_max: usize::MAX,
         retry_for: Duration::MAX,
@@ -95,50 +108,53 @@ impl QueueConfig {
     };
 }
 
-/// What the queues of a node know about the receiver.
+/// The receiver's health, shared by all of a node's queues.
 #[derive(Debug, Default)]
 pub struct Health {
-    /// The latest start of a request that the receiver has accepted.
+    /// The latest start time of any request that the receiver accepted.
     accepted_at: Option<Instant>,
-    /// A request has failed since the last success.
+    /// Whether any request has failed since the last success.
     has_failed: bool,
-    /// Since the last success, a connection or the first attempt of an event has failed. So the receiver may be down.
+    /// Whether a connection or an event's first attempt has failed since the last success, which
+    /// suggests that the receiver may be down.
     is_in_doubt: bool,
 }
 
 impl Health {
-    /// Returns whether the receiver has accepted other events while the event with
-    /// these `failures` was failing, and still seems to be up.
-    fn takes_others_than(&self, failures: &Failures) -> bool {
+    /// Returns whether the receiver accepted other events while the event with these `failures` was
+    /// failing, and still appears to be up.
+    fn accepts_others_than(&self, failures: &Failures) -> bool {
         self.accepted_at.is_some_and(|at| {
             at >= failures.last_at || at >= failures.first_at && !self.is_in_doubt
         })
     }
 }
 
-/// The queue for a subset of all lanes.
+/// A queue that serves a subset of the lanes.
 #[derive(Debug)]
 pub struct EventQueue<E: Queueable> {
     config: QueueConfig,
     events: VecDeque<Queued<E>>,
     bytes: usize,
-    /// The senders of the queued events.
+    /// Per-sender state for the queued events.
     senders: Map<UserId, SenderState>,
     in_flight: Option<InFlight>,
-    /// Delays events that are not suspect. It grows only when such events fail.
+    /// Backoff for events that are not suspect. It grows only when such events fail.
     clean_pause: Pause,
-    /// Delays suspect events. It grows with every failure.
+    /// Backoff for suspect events. It grows with every failure.
     suspect_pause: Pause,
-    /// No request starts before this time: the receiver's `Retry-After`.
+    /// No request may start before this time, as set by the receiver's `Retry-After`.
     not_before: Option<Instant>,
-    /// The queue is not searched for a batch before this time. That bounds the work
-    /// when all events are paused and many new ones arrive.
+    /// The queue is not scanned for a batch before this time. This bounds the work when every event
+    /// is backing off and many new ones arrive.
     search_at: Option<Instant>,
-    /// Until this time after a failure, the least suspect events go first. Otherwise the oldest do.
+    /// Until this time after a failure, the least suspect events are sent first instead of the
+    /// oldest.
     cautious_until: Option<Instant>,
-    /// Maximum size of a batch of events that have failed once: 1 after a failure, doubled by each success.
+    /// Maximum batch size for events that have failed once. It resets to 1 after a failure, and
+    /// doubles with each successful retry.
     retry_batch_max: usize,
-    /// The lane whose next request is a probe, and the latest time for it.
+    /// The lane whose next request should be a probe, and the deadline for starting it.
     probe: Option<(E::Lane, Instant)>,
     /// The time of each lane's last throttled event.
     throttled: Map<E::Lane, Instant>,
@@ -165,13 +181,13 @@ impl<E> Queued<E> {
     }
 }
 
-/// The failed requests that an event was in.
+/// An event's failure history.
 #[derive(Debug)]
 struct Failures {
     first_at: Instant,
-    /// The time of the event's last failure alone. Until there is one, the time of its first failure.
+    /// When the event last failed alone. If it never has, when it first failed.
     last_at: Instant,
-    /// The event is not sent again before this time.
+    /// The event is not retried before this time.
     retry_at: Instant,
     count: u32,
     rejections_alone: u32,
@@ -181,15 +197,15 @@ struct Failures {
 
 #[derive(Debug, Default)]
 struct SenderState {
-    /// Size of the sender's queued events.
+    /// Total size of the sender's queued events.
     bytes: usize,
-    /// Number of those that have failed.
+    /// Number of the sender's queued events that have failed.
     failed_events: usize,
-    /// Failed requests with events of this sender. 0: the sender is not suspect.
+    /// Number of failed requests that contained this sender's events. Zero means not suspect.
     suspicion: u32,
-    /// Set when one of the sender's events is dropped for its strikes: the number of events
-    /// that have to be accepted before the sender is trusted again. Until then one strike
-    /// drops an event, so that a series of bad events does not hold up their lane for long.
+    /// Number of events that must be accepted before the sender is trusted again. Set when one of
+    /// its events is dropped for too many strikes. During probation a single strike drops an event,
+    /// so that a run of bad events cannot block their lane for long.
     probation: usize,
 }
 
@@ -197,18 +213,18 @@ struct SenderState {
 struct InFlight {
     started_at: Instant,
     events: usize,
-    /// No event and no sender in the request is suspect.
+    /// Whether the request contains no suspect events or senders.
     is_clean: bool,
-    /// The events have failed before.
+    /// Whether the events have failed before.
     is_retry: bool,
     is_probe: bool,
 }
 
-/// A pause after failures, which grows with each.
+/// An exponential backoff, and the pause that it last produced.
 #[derive(Debug)]
 struct Pause {
     backoff: Backoff,
-    /// The start and the end of the latest pause.
+    /// The start and end of the latest pause.
     span: Option<(Instant, Instant)>,
 }
 
@@ -227,7 +243,7 @@ impl Pause {
     }
 
     /// Shortens the current pause to at most `length`, and resets the backoff.
-    fn cut(&mut self, length: Duration) {
+    fn shorten(&mut self, length: Duration) {
         self.backoff.reset();
         self.span = self
             .span
@@ -239,19 +255,19 @@ impl Pause {
     }
 }
 
-/// What a queue has done with a new event.
+/// The result of [`EventQueue::push`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
     Queued,
-    /// Queued in a full queue, which has dropped this many events of another sender.
+    /// Queued after dropping this many of another sender's events to make room.
     Displaced(usize),
-    /// Dropped, because it repeats a recent event.
+    /// Dropped by throttling, as a duplicate of a recent event.
     Duplicate,
-    /// Dropped, because the queue is full.
+    /// Dropped because the queue is full.
     Full,
 }
 
-/// What a queue wants its caller to do.
+/// What the queue's caller should do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next<E> {
     /// Send these events, then call `settle`.
@@ -261,26 +277,29 @@ pub enum Next<E> {
     Nothing,
 }
 
-/// The receiver's answer to a request.
+/// The receiver's response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
     Taken,
-    /// The receiver has refused the request, has failed on it, or has not answered. An event may be the cause.
+    /// The receiver rejected the request, failed to process it, or did not respond. One of the
+    /// events may be the cause.
     Rejected,
-    /// The receiver asks for a retry, after this time at the earliest. This never counts as a strike.
+    /// The receiver asked for a retry after at least this delay. This never counts as a strike.
     Again(Duration),
-    /// There is no connection, so no event is the cause.
+    /// The connection failed, so the events are not the cause.
     Unreachable,
 }
 
 impl Response {
-    /// Classifies an HTTP status. `retry_after` is the header field, in seconds.
-    pub fn of(status: u16, retry_after: Option<&str>) -> Self {
+    /// Classifies an HTTP status code. `retry_after` is the value of the `Retry-After` header, in
+    /// seconds.
+    pub fn from_status(status: u16, retry_after: Option<&str>) -> Self {
         let seconds = retry_after.and_then(|text| text.trim().parse().ok());
         let wait = seconds.map(|seconds| Duration::from_secs(seconds).min(RETRY_MAX));
         match (status, wait) {
             (200..300, _) => Self::Taken,
-            // 502 is not in this list, because a proxy answers 502 when an event has crashed the worker behind it.
+            // 502 is deliberately missing, because a proxy returns it when an event crashes the
+            // worker behind it.
             (408 | 429 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
             // Redirects are not followed.
             _ => Self::Rejected,
@@ -288,14 +307,15 @@ impl Response {
     }
 }
 
-/// The effect of a [`Response`] on the events of a queue.
+/// The effect of a [`Response`] on a queue's events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Settled {
     pub sent: usize,
     pub dropped: usize,
-    /// Some events will be sent again.
+    /// Whether some of the events will be retried.
     pub again: bool,
-    /// This is the node's first success after a failure. Call `resume` on all queues.
+    /// Whether this is the node's first success after a failure. If so, call `resume` on all
+    /// queues.
     pub has_recovered: bool,
 }
 
@@ -319,17 +339,17 @@ impl<E: Queueable> EventQueue<E> {
         }
     }
 
-    /// Number of queued events, including those in flight.
+    /// Returns the number of queued events, including those in flight.
     pub fn len(&self) -> usize {
         self.events.len()
     }
 
-    /// Size of the queued events, including those in flight, in bytes.
+    /// Returns the total size of the queued events in bytes, including those in flight.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Queues an event. A full queue makes space at the cost of the sender who has most.
+    /// Queues an event. If the queue is full, the sender using the most space loses events.
     pub fn push(&mut self, now: Instant, event: E) -> Pushed {
         if event.is_throttled() && self.is_too_soon(now, event.lane()) {
             return Pushed::Duplicate;
@@ -360,8 +380,8 @@ impl<E: Queueable> EventQueue<E> {
         self.events.iter().map(|queued| &*queued.event)
     }
 
-    /// Removes the events that wait in their lane behind an event that has failed more
-    /// than once. Only for a caller that can queue them again later.
+    /// Removes events that are blocked behind an event that has failed more than once. The caller
+    /// must be able to queue them again later.
     pub fn shed_blocked(&mut self) {
         let (mut blocked, mut indexes) = (HashSet::new(), Vec::new());
         for (index, queued) in self.events.iter().enumerate() {
@@ -375,19 +395,20 @@ impl<E: Queueable> EventQueue<E> {
         self.remove(&indexes);
     }
 
-    /// Returns true if some events have failed, and may hold up their lanes.
+    /// Returns `true` if any queued event has failed, and so may be blocking its lane.
     pub fn has_suspects(&self) -> bool {
         self.senders.values().any(|sender| sender.failed_events > 0)
     }
 
-    /// Takes back the batch in flight, which was not sent, and removes the events for which `goes` is true.
-    pub fn withdraw(&mut self, goes: impl Fn(&E) -> bool) {
+    /// Cancels the batch in flight, which must not have been sent, and removes the events that
+    /// match `predicate`.
+    pub fn withdraw(&mut self, predicate: impl Fn(&E) -> bool) {
         self.in_flight = None;
         self.events
             .iter_mut()
             .for_each(|queued| queued.is_in_flight = false);
         let indexes = (0..self.events.len()).rev();
-        let indexes = indexes.filter(|index| goes(&self.events[*index].event));
+        let indexes = indexes.filter(|index| predicate(&self.events[*index].event));
         self.remove(&indexes.collect::<Vec<_>>());
     }
 
@@ -395,8 +416,11 @@ impl<E: Queueable> EventQueue<E> {
         self.senders.get(sender).map_or(0, |state| state.bytes)
     }
 
-    /// Drops the newest events of the sender with most bytes, if that frees `bytes`, and returns their number.
-    /// `own_bytes` is what the sender of the new event would have with it. A sender who has less than that loses nothing.
+    /// Frees `bytes` by dropping the newest events of the sender that is using the most space.
+    /// Returns how many were dropped, or 0 if that would not free enough.
+    ///
+    /// `own_bytes` is what the new event's sender would be using with the event. A sender that is
+    /// using less than this never loses events.
     fn displace(&mut self, bytes: usize, own_bytes: usize) -> usize {
         let heaviest = self.senders.iter().max_by_key(|(_, state)| state.bytes);
         let Some((heaviest, _)) = heaviest.filter(|(_, state)| state.bytes >= own_bytes) else {
@@ -418,7 +442,8 @@ impl<E: Queueable> EventQueue<E> {
         self.remove(&indexes)
     }
 
-    /// Returns whether the lane has had a throttled event within [`THROTTLE_TIME`]. If not, records this one.
+    /// Returns whether the lane has had a throttled event within [`THROTTLE_TIME`]. If not, records
+    /// one now.
     fn is_too_soon(&mut self, now: Instant, lane: &E::Lane) -> bool {
         let recent = |at: &Instant| now < *at + THROTTLE_TIME;
         if self.throttled.get(lane).is_some_and(recent) {
@@ -433,20 +458,23 @@ impl<E: Queueable> EventQueue<E> {
         false
     }
 
-    /// Returns the next batch to send. Panics if a batch is in flight.
+    /// Returns the next batch to send.
+    ///
+    /// # Panics
+    /// Panics if a batch is already in flight.
     pub fn next(&mut self, now: Instant) -> Next<E> {
-        assert!(
-            self.in_flight.is_none(),
-            "one batch at a time keeps the order"
-        );
+        assert!(self.in_flight.is_none(), "only one batch may be in flight");
         if self.events.is_empty() {
             return Next::Nothing;
         }
         let probe = self.probe(now);
-        let indexes = match probe.map_or_else(|| self.first_of_batch(now), Ok) {
-            Ok(index) if probe.is_some() => vec![index],
-            Ok(index) => self.batch_from(index),
-            Err(until) => return Next::Wait(until),
+        let indexes = if let Some(index) = probe {
+            vec![index]
+        } else {
+            match self.first_of_batch(now) {
+                Ok(index) => self.batch_from(index),
+                Err(until) => return Next::Wait(until),
+            }
         };
         let first = &self.events[indexes[0]];
         self.in_flight = Some(InFlight {
@@ -463,23 +491,26 @@ impl<E: Queueable> EventQueue<E> {
         Next::Send(indexes.into_iter().map(send).collect())
     }
 
-    /// Returns the suspicion against the sender of an event. It is not 0 for an event that has failed.
+    /// Returns the suspicion level of an event's sender. It is nonzero if the event has failed.
     fn suspicion(&self, queued: &Queued<E>) -> u32 {
         let state = self.senders.get(&queued.sender);
         state.map_or(0, |state| state.suspicion)
     }
 
-    /// Returns the index of the *probe*, if one is due: a later event that overtakes the first event of its lane,
-    /// which was just refused again. On a node without other events, only a probe can show whether the receiver still
-    /// takes events. If it does, the first event is nearly always dropped, so the receiver sees no change of order.
+    /// Returns the index of the *probe*, if one is due.
+    ///
+    /// A probe is a later event that overtakes the head of its lane, which has just been rejected
+    /// again. On a node with no other events, this is the only way to find out whether the receiver
+    /// still accepts any. If it does, the head is almost always dropped, so the receiver observes
+    /// no reordering.
     fn probe(&mut self, now: Instant) -> Option<usize> {
         let (lane, _) = self.probe.take().filter(|(_, until)| now < *until)?;
         let events = self.events.iter().enumerate();
         let later = events
             .filter(|(_, queued)| *queued.event.lane() == lane)
             .skip(1);
-        // Prefer the very next event, which disturbs the order least. If that was refused too,
-        // its sender may have sent a series of bad events, so take the least suspect one.
+        // Prefer the very next event, which disturbs the order least. If it was also rejected, its
+        // sender may have sent a run of bad events, so pick the least suspect one instead.
         let (next_index, next) = later.clone().next()?;
         if next.rejections_alone() == 0 {
             return Some(next_index);
@@ -489,7 +520,7 @@ impl<E: Queueable> EventQueue<E> {
         least.map(|(index, _)| index)
     }
 
-    /// Returns the index of the first event of the next batch, or the time at which to look again.
+    /// Returns the index of the next batch's first event, or the time to try again.
     fn first_of_batch(&mut self, now: Instant) -> Result<usize, Instant> {
         let (clean_at, suspect_at) = (self.clean_pause.end(), self.suspect_pause.end());
         let earliest = clean_at
@@ -502,7 +533,7 @@ impl<E: Queueable> EventQueue<E> {
         let is_cautious = self.cautious_until.is_some_and(|until| now < until);
         let (mut lanes, mut best, mut soonest) = (HashSet::new(), None, now + RETRY_MAX);
         for (index, queued) in self.events.iter().enumerate() {
-            // Only the first event of each lane can begin a batch.
+            // Only the head of a lane can start a batch.
             if !lanes.insert(queued.event.lane()) {
                 continue;
             }
@@ -525,18 +556,19 @@ impl<E: Queueable> EventQueue<E> {
         best.map(|(_, index)| index).ok_or(soonest)
     }
 
-    /// Returns the indexes of a batch: the event at `start`, and later ones that are equally suspect.
+    /// Returns the indexes of a batch: the event at `start`, plus later events that are equally
+    /// suspect.
     fn batch_from(&self, start: usize) -> Vec<usize> {
         let first = &self.events[start];
         let failures = first.failure_count();
-        // An event that has failed twice is sent alone, which shows whether it is the cause.
-        let most = match failures {
+        // An event that has failed twice is sent alone, to find out whether it is the cause.
+        let events_max = match failures {
             0 => self.config.batch_events_max,
             1 => self.retry_batch_max,
             _ => return vec![start],
         };
-        // One failed batch gives each of its senders a suspicion of 1. A sender whose
-        // suspicion is higher than the failures of these events is not mixed with others.
+        // A single failed batch gives each of its senders a suspicion of 1. A sender whose
+        // suspicion exceeds these events' failure count is not batched with other senders.
         let may_mix = self.suspicion(first) <= failures;
         let is_alike = |queued: &Queued<E>| {
             queued.failure_count() == failures
@@ -544,14 +576,15 @@ impl<E: Queueable> EventQueue<E> {
         };
         let (mut indexes, mut bytes, mut skipped) = (Vec::new(), 0, HashSet::new());
         for (index, queued) in self.events.iter().enumerate() {
-            // Once an event is skipped, the rest of its lane must be skipped too, to keep the order.
+            // Once an event is skipped, the rest of its lane must also be skipped to preserve
+            // order.
             if index < start || skipped.contains(queued.event.lane()) || !is_alike(queued) {
                 skipped.insert(queued.event.lane());
                 continue;
             }
             bytes += queued.event.size();
-            // The first event is sent whatever its size.
-            if indexes.len() == most || index > start && bytes > self.config.batch_bytes_max {
+            // The first event is sent regardless of its size.
+            if indexes.len() == events_max || index > start && bytes > self.config.batch_bytes_max {
                 break;
             }
             indexes.push(index);
@@ -559,7 +592,8 @@ impl<E: Queueable> EventQueue<E> {
         indexes
     }
 
-    /// Applies the response to the batch in flight. `random` is uniform over all `u32`.
+    /// Applies the response to the batch in flight. `random` must be uniformly distributed over
+    /// `u32`.
     pub fn settle(
         &mut self,
         now: Instant,
@@ -585,18 +619,21 @@ impl<E: Queueable> EventQueue<E> {
         }
         health.has_failed = true;
         health.is_in_doubt |= !request.is_retry || response == Response::Unreachable;
-        let is_given_up = response != Response::Unreachable && {
-            self.suspect(now, &indexes);
+        let is_poison = if response == Response::Unreachable {
+            false
+        } else {
+            self.mark_suspect(now, &indexes);
             indexes.len() == 1 && self.fail_alone(now, indexes[0], request, response, health)
         };
         self.pause(now, request, response, random);
-        // Drop the expired events, which are at the front, and the event that was given up. `remove` needs descending indexes.
-        let is_old =
+        // Drop the expired events, which are at the front, and the poison event, if any. `remove`
+        // needs the indexes in descending order.
+        let is_expired =
             |queued: &&Queued<E>| now.saturating_duration_since(queued.at) >= self.config.retry_for;
-        let old = self.events.iter().take_while(is_old).count();
-        let again = !is_given_up && indexes.iter().any(|index| *index >= old);
-        indexes.retain(|index| is_given_up && *index >= old);
-        indexes.extend((0..old).rev());
+        let expired = self.events.iter().take_while(is_expired).count();
+        let again = !is_poison && indexes.iter().any(|index| *index >= expired);
+        indexes.retain(|index| is_poison && *index >= expired);
+        indexes.extend((0..expired).rev());
         Settled {
             dropped: self.remove(&indexes),
             again,
@@ -626,14 +663,18 @@ impl<E: Queueable> EventQueue<E> {
     }
 
     /// Records a failed request against its events and their senders.
-    fn suspect(&mut self, now: Instant, indexes: &[usize]) {
+    fn mark_suspect(&mut self, now: Instant, indexes: &[usize]) {
         self.retry_batch_max = 1;
         let mut senders = HashSet::new();
         for index in indexes {
             let queued = &mut self.events[*index];
             if let Some(sender) = self.senders.get_mut(&queued.sender) {
-                sender.failed_events += usize::from(queued.failures.is_none());
-                sender.suspicion += u32::from(senders.insert(queued.sender.clone()));
+                if queued.failures.is_none() {
+                    sender.failed_events += 1;
+                }
+                if senders.insert(queued.sender.clone()) {
+                    sender.suspicion += 1;
+                }
             }
             let failures = queued.failures.get_or_insert_with(|| {
                 Box::new(Failures {
@@ -649,7 +690,7 @@ impl<E: Queueable> EventQueue<E> {
         }
     }
 
-    /// Records that an event has failed in a request of its own. Returns whether to drop it.
+    /// Records that an event failed in a request of its own. Returns whether to drop it.
     fn fail_alone(
         &mut self,
         now: Instant,
@@ -663,18 +704,19 @@ impl<E: Queueable> EventQueue<E> {
         let (Some(failures), Some(sender)) = (&mut queued.failures, sender) else {
             return false;
         };
-        let takes_others = request.is_retry && health.takes_others_than(failures);
+        let accepts_others = request.is_retry && health.accepts_others_than(failures);
         failures.last_at = now;
-        // The receiver has asked for a retry, which is no strike. If it takes other events, only this event backs off.
+        // A request to retry is not a strike. If the receiver is accepting other events, only this
+        // one backs off.
         if response != Response::Rejected {
-            if takes_others {
+            if accepts_others {
                 let pause = RETRY_MIN * 2_u32.pow(failures.count.min(16));
                 failures.retry_at = now + pause.min(RETRY_MAX);
             }
             return false;
         }
         failures.rejections_alone += 1;
-        if !takes_others {
+        if !accepts_others {
             let (time, rejections) = PROBE_AFTER;
             let is_stuck =
                 now >= failures.first_at + time && failures.rejections_alone >= rejections;
@@ -686,8 +728,8 @@ impl<E: Queueable> EventQueue<E> {
             }
             return false;
         }
-        // The receiver is up, so the pause of the queue need not grow.
-        self.suspect_pause.cut(RETRY_FIRST);
+        // The receiver is up, so the queue's backoff does not need to grow.
+        self.suspect_pause.shorten(RETRY_FIRST);
         failures.strikes += 1;
         failures.retry_at = now + STRIKE_PAUSE;
         if failures.strikes >= STRIKES_MAX || sender.probation > 0 {
@@ -696,7 +738,7 @@ impl<E: Queueable> EventQueue<E> {
         sender.probation > 0
     }
 
-    /// Starts the pauses after a failed request.
+    /// Starts backing off after a failed request.
     fn pause(&mut self, now: Instant, request: InFlight, response: Response, random: u32) {
         if let Response::Again(wait) = response {
             self.not_before = Some(now + wait);
@@ -705,13 +747,14 @@ impl<E: Queueable> EventQueue<E> {
             self.clean_pause.start(now, random);
         }
         let end = self.suspect_pause.start(now, random);
-        // Prefer less suspect events for at least as long as this request took. So requests that
-        // run into the timeout take at most half of the queue's time while other events wait.
-        let took = now.saturating_duration_since(request.started_at);
-        self.cautious_until = Some(end + took.max(RETRY_FIRST));
+        // Prefer less suspect events for at least as long as this request took. That way, requests
+        // that time out use at most half of the queue's time while other events are waiting.
+        let elapsed = now.saturating_duration_since(request.started_at);
+        self.cautious_until = Some(end + elapsed.max(RETRY_FIRST));
     }
 
-    /// Removes the events at these indexes, which must be in descending order, and returns their number.
+    /// Removes the events at `indexes`, which must be in descending order. Returns how many there
+    /// were.
     fn remove(&mut self, indexes: &[usize]) -> usize {
         for queued in indexes
             .iter()
@@ -722,7 +765,9 @@ impl<E: Queueable> EventQueue<E> {
                 continue;
             };
             sender.bytes -= queued.event.size();
-            sender.failed_events -= usize::from(queued.failures.is_some());
+            if queued.failures.is_some() {
+                sender.failed_events -= 1;
+            }
             if sender.bytes == 0 {
                 self.senders.swap_remove(&queued.sender);
             } else if sender.failed_events == 0 && sender.probation == 0 {
@@ -732,17 +777,18 @@ impl<E: Queueable> EventQueue<E> {
         indexes.len()
     }
 
-    /// Shortens the pauses after failures, because the receiver takes events.
+    /// Shortens the backoff, because the receiver is accepting events again.
     pub fn resume(&mut self) {
-        self.clean_pause.cut(RETRY_FIRST);
-        self.suspect_pause.cut(RETRY_FIRST);
+        self.clean_pause.shorten(RETRY_FIRST);
+        self.suspect_pause.shorten(RETRY_FIRST);
     }
 
-    /// Ends all pauses after failures: the next batch may be sent at once.
+    /// Cancels all backoff, so that the next batch can be sent immediately.
     pub fn hurry(&mut self) {
-        self.clean_pause.cut(Duration::ZERO);
-        self.suspect_pause.cut(Duration::ZERO);
-        (self.not_before, self.search_at) = (None, None);
+        self.clean_pause.shorten(Duration::ZERO);
+        self.suspect_pause.shorten(Duration::ZERO);
+        self.not_before = None;
+        self.search_at = None;
         for failures in self
             .events
             .iter_mut()
@@ -752,7 +798,7 @@ impl<E: Queueable> EventQueue<E> {
         }
     }
 
-    /// Drops all events and returns their number.
+    /// Drops all events, and returns how many there were.
     pub fn give_up(&mut self) -> usize {
         std::mem::replace(self, Self::new(self.config)).len()
     }

@@ -1,10 +1,13 @@
-//! Takes the events of one consumer from the partitions that this node owns, and removes them when the consumer has them.
+//! Reads the event feed for one consumer, from the partitions that this node owns. An event is
+//! removed from the feed once the consumer has accepted it. Consumers (the webhook and the archive)
+//! only perform I/O, while batching, retries and fairness are handled here.
 //!
-//! The reader's queue has only the places of events. Each attempt reads them again, so it has no text that was deleted
-//! meanwhile, and nothing of a partition that has another owner now.
+//! The reader's queue holds only references to events, and every attempt reads the events afresh.
+//! It therefore never sends text that has since been deleted, or events from a partition that has
+//! changed owners.
 //!
-//! An event for many users is sent in [parts](FeedEvent::part), and leaves the feed with its last one. Only the reader knows
-//! which of them the consumer has, so the next owner sends them all again.
+//! An event for many users is sent in [parts](FeedEvent::part), and leaves the feed with its last
+//! part. Progress through the parts is not replicated, so a new owner resends them all.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -18,16 +21,17 @@ use ringpost_replication::{Context, PartitionSet};
 use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
 use super::turns::RoundRobin;
 
-/// Maximum number of events in the queue. It is reached only while events fail; further streams wait then.
+/// Maximum number of queued events. This is only reached while events are failing, and further
+/// streams then have to wait.
 const QUEUED_MAX: usize = 10_000;
 
-/// Stands for one part of an event in the queue.
+/// A queued reference to one part of a feed event.
 #[derive(Debug)]
 struct EventRef {
     stream: StreamKey,
     at: Position,
     part: usize,
-    /// Number of the event's parts.
+    /// Total number of parts in the event.
     parts: usize,
     sender: UserId,
     size: usize,
@@ -38,8 +42,8 @@ impl EventRef {
         let sender = match (event.record(), &event.kind) {
             (Some(record), _) => record.message.sender(),
             (_, EventKind::Member { user, .. } | EventKind::Read { user, .. }) => user.clone(),
-            // No user has chosen the content, so only the stream can be suspect.
-            _ => UserId::new(event.stream.as_str()).expect("every room name is a valid user id"),
+            // No user controls the content, so only the stream itself can be suspect.
+            _ => UserId::new(event.stream.as_str()).expect("every room name is a valid user ID"),
         };
         Self {
             stream: event.stream.clone(),
@@ -68,20 +72,23 @@ impl Queueable for EventRef {
     }
 }
 
-/// The events of which some parts are done, and others are not. It takes a byte for each part.
+/// Tracks events that are partly sent, using one byte per part.
 #[derive(Debug, Default)]
 struct PartsDone(Map<(StreamKey, Position), Vec<bool>>);
 
 impl PartsDone {
-    /// Returns the parts of an event that are still to be sent.
-    fn left(&self, at: Position, event: &FeedEvent) -> impl Iterator<Item = usize> + use<'_> {
-        let done = (event.parts() > 1)
-            .then(|| self.0.get(&(event.stream.clone(), at)))
-            .flatten();
+    /// Returns the parts of an event that have yet to be sent.
+    fn remaining(&self, at: Position, event: &FeedEvent) -> impl Iterator<Item = usize> + use<'_> {
+        let done = if event.parts() > 1 {
+            self.0.get(&(event.stream.clone(), at))
+        } else {
+            None
+        };
         (0..event.parts()).filter(move |part| done.is_none_or(|done| !done[*part]))
     }
 
-    /// Records that a part is taken or given up. Returns true if it was the last one of its event.
+    /// Records that a part was accepted or dropped. Returns `true` if it was the event's last
+    /// outstanding part.
     fn finish(&mut self, part: &EventRef) -> bool {
         if part.parts == 1 {
             return true;
@@ -96,23 +103,23 @@ impl PartsDone {
     }
 }
 
-/// The shards of a node that one [`Reader`] reads.
+/// Access to the shards that a [`Reader`] reads from.
 pub trait Shards {
-    /// What waits for the operations of their streams.
+    /// The waiter type of the shards' [`PartitionSet`]s.
     type Waiter;
 
-    /// Calls `work` with the partitions of the shard that has a stream.
+    /// Calls `work` with the partitions of the shard that contains `stream`.
     fn with_stream<R>(
         &self,
         stream: &StreamKey,
         work: impl FnOnce(&mut PartitionSet<Self::Waiter>, &Context<'_>) -> R,
     ) -> R;
 
-    /// Calls `look` with the partitions of each shard.
-    fn look_at_each(&self, look: impl FnMut(&PartitionSet<Self::Waiter>));
+    /// Calls `visit` with each shard's partitions.
+    fn look_at_each(&self, visit: impl FnMut(&PartitionSet<Self::Waiter>));
 }
 
-/// Reads some shards of a node's feed for one consumer, with one batch at a time.
+/// Reads the feed of some of a node's shards for one consumer, one batch at a time.
 #[derive(Debug)]
 pub struct Reader {
     consumer: Consumer,
@@ -124,7 +131,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Creates a reader. `config` must have no limit that drops events.
+    /// Creates a reader. `config` must not have any limit that drops events.
     pub fn new(consumer: Consumer, config: QueueConfig) -> Self {
         Self {
             consumer,
@@ -136,12 +143,12 @@ impl Reader {
         }
     }
 
-    /// Returns true if the reader has had all events that it knew of.
+    /// Returns `true` if the reader has finished with every event that it knows about.
     pub fn is_idle(&self) -> bool {
         self.queue.len() == 0 && self.turns.is_empty()
     }
 
-    /// Returns the next batch, if one is due. [`Self::settle`] has to follow.
+    /// Returns the next batch, if one is due. The caller must then call [`Self::settle`].
     pub fn next_batch(
         &mut self,
         now: Instant,
@@ -150,7 +157,7 @@ impl Reader {
         self.refill(now, shards);
         while let Next::Send(batch) = self.queue.next(now) {
             let (mut events, mut outdated) = (Vec::with_capacity(batch.len()), HashMap::new());
-            for run in batch.chunk_by(|one, next| one.stream == next.stream) {
+            for run in batch.chunk_by(|a, b| a.stream == b.stream) {
                 let (stream, before) = (&run[0].stream, events.len());
                 shards.with_stream(stream, |partitions, ctx| {
                     let read = |queued: &Arc<EventRef>| {
@@ -171,8 +178,9 @@ impl Reader {
                 self.in_flight = batch;
                 return Some(events);
             }
-            // An event that is only held up takes the others of its stream with it, which would overtake it. One that was replaced
-            // or given up goes alone, so that the queue keeps what it knows about failures of the others.
+            // If an event is only temporarily unreadable, withdraw its whole stream, or later
+            // events would overtake it. If it was replaced or dropped, withdraw it alone, so that
+            // the queue keeps the failure history of the others.
             self.queue.withdraw(|event| {
                 outdated
                     .get(&event.stream)
@@ -182,14 +190,14 @@ impl Reader {
         None
     }
 
-    /// Adds about a batch of events to the queue.
+    /// Adds roughly one batch of events to the queue.
     fn refill(&mut self, now: Instant, shards: &impl Shards) {
         if self.queue.len() >= QUEUED_MAX / 2 {
             self.queue.shed_blocked();
         }
         let (queued, queued_bytes) = (self.queue.len(), self.queue.bytes());
         let (batch, batch_bytes) = (self.config.batch_events_max, self.config.batch_bytes_max);
-        // The queue keeps its order. So it is kept short, and the turns decide whose events are next.
+        // The queue is FIFO, so keep it short and let the round-robin decide whose events go next.
         let has_batch = queued >= batch || queued_bytes > batch_bytes;
         if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
             return;
@@ -204,26 +212,30 @@ impl Reader {
                 .or_default()
                 .insert((event.at, event.part));
         }
-        let has_space = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
+        let has_capacity = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
         let mut served = HashSet::new();
         while self.queue.len() < queued + batch
-            && has_space(&self.queue)
-            && let Some(stream) = self.turns.take()
+            && has_capacity(&self.queue)
+            && let Some(stream) = self.turns.pop()
         {
-            // A stream that is held up needs later events, too: only they can show that the consumer takes others.
+            // A blocked stream needs its later events queued as well, because only they can show
+            // that the consumer accepts others.
             let known = lanes.remove(&stream).unwrap_or_default();
             let has_enough = known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4;
-            // A stream waits twice if its first event has another payer than at the last search.
+            // A stream can be scheduled twice if its first event's account has changed since the
+            // last scan.
             if has_enough || !served.insert(stream.clone()) {
                 continue;
             }
             shards.with_stream(&stream, |partitions, ctx| {
                 let waiting = partitions.waiting_events(ctx, self.consumer, &stream);
                 let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
-                    self.done.left(at, event).map(move |part| (at, event, part))
+                    self.done
+                        .remaining(at, event)
+                        .map(move |part| (at, event, part))
                 });
                 for (at, event, part) in parts.take(batch) {
-                    if !has_space(&self.queue) {
+                    if !has_capacity(&self.queue) {
                         break;
                     }
                     if !known.contains(&(at, part)) {
@@ -234,7 +246,7 @@ impl Reader {
         }
     }
 
-    /// Gives the streams with events their turns, and forgets the parts of events that are gone.
+    /// Schedules the streams that have events, and discards part tracking for events that are gone.
     fn find_streams(&mut self, now: Instant, shards: &impl Shards) {
         let mut streams = Vec::new();
         shards.look_at_each(|partitions| {
@@ -251,8 +263,8 @@ impl Reader {
         });
     }
 
-    /// Handles the consumer's answer to the last batch. The readers of one consumer share `health`. `random` is uniform
-    /// over all `u32`.
+    /// Handles the consumer's response to the last batch. All readers of a consumer share `health`.
+    /// `random` must be uniformly distributed over `u32`.
     pub fn settle(
         &mut self,
         now: Instant,
@@ -266,14 +278,15 @@ impl Reader {
         if settled.again {
             return settled;
         }
-        for run in batch.chunk_by(|one, next| one.stream == next.stream) {
+        for run in batch.chunk_by(|a, b| a.stream == b.stream) {
             let (stream, done) = (&run[0].stream, &mut self.done);
             shards.with_stream(stream, |partitions, ctx| {
                 if !partitions.owns_since(ctx, stream, run[0].at.epoch) {
-                    // The next owner sends them again.
+                    // This node no longer owns the stream, and the next owner will resend the
+                    // events.
                 } else if response == Response::Taken {
-                    let whole = run.iter().filter(|part| done.finish(part));
-                    let offsets = whole.map(|part| part.at.offset).collect();
+                    let finished = run.iter().filter(|part| done.finish(part));
+                    let offsets = finished.map(|part| part.at.offset).collect();
                     partitions.settle(ctx, self.consumer, stream, offsets);
                 } else {
                     for rejected in run {

@@ -1,7 +1,8 @@
-//! The order in which the streams of the feed give events to their consumer.
+//! Fair scheduling of the streams in the event feed.
 //!
-//! A *payer* is the user who has caused an event. The payers take turns, and so do the streams of each payer.
-//! So a user who floods thousands of streams delays the events of another user no more than by flooding one.
+//! Each event is charged to the *account* of the user who caused it. Accounts are served
+//! round-robin, as are the streams within each account. A user who floods thousands of streams
+//! therefore delays other users no more than by flooding one.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,34 +11,36 @@ use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
 use ringpost_chat::FeedAccount;
 
-/// Time after which the feed is searched for new payers although streams still wait for their turn.
-const SEARCH_PAUSE: Duration = Duration::from_millis(100);
-/// Each stream that the last search found extends that time by this much. It is about 30 times the cost of searching one stream.
-const STREAM_PAUSE: Duration = Duration::from_micros(5);
+/// Interval at which the feed is scanned for new accounts, even while streams are still waiting.
+const SCAN_INTERVAL: Duration = Duration::from_millis(100);
+/// Added to that interval for each stream found by the last scan. It is about 30 times the cost of
+/// scanning one stream.
+const SCAN_INTERVAL_PER_STREAM: Duration = Duration::from_micros(5);
 
-/// The streams that wait for their turn. A stream is among them at most once for each payer.
+/// The streams waiting for their turn. A stream appears at most once per account.
 #[derive(Debug, Default)]
 pub struct RoundRobin {
-    /// Each payer has at least one stream.
+    /// Every account here has at least one stream.
     waiting: VecDeque<(FeedAccount, VecDeque<StreamKey>)>,
-    search_at: Option<Instant>,
+    next_scan_at: Option<Instant>,
 }
 
 impl RoundRobin {
-    /// Returns true if all streams have had their turn.
+    /// Returns `true` if no stream is waiting.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Returns true if it is time for [`Self::add`].
+    /// Returns `true` if it is time to scan the feed and call [`Self::add`].
     pub fn wants_streams(&self, now: Instant) -> bool {
-        self.is_empty() || Some(now) >= self.search_at
+        self.is_empty() || Some(now) >= self.next_scan_at
     }
 
-    /// Adds the streams that have events, each with the payer of its first event. Skips the payers who still have streams waiting.
+    /// Adds streams that have events, each with the account of its first event. Accounts that still
+    /// have streams waiting are skipped.
     pub fn add(&mut self, now: Instant, streams: Vec<(FeedAccount, StreamKey)>) {
         let count = u32::try_from(streams.len()).unwrap_or(u32::MAX);
-        self.search_at = Some(now + SEARCH_PAUSE + count * STREAM_PAUSE);
+        self.next_scan_at = Some(now + SCAN_INTERVAL + count * SCAN_INTERVAL_PER_STREAM);
         let known: HashSet<FeedAccount> =
             self.waiting.iter().map(|(account, _)| *account).collect();
         let mut new = Map::<_, VecDeque<_>>::default();
@@ -49,8 +52,8 @@ impl RoundRobin {
         self.waiting.extend(new);
     }
 
-    /// Returns the stream whose turn it is.
-    pub fn take(&mut self) -> Option<StreamKey> {
+    /// Removes and returns the next stream to serve.
+    pub fn pop(&mut self) -> Option<StreamKey> {
         let (account, mut streams) = self.waiting.pop_front()?;
         let stream = streams.pop_front();
         if !streams.is_empty() {
@@ -75,16 +78,16 @@ mod tests {
     }
 
     #[test]
-    fn a_new_account_does_not_wait_for_the_many_streams_of_another() {
+    fn new_account_does_not_wait_behind_flooding_account() {
         let (mut turns, start) = (RoundRobin::default(), Instant::now());
         let flood = || (0..1000).map(|number| stream("eve", number));
         turns.add(start, flood().collect());
-        assert_eq!(turns.take().unwrap().as_str(), "eve0");
+        assert_eq!(turns.pop().unwrap().as_str(), "eve0");
         assert!(!turns.wants_streams(start));
-        let later = start + 2 * SEARCH_PAUSE;
+        let later = start + 2 * SCAN_INTERVAL;
         assert!(turns.wants_streams(later));
         turns.add(later, flood().chain([stream("ann", 0)]).collect());
-        let rest: Vec<_> = std::iter::from_fn(|| turns.take()).collect();
+        let rest: Vec<_> = std::iter::from_fn(|| turns.pop()).collect();
         assert_eq!((rest[1].as_str(), rest.len()), ("ann0", 1000));
         assert!(turns.wants_streams(later));
     }

@@ -1,4 +1,4 @@
-//! All queues of a node against receivers that fail, in simulated time.
+//! Runs all of a node's queues against failing receivers, in simulated time.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -6,16 +6,16 @@ use super::tests::Event;
 use super::*;
 
 const STEP: Duration = Duration::from_millis(10);
-/// The body of an event that the receiver cannot handle.
+/// The body of a poison event, which the receiver cannot handle.
 const BAD: &str = "0";
 const GOOD: &str = "1";
 
-/// The answer of a receiver, and the time that it takes.
-type Answer = (Response, Duration);
-const TAKEN: Answer = (Response::Taken, STEP);
-const REJECTED: Answer = (Response::Rejected, STEP);
-const BUSY: Answer = (Response::Again(Duration::ZERO), STEP);
-const TIMEOUT: Answer = (Response::Rejected, Duration::from_secs(5));
+/// A receiver's response and its latency.
+type Behavior = (Response, Duration);
+const ACCEPTED: Behavior = (Response::Taken, STEP);
+const REJECTED: Behavior = (Response::Rejected, STEP);
+const BUSY: Behavior = (Response::Again(Duration::ZERO), STEP);
+const TIMEOUT: Behavior = (Response::Rejected, Duration::from_secs(5));
 
 struct Request {
     ends_at: Instant,
@@ -31,11 +31,11 @@ struct Node {
     pushed: u64,
     requests: usize,
     dropped: usize,
-    taken: Vec<Arc<Event>>,
+    accepted: Vec<Arc<Event>>,
 }
 
 impl Node {
-    /// Returns a node for each of some seeds.
+    /// Returns one node per seed.
     fn each() -> impl Iterator<Item = Self> {
         let config = QueueConfig {
             bytes_max: 4 << 20,
@@ -52,7 +52,7 @@ impl Node {
             pushed: 0,
             requests: 0,
             dropped: 0,
-            taken: Vec::new(),
+            accepted: Vec::new(),
         })
     }
 
@@ -69,11 +69,13 @@ impl Node {
         assert_eq!(self.queues[queue].0.push(self.now, event), Pushed::Queued);
     }
 
-    /// Runs for some seconds. The receiver answers `to_good` unless a request has a bad event.
-    fn run(&mut self, seconds: u64, to_good: Answer, to_bad: Answer) {
+    /// Runs for `seconds`. The receiver responds with `to_bad` if a request contains a bad event,
+    /// and with `to_good` otherwise.
+    fn run(&mut self, seconds: u64, to_good: Behavior, to_bad: Behavior) {
         let is_bad = |event: &Arc<Event>| event.body == BAD;
         let end = self.now + Duration::from_secs(seconds);
-        // As in a node, a queue that waits is asked again only at its time, or when it is woken.
+        // As in production, a waiting queue is polled again only when its time comes or it is
+        // woken.
         let mut wake_at = [self.now; QUEUES];
         while self.now < end {
             self.now += STEP;
@@ -106,7 +108,7 @@ impl Node {
         }
     }
 
-    /// Ends the request of a queue if its time is over. Returns whether all queues are woken.
+    /// Completes a queue's request if it is due. Returns whether all queues should be woken.
     fn settle(&mut self, queue: usize) -> bool {
         let (queue, request) = &mut self.queues[queue];
         let Some(request) = request.take_if(|request| request.ends_at <= self.now) else {
@@ -117,7 +119,7 @@ impl Node {
         let settled = queue.settle(self.now, request.response, &mut self.health, random);
         self.dropped += settled.dropped;
         if request.response == Response::Taken {
-            self.taken.extend(request.events);
+            self.accepted.extend(request.events);
         }
         if settled.has_recovered {
             self.queues.iter_mut().for_each(|(queue, _)| queue.resume());
@@ -125,18 +127,18 @@ impl Node {
         settled.has_recovered
     }
 
-    /// Returns the number of accepted events. Asserts that those of each user are in order.
-    fn taken_in_order(&self) -> usize {
+    /// Returns the number of accepted events, asserting that each user's events are in order.
+    fn accepted_in_order(&self) -> usize {
         let mut last = Map::default();
-        for event in &self.taken {
+        for event in &self.accepted {
             assert!(last.insert(&event.user, event.number) < Some(event.number));
         }
-        self.taken.len()
+        self.accepted.len()
     }
 }
 
 #[test]
-fn an_outage_loses_no_event_and_causes_few_requests() {
+fn outage_loses_no_events_and_causes_few_requests() {
     let down = (Response::Unreachable, STEP);
     for (failure, seconds) in [
         (REJECTED, 2),
@@ -147,7 +149,7 @@ fn an_outage_loses_no_event_and_causes_few_requests() {
     ] {
         for mut node in Node::each() {
             node.push("shop", "first", GOOD);
-            node.run(1, TAKEN, TAKEN);
+            node.run(1, ACCEPTED, ACCEPTED);
             for _ in 0..seconds {
                 (0..20).for_each(|n| node.push(&format!("s{}", n % 7), &format!("u{n}"), GOOD));
                 node.run(1, failure, failure);
@@ -158,8 +160,8 @@ fn an_outage_loses_no_event_and_causes_few_requests() {
                 node.requests
             );
             node.requests = 0;
-            node.run(35, TAKEN, TAKEN);
-            assert_eq!(node.taken_in_order() as u64, node.pushed, "{failure:?}");
+            node.run(35, ACCEPTED, ACCEPTED);
+            assert_eq!(node.accepted_in_order() as u64, node.pushed, "{failure:?}");
             assert!(
                 node.requests < 20 * QUEUES,
                 "{failure:?}: {}",
@@ -170,7 +172,7 @@ fn an_outage_loses_no_event_and_causes_few_requests() {
 }
 
 #[test]
-fn one_bad_event_among_those_of_its_sender_is_the_only_loss() {
+fn drops_only_the_poison_event() {
     for (failure, seconds) in [(REJECTED, 2), (TIMEOUT, 25)] {
         for mut node in Node::each() {
             for number in 0..500 {
@@ -178,15 +180,15 @@ fn one_bad_event_among_those_of_its_sender_is_the_only_loss() {
                 node.push("shop", &format!("u{number}"), body);
             }
             node.push("shop", "u200", GOOD);
-            node.run(seconds, TAKEN, failure);
+            node.run(seconds, ACCEPTED, failure);
             assert_eq!(
-                (node.taken_in_order(), node.dropped),
+                (node.accepted_in_order(), node.dropped),
                 (499, 0),
                 "{failure:?}"
             );
-            node.run(25 + 2 * seconds, TAKEN, failure);
+            node.run(25 + 2 * seconds, ACCEPTED, failure);
             assert_eq!(
-                (node.taken_in_order(), node.dropped),
+                (node.accepted_in_order(), node.dropped),
                 (500, 1),
                 "{failure:?}"
             );
@@ -195,7 +197,7 @@ fn one_bad_event_among_those_of_its_sender_is_the_only_loss() {
 }
 
 #[test]
-fn a_flood_of_bad_events_does_not_stop_those_of_other_senders() {
+fn poison_flood_does_not_block_other_senders() {
     for (failure, seconds) in [(REJECTED, 3), (BUSY, 3), (TIMEOUT, 20)] {
         for mut node in Node::each() {
             for second in 0..10 {
@@ -204,10 +206,10 @@ fn a_flood_of_bad_events_does_not_stop_those_of_other_senders() {
                         .for_each(|n| node.push("mallory", &format!("a{second}{number}{n}"), BAD));
                     node.push("shop", &format!("u{number}"), GOOD);
                 }
-                node.run(1, TAKEN, failure);
+                node.run(1, ACCEPTED, failure);
             }
-            node.run(seconds, TAKEN, failure);
-            assert_eq!(node.taken_in_order(), 200, "{failure:?}");
+            node.run(seconds, ACCEPTED, failure);
+            assert_eq!(node.accepted_in_order(), 200, "{failure:?}");
             assert!(
                 node.requests < 100 * QUEUES,
                 "{failure:?}: {}",
@@ -218,48 +220,48 @@ fn a_flood_of_bad_events_does_not_stop_those_of_other_senders() {
 }
 
 #[test]
-fn a_new_event_does_not_wait_for_the_long_pause_of_a_bad_one() {
+fn new_event_does_not_wait_for_poison_event_backoff() {
     for mut node in Node::each() {
         (0..100).for_each(|number| node.push("mallory", &format!("a{number}"), BAD));
-        node.run(60, TAKEN, REJECTED);
+        node.run(60, ACCEPTED, REJECTED);
         assert_eq!(node.dropped, 0, "the receiver may be down");
         node.push("shop", "bob", GOOD);
-        node.run(1, TAKEN, REJECTED);
-        assert_eq!(node.taken_in_order(), 1);
-        node.run(40, TAKEN, REJECTED);
+        node.run(1, ACCEPTED, REJECTED);
+        assert_eq!(node.accepted_in_order(), 1);
+        node.run(40, ACCEPTED, REJECTED);
         assert_eq!(node.dropped, 100);
     }
 }
 
 #[test]
-fn bad_events_do_not_hold_up_their_user_for_long_on_a_node_without_other_events() {
+fn probes_unblock_lane_on_otherwise_idle_node() {
     for (bad, seconds) in [(1, 35), (20, 90)] {
         for mut node in Node::each() {
             (0..bad).for_each(|_| node.push("mallory", "bob", BAD));
             (0..3).for_each(|_| node.push("shop", "bob", GOOD));
-            node.run(seconds, TAKEN, REJECTED);
-            assert_eq!((node.taken_in_order(), node.dropped), (3, bad));
+            node.run(seconds, ACCEPTED, REJECTED);
+            assert_eq!((node.accepted_in_order(), node.dropped), (3, bad));
         }
     }
 }
 
 #[test]
-fn an_event_is_not_given_up_for_a_short_failure_or_for_a_busy_receiver() {
+fn brief_failure_or_busy_receiver_drops_nothing() {
     for (failure, seconds) in [(REJECTED, 5), (BUSY, 60)] {
         for mut node in Node::each() {
             node.push("shop", "bob", BAD);
             for _ in 0..seconds {
                 node.push("shop", "carol", GOOD);
-                node.run(1, TAKEN, failure);
+                node.run(1, ACCEPTED, failure);
             }
-            node.run(31, TAKEN, TAKEN);
-            assert_eq!(node.taken_in_order() as u64, node.pushed, "{failure:?}");
+            node.run(31, ACCEPTED, ACCEPTED);
+            assert_eq!(node.accepted_in_order() as u64, node.pushed, "{failure:?}");
         }
     }
 }
 
 #[test]
-fn good_events_between_bad_ones_do_not_buy_their_sender_more_strikes() {
+fn interleaving_good_events_does_not_end_probation() {
     for mut node in Node::each() {
         for body in [BAD, GOOD].repeat(30) {
             node.push("mallory", "bob", body);
@@ -267,8 +269,8 @@ fn good_events_between_bad_ones_do_not_buy_their_sender_more_strikes() {
         node.push("shop", "bob", GOOD);
         for _ in 0..90 {
             node.push("shop", "carol", GOOD);
-            node.run(1, TAKEN, REJECTED);
+            node.run(1, ACCEPTED, REJECTED);
         }
-        assert_eq!((node.taken_in_order(), node.dropped), (121, 30));
+        assert_eq!((node.accepted_in_order(), node.dropped), (121, 30));
     }
 }

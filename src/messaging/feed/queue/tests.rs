@@ -7,7 +7,7 @@ const CONFIG: QueueConfig = QueueConfig {
     retry_for: Duration::from_secs(600),
     ..QueueConfig::DEFAULT
 };
-/// The body of an event that is throttled.
+/// The body that marks a test event as throttled.
 const FULL: &str = "full";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ fn filled(config: QueueConfig, now: Instant, count: u64) -> EventQueue<Event> {
     queue
 }
 
-/// Takes the next batch and returns the numbers of its events.
+/// Takes the next batch, and returns its event numbers.
 fn sent(queue: &mut EventQueue<Event>, now: Instant) -> Vec<u64> {
     match queue.next(now) {
         Next::Send(batch) => batch.iter().map(|event| event.number).collect(),
@@ -69,15 +69,15 @@ fn sent(queue: &mut EventQueue<Event>, now: Instant) -> Vec<u64> {
     }
 }
 
-/// Settles the batch in flight, on a node whose other queues are idle.
+/// Settles the batch in flight, as if the node's other queues were idle.
 fn settle(queue: &mut EventQueue<Event>, now: Instant, response: Response, random: u32) -> Settled {
     queue.settle(now, response, &mut Health::default(), random)
 }
 
-const AGAIN: Response = Response::Again(Duration::ZERO);
+const RETRY: Response = Response::Again(Duration::ZERO);
 
 #[test]
-fn events_that_arrive_during_a_request_are_in_the_next_batch() {
+fn events_queued_during_request_go_in_next_batch() {
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 2);
     assert_eq!(sent(&mut queue, now), [0, 1]);
@@ -94,7 +94,7 @@ fn events_that_arrive_during_a_request_are_in_the_next_batch() {
 }
 
 #[test]
-fn without_a_connection_the_same_events_are_sent_again_with_growing_waits() {
+fn unreachable_receiver_is_retried_with_exponential_backoff() {
     let mut now = Instant::now();
     let mut queue = filled(CONFIG, now, 3);
     let mut waits = Vec::new();
@@ -102,41 +102,41 @@ fn without_a_connection_the_same_events_are_sent_again_with_growing_waits() {
         assert_eq!(sent(&mut queue, now), [0, 1, 2]);
         assert!(settle(&mut queue, now, Response::Unreachable, u32::MAX).again);
         let Next::Wait(until) = queue.next(now) else {
-            panic!("the queue does not wait");
+            panic!("expected the queue to back off");
         };
         waits.push((until - now).as_millis());
         now = until;
     }
     assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 16000, 30000, 30000]);
-    // The receiver works again.
+    // The receiver recovers.
     assert_eq!(sent(&mut queue, now).len(), 3);
     settle(&mut queue, now, Response::Taken, 0);
     queue.push(now, connected(3));
     assert_eq!(sent(&mut queue, now), [3]);
-    settle(&mut queue, now, AGAIN, 0);
+    settle(&mut queue, now, RETRY, 0);
     assert_eq!(queue.next(now), Next::Wait(now + RETRY_MIN));
 }
 
 #[test]
-fn a_receiver_can_set_the_wait_within_bounds() {
-    assert_eq!(Response::of(204, None), Response::Taken);
+fn honors_retry_after_within_bounds() {
+    assert_eq!(Response::from_status(204, None), Response::Taken);
     for status in [301, 307, 400, 401, 404, 410, 413] {
         assert_eq!(
-            Response::of(status, Some("1")),
+            Response::from_status(status, Some("1")),
             Response::Rejected,
             "{status}"
         );
     }
-    assert_eq!(Response::of(502, None), Response::Rejected);
+    assert_eq!(Response::from_status(502, None), Response::Rejected);
     for status in [408, 429, 503] {
-        assert_eq!(Response::of(status, None), AGAIN, "{status}");
+        assert_eq!(Response::from_status(status, None), RETRY, "{status}");
     }
-    assert_eq!(Response::of(500, None), Response::Rejected);
-    assert_eq!(Response::of(500, Some("0")), AGAIN);
-    let seconds = |text| Response::of(503, Some(text));
+    assert_eq!(Response::from_status(500, None), Response::Rejected);
+    assert_eq!(Response::from_status(500, Some("0")), RETRY);
+    let seconds = |text| Response::from_status(503, Some(text));
     assert_eq!(seconds("7"), Response::Again(Duration::from_secs(7)));
     assert_eq!(seconds("86400"), Response::Again(RETRY_MAX));
-    assert_eq!(seconds("Fri, 31 Dec 1999 23:59:59 GMT"), AGAIN);
+    assert_eq!(seconds("Fri, 31 Dec 1999 23:59:59 GMT"), RETRY);
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 1);
     sent(&mut queue, now);
@@ -145,12 +145,12 @@ fn a_receiver_can_set_the_wait_within_bounds() {
 }
 
 #[test]
-fn a_failed_request_drops_only_events_that_are_too_old() {
+fn failed_request_drops_only_expired_events() {
     let start = Instant::now();
     let mut queue = filled(CONFIG, start, 2);
     queue.push(start + Duration::from_secs(1), connected(2));
     let later = start + CONFIG.retry_for;
-    // Even old events are sent once.
+    // Even expired events get one attempt.
     assert_eq!(sent(&mut queue, later), [0, 1, 2]);
     let settled = settle(&mut queue, later, Response::Unreachable, 0);
     assert_eq!((settled.sent, settled.dropped, settled.again), (0, 2, true));
@@ -163,26 +163,26 @@ fn a_failed_request_drops_only_events_that_are_too_old() {
 }
 
 #[test]
-fn a_sender_who_fills_a_queue_loses_its_newest_events_to_other_senders() {
+fn full_queue_drops_newest_events_of_heaviest_sender() {
     let now = Instant::now();
     let config = QueueConfig {
         bytes_max: 3 * connected(0).size(),
         ..CONFIG
     };
     let mut queue = filled(config, now, 3);
-    let of_ann = |number| event(number, "ann", "ann", "");
-    assert_eq!(queue.push(now, of_ann(3)), Pushed::Displaced(1));
+    let ann_event = |number| event(number, "ann", "ann", "");
+    assert_eq!(queue.push(now, ann_event(3)), Pushed::Displaced(1));
     assert_eq!(queue.push(now, connected(4)), Pushed::Full);
     assert_eq!(sent(&mut queue, now), [0, 1, 3]);
     assert_eq!(
-        queue.push(now, of_ann(5)),
+        queue.push(now, ann_event(5)),
         Pushed::Full,
         "all are in flight"
     );
 }
 
 #[test]
-fn a_sender_who_has_stopped_still_loses_first_while_it_has_most() {
+fn heaviest_sender_loses_events_even_after_it_stops() {
     let now = Instant::now();
     let bytes_max = 20 * connected(0).size();
     let mut queue = EventQueue::new(QueueConfig {
@@ -208,7 +208,7 @@ fn a_sender_who_has_stopped_still_loses_first_while_it_has_most() {
 }
 
 #[test]
-fn a_full_queue_drops_new_events_until_a_batch_is_settled() {
+fn full_queue_drops_new_events_until_batch_is_settled() {
     let now = Instant::now();
     let size = connected(0).size();
     let config = QueueConfig {
@@ -229,7 +229,7 @@ fn a_full_queue_drops_new_events_until_a_batch_is_settled() {
 }
 
 #[test]
-fn a_batch_is_bounded_in_events_and_bytes_but_takes_one_large_event() {
+fn batch_is_bounded_but_allows_one_oversized_event() {
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 150);
     assert_eq!(sent(&mut queue, now).len(), CONFIG.batch_events_max);
@@ -250,7 +250,7 @@ fn a_batch_is_bounded_in_events_and_bytes_but_takes_one_large_event() {
 }
 
 #[test]
-fn a_full_inbox_is_reported_once_per_interval_for_each_user() {
+fn throttles_full_inbox_events_per_user() {
     let mut now = Instant::now();
     let mut queue = EventQueue::new(CONFIG);
     let mut push = |now, name| queue.push(now, event(0, "alice", name, FULL));
@@ -264,7 +264,7 @@ fn a_full_inbox_is_reported_once_per_interval_for_each_user() {
 }
 
 #[test]
-fn at_the_end_waiting_events_are_sent_at_once_and_the_rest_is_counted() {
+fn shutdown_skips_backoff_and_counts_dropped_events() {
     let now = Instant::now();
     let mut queue = filled(CONFIG, now, 2);
     sent(&mut queue, now);
@@ -273,7 +273,7 @@ fn at_the_end_waiting_events_are_sent_at_once_and_the_rest_is_counted() {
     queue.hurry();
     assert_eq!(sent(&mut queue, now), [0]);
     assert_eq!(queue.give_up(), 2);
-    // The answer comes too late to count.
+    // A response that arrives afterward is ignored.
     assert_eq!(
         settle(&mut queue, now, Response::Taken, 0),
         Settled::default()
@@ -283,7 +283,7 @@ fn at_the_end_waiting_events_are_sent_at_once_and_the_rest_is_counted() {
 
 proptest! {
     #[test]
-    fn events_of_a_user_stay_in_order_and_count_once_for_any_answers(
+    fn lanes_stay_ordered_and_events_count_once_for_any_responses(
         steps in prop::collection::vec((0_u8..5, any::<u32>(), 0_u64..40), 1..300),
     ) {
         let config = QueueConfig { bytes_max: 20 * connected(0).size(), ..CONFIG };
@@ -309,7 +309,7 @@ proptest! {
                     prop_assert!(!overtakes || queue.in_flight.unwrap().is_probe);
                     waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
                 }
-                let verdicts = [Response::Taken, Response::Rejected, AGAIN, Response::Unreachable];
+                let verdicts = [Response::Taken, Response::Rejected, RETRY, Response::Unreachable];
                 let settled = queue.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
                 gone += settled.sent + settled.dropped;
             }
