@@ -1,5 +1,8 @@
-//! A classic chat on any number of nodes. Each user gets a welcome with an id, joins a lobby, sees who joins and
-//! leaves, and can send direct messages.
+//! A chat server that runs on any number of nodes.
+//!
+//! Each user is greeted with a session ID and added to a lobby, where they see other users join and
+//! leave. Users can also send each other direct messages. To try it, start two nodes, connect a
+//! client to each, and paste the JSON lines into one of the clients:
 //!
 //! ```text
 //! cargo run --example chat -- --id n1
@@ -19,7 +22,7 @@ use ringpost::error::CloseCode;
 use ringpost::id::{NodeId, RoomName, UserId};
 use ringpost::{Config, Handler, Incoming, Node, Session, Verdict};
 
-/// A chat server on Ringpost.
+/// A chat server built on Ringpost.
 #[derive(Parser)]
 struct Args {
     #[arg(long)]
@@ -28,19 +31,19 @@ struct Args {
     listen: SocketAddr,
     #[arg(long, default_value = "127.0.0.1:7101")]
     peer_listen: SocketAddr,
-    /// Peer address of a node of the chat. Repeat the option for each node, including this one.
+    /// Peer address of a cluster node. Pass it once per node, including this one.
     #[arg(long, default_values = ["127.0.0.1:7101", "127.0.0.1:7102"])]
     seeds: Vec<String>,
 }
 
-/// The handler of the chat's sessions.
+/// Greets new sessions, and implements the `/msg` and `/who` commands.
 pub(crate) struct Chat {
     lobby: RoomName,
     host: UserId,
 }
 
 impl Chat {
-    /// Creates a chat with one lobby.
+    /// Creates a chat with a single lobby.
     pub(crate) fn new() -> Result<Self, ringpost::id::InvalidId> {
         let (lobby, host) = (RoomName::new("lobby")?, UserId::new("the host")?);
         Ok(Self { lobby, host })
@@ -52,7 +55,7 @@ impl Handler for Chat {
     async fn on_open(&self, session: &Session) {
         let (user, id) = (session.user(), session.id());
         session.send(&self.host, format!("welcome, {user}, your id is {id}"));
-        // Ringpost tells the other members who joins and, when the session ends, who leaves.
+        // Ringpost announces the join to the lobby, and later the leave when the session ends.
         if session.join(&self.lobby).await.is_err() {
             session.close(CloseCode::TryLater, "the lobby is unavailable");
         }
@@ -60,22 +63,22 @@ impl Handler for Chat {
 
     async fn on_message(&self, session: &Session, message: Incoming) -> Verdict {
         if message.kind.is_change() {
-            return Verdict::reject("messages of this chat do not change");
+            return Verdict::reject("messages cannot be changed in this chat");
         }
         let Some(text) = message.body.text() else {
-            return Verdict::reject("a message must be a text");
+            return Verdict::reject("the message body must be a string");
         };
         let mut words = text.splitn(3, ' ');
         match (words.next(), words.next(), words.next()) {
             (Some("/msg"), Some(user), Some(text)) => match UserId::new(user) {
                 Ok(user) => Verdict::rewrite(&user, text),
-                Err(why) => Verdict::reject(format!("invalid user name: {why}")),
+                Err(error) => Verdict::reject(format!("invalid user name: {error}")),
             },
             (Some("/who"), ..) => match session.handle().room(&self.lobby).members(None).await {
                 Ok(page) => {
                     let users: Vec<_> = page.users.iter().map(UserId::as_str).collect();
                     session.send(&self.host, users.join(", "));
-                    Verdict::Taken
+                    Verdict::Handled
                 }
                 Err(code) => Verdict::Reject(code.into()),
             },

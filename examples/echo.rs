@@ -1,4 +1,4 @@
-//! Sends every message back unchanged. Serves as a target for WebSocket conformance suites.
+//! An echo server, used as the target for WebSocket conformance suites.
 //!
 //! ```text
 //! cargo run --release --example echo -- --listen 127.0.0.1:9001 --max-message-bytes 16777216
@@ -13,13 +13,13 @@ use ringpost::config::Compression;
 use ringpost::id::NodeId;
 use ringpost::{Config, Message, Node, RawHandler, RawSession};
 
-/// A WebSocket echo server on Ringpost.
+/// A WebSocket echo server built on Ringpost.
 #[derive(Parser)]
 struct Args {
-    /// Address for clients. Port 0 selects a free port.
+    /// Address to accept clients on. Port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:9001")]
     listen: SocketAddr,
-    /// Maximum size of a message, in bytes.
+    /// Maximum message size, in bytes.
     #[arg(long, default_value_t = 16 * 1024 * 1024)]
     max_message_bytes: usize,
 }
@@ -29,7 +29,7 @@ struct Echo;
 #[ringpost::async_trait]
 impl RawHandler for Echo {
     async fn on_message(&self, session: &RawSession, message: Message) {
-        // The node closes a session that does not read, so there is no error to handle.
+        // If the client stops reading, the node closes the session, so the result can be ignored.
         session.send(&message);
     }
 }
@@ -45,12 +45,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.insecure_users = true;
     config.limits.message_bytes_max = args.max_message_bytes;
     config.compression = Compression::Auto;
-    // A suite sends as fast as it can, and a message without an id cannot be refused.
+    // Conformance suites send at full speed, and a raw message has no ID to reject it by.
     config.limits.message_rate = 1_000_000;
     config.limits.message_burst = 1_000_000;
-    // Space for the largest answer in addition to the previous one.
+    // Leave room to queue a maximum-size echo while the previous one is still being written.
     config.limits.outbound_bytes_max = 1024 * 1024 + 2 * args.max_message_bytes;
-    // Nothing is stored, but the node does not start if an inbox cannot hold the largest message.
+    // Nothing is stored, but the node only starts if an inbox can hold a maximum-size message.
     let inbox = &mut config.inbox;
     inbox.bytes_max = inbox.bytes_max.max(args.max_message_bytes);
     inbox.node_bytes_max = inbox.node_bytes_max.max(inbox.bytes_max);

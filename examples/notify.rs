@@ -1,5 +1,7 @@
-//! A backend that notifies users. `POST /notify/USER` sends its JSON body to all sessions of the user, on any node. If
-//! the user is offline, the message waits in the user's inbox.
+//! A backend that sends notifications to users.
+//!
+//! `POST /notify/USER` delivers its JSON body to all of the user's sessions, whichever nodes they
+//! are connected to. If the user is offline, the message waits in their inbox.
 //!
 //! ```text
 //! cargo run --example notify
@@ -8,6 +10,7 @@
 //! ```
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -23,28 +26,27 @@ use ringpost::id::{NodeId, UserId};
 use ringpost::{Body, Config, Handle, Node};
 use tokio::net::TcpListener;
 
-/// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// Serves HTTP until no more connections can be accepted.
+/// Serves the notification endpoint on `listener`.
 ///
 /// # Errors
-/// Returns the error of the failed accept.
+/// Returns an error if accepting a connection fails.
 pub async fn serve(listener: TcpListener, from: UserId, handle: Handle) -> std::io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
         let (from, handle) = (from.clone(), handle.clone());
         tokio::spawn(async move {
-            let service = service_fn(|request| answer(request, &from, &handle));
+            let service = service_fn(|request| respond(request, &from, &handle));
             let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             if let Err(error) = connection.await {
-                eprintln!("a connection failed: {error}");
+                eprintln!("connection failed: {error}");
             }
         });
     }
 }
 
-async fn answer(
+async fn respond(
     request: Request<Incoming>,
     from: &UserId,
     handle: &Handle,
@@ -58,7 +60,7 @@ async fn answer(
             StatusCode::SERVICE_UNAVAILABLE,
             format!("{code}: {message}"),
         ),
-        Err((status, why)) => (status, why),
+        Err(error) => error,
     };
     let mut response = Response::new(Full::from(text + "\n"));
     *response.status_mut() = status;
@@ -70,24 +72,26 @@ async fn notify(
     from: &UserId,
     handle: &Handle,
 ) -> Result<Receipt, (StatusCode, String)> {
-    let bad = |why: String| (StatusCode::BAD_REQUEST, why);
     let user = match request.uri().path().strip_prefix("/notify/") {
         Some(user) if request.method() == Method::POST => user,
         _ => {
             return Err((StatusCode::NOT_FOUND, "use POST /notify/USER".to_owned()));
         }
     };
-    let user = percent_decode_str(user).decode_utf8();
-    let user = user.map_err(|error| bad(error.to_string()))?;
-    let user = UserId::new(&user).map_err(|error| bad(error.to_string()))?;
-    let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect();
-    let body = body
+    let user = percent_decode_str(user).decode_utf8().map_err(bad_request)?;
+    let user = UserId::new(&user).map_err(bad_request)?;
+    let bytes = Limited::new(request.into_body(), BODY_BYTES_MAX)
+        .collect()
         .await
-        .map_err(|error| bad(error.to_string()))?
+        .map_err(bad_request)?
         .to_bytes();
-    let body = std::str::from_utf8(&body).map_err(|error| bad(error.to_string()))?;
-    let body = Body::from_json_text(body).map_err(|error| bad(error.to_string()))?;
+    let json = std::str::from_utf8(&bytes).map_err(bad_request)?;
+    let body = Body::from_json_text(json).map_err(bad_request)?;
     Ok(handle.send(from, &user, body).await)
+}
+
+fn bad_request(error: impl Display) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, error.to_string())
 }
 
 #[tokio::main]
@@ -98,7 +102,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("{}/ws?user=your-name", node.ready().url);
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 8080))).await?;
     tokio::select! {
-        ended = serve(listener, UserId::new("shop")?, node.handle()) => ended?,
+        result = serve(listener, UserId::new("shop")?, node.handle()) => result?,
         signal = tokio::signal::ctrl_c() => signal?,
     }
     node.drain().await;

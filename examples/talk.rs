@@ -1,8 +1,8 @@
-//! A chat between two users with the Rust client. Sends each typed line to the other user, and prints the messages of
-//! that user.
+//! A two-person chat built on the Rust client. It sends each line you type to the other user, and
+//! prints the messages you receive.
 //!
-//! Run `cargo run --example talk -- ws://127.0.0.1:7001 alice bob`, and in another terminal the same command with the
-//! names exchanged.
+//! Run `cargo run --example talk -- ws://127.0.0.1:7001 alice bob`, then run the same command in
+//! another terminal with the names swapped.
 
 use std::error::Error;
 use std::{io, thread};
@@ -10,33 +10,37 @@ use std::{io, thread};
 use ringpost::client::{Client, Event, Options, Recipient, SendOptions};
 use tokio::sync::mpsc;
 
-/// Maximum number of typed lines that wait to be sent. Above that, the program stops reading from the terminal.
-const LINES_AHEAD: usize = 16;
+/// Maximum number of lines waiting to be sent. Reading from stdin pauses while the queue is full.
+const QUEUED_LINES_MAX: usize = 16;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let mut arguments = std::env::args().skip(1);
+    let mut args = std::env::args().skip(1);
     let (Some(node), Some(me), Some(other)) =
-        (arguments.next(), arguments.next(), arguments.next())
+        (args.next(), args.next(), args.next())
     else {
         return Err("usage: talk NODE-URL YOUR-NAME THEIR-NAME".into());
     };
     let client = Client::connect(&node, Options::for_user(&me)).await?;
-    let (typed, lines) = mpsc::channel(LINES_AHEAD);
-    // The read has its own thread, because nothing can interrupt a read from a terminal.
+    let (line_sender, lines) = mpsc::channel(QUEUED_LINES_MAX);
+    // A blocking read from stdin cannot be interrupted, so it runs on a dedicated thread.
     thread::spawn(move || {
-        let mut lines = io::stdin().lines().map_while(Result::ok);
-        lines.all(|line| typed.blocking_send(line).is_ok())
+        for line in io::stdin().lines().map_while(Result::ok) {
+            if line_sender.blocking_send(line).is_err() {
+                break;
+            }
+        }
     });
-    tokio::spawn(say(client.clone(), Recipient::User(other), lines));
+    tokio::spawn(send_lines(client.clone(), Recipient::User(other), lines));
     while let Some(event) = client.next().await {
-        show(event);
+        print_event(event);
     }
     Ok(())
 }
 
-/// Sends all lines in order, and then closes the client. Each receipt is awaited in a task of its own.
-async fn say(client: Client, other: Recipient, mut lines: mpsc::Receiver<String>) {
+/// Sends the lines in order, then closes the client. Receipts are awaited in separate tasks so that
+/// they do not hold up the next line.
+async fn send_lines(client: Client, other: Recipient, mut lines: mpsc::Receiver<String>) {
     while let Some(line) = lines.recv().await {
         let options = SendOptions::default();
         match client.start_send(&other, &line, options).await {
@@ -53,7 +57,7 @@ async fn say(client: Client, other: Recipient, mut lines: mpsc::Receiver<String>
     client.close().await;
 }
 
-fn show(event: Event) {
+fn print_event(event: Event) {
     match event {
         Event::Message(message) => match message.json::<String>() {
             Ok(text) => println!("{}: {text}", message.from),

@@ -1,4 +1,4 @@
-//! Access to the cluster from anywhere in a program.
+//! [`Handle`] and [`Room`], the application's interface to the cluster.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,8 +25,14 @@ use crate::router::{BackendReceipt, Router};
 use crate::service::BackendService;
 use crate::session::Permissions;
 
-/// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
-/// `unreachable` or `unknown`.
+/// A handle for sending messages and managing users and rooms from anywhere in an application.
+///
+/// Obtain one from [`Node::handle`](crate::Node::handle) or
+/// [`Connection::handle`](super::Connection::handle). Handles are cheap to clone. Message IDs,
+/// ordering and limits work as they do in the HTTP API.
+///
+/// Once the node has stopped, every operation fails with [`ErrorCode::Unreachable`] or
+/// [`ErrorCode::Unknown`].
 #[derive(Debug, Clone)]
 pub struct Handle {
     pub(crate) router: Arc<Router>,
@@ -35,56 +41,65 @@ pub struct Handle {
     pub(crate) stop: CancellationToken,
 }
 
-/// Options of a message.
+/// Options for [`Handle::send_with`] and [`Handle::change_with`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SendOptions {
-    /// Identifies the message together with its sender and its recipient, 1 to 64 bytes. The cluster recognises repeats
-    /// of stored messages by it. `None`: a new id.
+    /// The message ID, 1-64 bytes long. Defaults to a random ID.
+    ///
+    /// A message is identified by its sender, recipient and ID. The cluster deduplicates stored
+    /// messages on that key, so reuse the ID when you retry.
     pub id: Option<String>,
-    /// Delivery guarantee. `None`: [`Qos::AtMostOnce`] to everyone, otherwise [`Qos::AtLeastOnce`].
+    /// The delivery guarantee. Defaults to [`Qos::AtMostOnce`] for messages to everyone, and to
+    /// [`Qos::AtLeastOnce`] otherwise.
     pub qos: Option<Qos>,
-    /// Notify the sender's sessions when the recipient, a user, has acknowledged the message.
+    /// Whether to notify the sender's sessions when the recipient acknowledges the message. Applies
+    /// only to messages sent to a user.
     pub notify: bool,
-    /// The users that a message or an edit mentions, at most 50. With `None` an edit keeps those of its message.
+    /// The users that the message mentions, at most 50. For an edit, `None` keeps the existing
+    /// mentions.
     pub mentions: Option<Vec<UserId>>,
-    /// The message is never unread, never the last one in a list of conversations, and causes no push.
+    /// Whether the message is silent. A silent message never counts as unread, is never shown as a
+    /// conversation's last message, and does not trigger a push notification.
     pub silent: bool,
 }
 
-/// A change of a stored message; see [`Handle::change`].
+/// A change to a stored message, applied with [`Handle::change`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Replaces the body.
     Edit(Body),
-    /// Takes the body away for good.
+    /// Permanently removes the body.
     Delete,
-    /// Adds text to an open message.
+    /// Appends text to an open message.
     Append(String),
-    /// Adds parts, a list of JSON objects, to an open message whose body is a list. Text then extends the last one.
+    /// Appends parts, given as an array of JSON objects, to an open message whose body is an array.
+    /// Text appended afterward extends the last part.
     AppendParts(Body),
-    /// Adds the last text to an open message, which completes it.
+    /// Appends the final text to an open message and marks it complete.
     Finish(String),
-    /// Closes an open message as it is.
+    /// Closes an open message, keeping the content it has so far.
     Cancel {
-        /// The sender of the message. `None`: the user who cancels it.
+        /// The message's sender. Defaults to the user who is canceling it.
         author: Option<UserId>,
     },
-    /// Turns a reaction to a message in a room on or off.
+    /// Adds or removes a reaction to a room message.
     React {
-        /// The sender of the message. `None`: the user who reacts.
+        /// The message's sender. Defaults to the user who is reacting.
         author: Option<UserId>,
-        /// 1 to 64 bytes without control characters, such as an emoji.
+        /// The reaction, such as an emoji: 1-64 bytes with no control characters.
         name: String,
-        /// False takes the reaction off.
+        /// `true` to add the reaction, `false` to remove it.
         on: bool,
     },
 }
 
-/// A sent message or change. `.await` returns its receipt; the message is sent even without that.
+/// A message or change that has been submitted. Await it to get the [`Receipt`].
+///
+/// The message is sent whether or not this value is awaited.
 #[derive(Debug)]
 pub struct Sent {
     handle: Handle,
-    /// `Err` if the message was refused at once.
+    /// `Err` if the message was rejected before it could be submitted.
     receipt: Result<oneshot::Receiver<BackendReceipt>, Rejection>,
 }
 
@@ -96,7 +111,7 @@ impl IntoFuture for Sent {
         Box::pin(async move {
             let receipt = match self.receipt {
                 Ok(receipt) => receipt
-                    .map_ok(|answer| answer.receipt)
+                    .map_ok(|reply| reply.receipt)
                     .map_err(|_| ErrorCode::Unknown),
                 Err(rejection) => return rejection.into(),
             };
@@ -107,16 +122,34 @@ impl IntoFuture for Sent {
 }
 
 impl Handle {
-    /// Sends a message from a user to a user, a room or everyone. The sender need not be connected, nor ever connect.
-    /// The message is stored (qos 1), except to everyone.
+    /// Sends a message on behalf of `from` to a user, a room or everyone.
     ///
-    /// Messages from one node with the same sender and recipient arrive in order. As for backends, the rights of
-    /// clients do not apply, but their limits do.
+    /// The sender does not have to be connected, or ever connect. Messages to users and rooms are
+    /// stored (QoS 1), while messages to everyone are transient. Messages sent through one node
+    /// with the same sender and recipient arrive in order.
+    ///
+    /// As with messages from a backend, client permissions are not checked, but client limits still
+    /// apply.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # mod ringpost { pub use {ringpost_base::id, ringpost_server::handler::*}; }
+    /// use ringpost::Handle;
+    /// use ringpost::id::{InvalidId, UserId};
+    ///
+    /// async fn notify_bob(handle: &Handle) -> Result<(), InvalidId> {
+    ///     let (shop, bob) = (UserId::new("shop")?, UserId::new("bob")?);
+    ///     let receipt = handle.send(&shop, &bob, "your order has shipped").await;
+    ///     println!("{receipt:?}");
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn send(&self, from: &UserId, to: impl Into<Recipient>, body: impl Into<Body>) -> Sent {
         self.send_with(from, to, body, SendOptions::default())
     }
 
-    /// See [`Self::send`]; with options.
+    /// Like [`Self::send`], but with explicit options.
     pub fn send_with(
         &self,
         from: &UserId,
@@ -127,14 +160,19 @@ impl Handle {
         self.sent(self.try_send(SendKind::Message, from, to.into(), &body.into(), options))
     }
 
-    /// Sends a stored message whose text will grow, such as a model's answer. [`Self::change`] names it by its `id`. Without
-    /// an append for 60 s it times out.
+    /// Starts an *open message*: a stored message that can still be appended to, such as an AI
+    /// model's streaming response.
+    ///
+    /// To append to the message or finish it, pass `id` to [`Self::change`]. The message times out
+    /// after 60 seconds without an append.
     pub fn open(&self, from: &UserId, to: impl Into<Recipient>, id: &str, text: &str) -> Sent {
         self.open_with(from, to, id, text, OpenTimeout::default().seconds())
     }
 
-    /// See [`Self::open`]. The body is a string or a list of parts, and the message may be without an append for `timeout_s`
-    /// seconds, 1 to 3,600.
+    /// Like [`Self::open`], but with an explicit timeout and a body that can be either a string or
+    /// an array of parts.
+    ///
+    /// The message times out after `timeout_s` seconds (1-3,600) without an append.
     pub fn open_with(
         &self,
         from: &UserId,
@@ -151,9 +189,11 @@ impl Handle {
         self.sent(kind.and_then(|kind| self.try_send(kind, from, to.into(), &body.into(), options)))
     }
 
-    /// Changes the message that `from` has sent to a user or a room with the id `target`. A change is stored, ordered and
-    /// answered like a message. Its receipt has [`ErrorCode::NotFound`] if there is no such message, and
-    /// [`ErrorCode::Closed`] if it has to be open and is not.
+    /// Applies `change` to the message with the ID `target` that `from` sent to a user or room.
+    ///
+    /// Changes are stored, ordered and acknowledged like messages. The receipt reports
+    /// [`ErrorCode::NotFound`] if the message does not exist, and [`ErrorCode::Closed`] if the
+    /// change requires an open message and the target is not open.
     pub fn change(
         &self,
         from: &UserId,
@@ -164,7 +204,9 @@ impl Handle {
         self.change_with(from, to, target, change, SendOptions::default())
     }
 
-    /// See [`Self::change`]; with options. An append needs an id of its own to be repeated safely.
+    /// Like [`Self::change`], but with explicit options.
+    ///
+    /// To retry an append safely, give it its own [`SendOptions::id`].
     pub fn change_with(
         &self,
         from: &UserId,
@@ -180,19 +222,19 @@ impl Handle {
         let done = matches!(change, Change::Finish(_));
         let (kind, body) = match change {
             Change::Edit(body) => (SendKind::Edit { target }, body),
-            Change::Delete => (SendKind::Delete { target }, Body::checked("null")),
+            Change::Delete => (SendKind::Delete { target }, Body::from_validated("null")),
             Change::Append(text) | Change::Finish(text) => {
                 (SendKind::Append { target, done }, text.into())
             }
             Change::AppendParts(parts) => {
-                let (parts, text) = (Some(parts.as_str()), None);
-                (
-                    SendKind::Append { target, done },
-                    Body::checked(&Addition { parts, text }.body()),
-                )
+                let addition = Addition {
+                    parts: Some(parts.as_str()),
+                    text: None,
+                };
+                (SendKind::Append { target, done }, Body::from_validated(&addition.body()))
             }
             Change::Cancel { author } => {
-                (SendKind::Cancel { target, author }, Body::checked("null"))
+                (SendKind::Cancel { target, author }, Body::from_validated("null"))
             }
             Change::React {
                 author,
@@ -205,7 +247,7 @@ impl Handle {
                         author,
                         is_on,
                     },
-                    Body::checked(&name),
+                    Body::from_validated(&name),
                 ),
                 Err(rejection) => return self.sent(Err(rejection)),
             },
@@ -226,7 +268,7 @@ impl Handle {
         body: &Body,
         options: SendOptions,
     ) -> Result<oneshot::Receiver<BackendReceipt>, Rejection> {
-        let bad = |why: &'static str| Rejection::new(ErrorCode::BadRequest, why);
+        let bad_request = |reason: &'static str| Rejection::new(ErrorCode::BadRequest, reason);
         if self.stop.is_cancelled() {
             return Err(ErrorCode::Unreachable.into());
         }
@@ -234,10 +276,10 @@ impl Handle {
             return Err(ErrorCode::TooLarge.into());
         }
         let qos = options.qos.unwrap_or_else(|| Qos::default_for(&to));
-        check_qos(&to, qos, options.notify).map_err(bad)?;
-        let id = options.id.unwrap_or_else(new_id);
+        check_qos(&to, qos, options.notify).map_err(bad_request)?;
+        let id = options.id.unwrap_or_else(new_message_id);
         if !is_request_id(&id) {
-            return Err(bad("an id has 1 to 64 bytes"));
+            return Err(bad_request("the id must be 1 to 64 bytes long"));
         }
         let mut send = SendRequest {
             id: id.into(),
@@ -257,43 +299,46 @@ impl Handle {
                 ..SendMeta::default()
             },
         };
-        send.prepare().map_err(bad)?;
+        send.prepare().map_err(bad_request)?;
         Ok(self.service.send_for_program(from, &send))
     }
 
-    /// Returns the sessions of a user on all nodes, as known to the user's owner.
+    /// Returns the user's sessions on all nodes, as tracked by the user's owner.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time.
+    /// Returns [`ErrorCode::Unreachable`] if the owner does not respond in time.
     pub async fn sessions_of(&self, user: &UserId) -> Result<Vec<UserSession>, ErrorCode> {
-        let known = self.unless_stopped(self.service.user(user), ErrorCode::Unreachable);
-        known.await.map(|known| known.sessions)
+        let info = self.unless_stopped(self.service.user(user), ErrorCode::Unreachable);
+        info.await.map(|info| info.sessions)
     }
 
-    /// Closes all sessions of a user with 4510, on all nodes, and returns their number.
+    /// Closes the user's sessions on all nodes with close code 4510, and returns how many were
+    /// closed.
     ///
     /// # Errors
-    /// [`ErrorCode::Unknown`] if a node has not answered in time. The sessions on the other nodes are closed.
+    /// Returns [`ErrorCode::Unknown`] if a node does not respond in time. Sessions on the other
+    /// nodes are still closed.
     pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
         let closed = self.service.disconnect(user);
         self.unless_stopped(closed, ErrorCode::Unknown).await
     }
 
-    /// Erases what was removed or has expired from the data directories of all live nodes, like `POST /v1/compact`.
-    /// Returns the ids of these nodes when they are done.
+    /// Erases removed and expired data from the data directories of all live nodes, like
+    /// `POST /v1/compact`. Returns the IDs of those nodes once they have finished.
     ///
     /// # Errors
-    /// [`ErrorCode::Unknown`] if a node has not answered in time, or its disk has failed. The other nodes are done.
+    /// Returns [`ErrorCode::Unknown`] if a node does not respond in time or its disk has failed.
+    /// The other nodes are still compacted.
     pub async fn compact(&self) -> Result<Vec<NodeId>, ErrorCode> {
         let nodes = self.service.compact();
         self.unless_stopped(nodes, ErrorCode::Unknown).await
     }
 
-    /// Returns a page of the messages that are stored for a user.
+    /// Returns a page of the messages stored in the user's inbox.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::NotFound`] if the message in
-    /// [`Page::around`] is not stored.
+    /// - [`ErrorCode::Unreachable`] if the owner does not respond in time.
+    /// - [`ErrorCode::NotFound`] if the message specified by [`Page::around`] is not stored.
     pub async fn messages_for(&self, user: &UserId, page: Page) -> Result<Messages, ErrorCode> {
         self.messages(&user.into(), page).await
     }
@@ -303,20 +348,27 @@ impl Handle {
         self.unless_stopped(messages, ErrorCode::Unreachable).await
     }
 
-    /// Removes all stored messages from a user's inbox, and returns their number. Clients that have not received them are
-    /// told that messages may be missing. A node that is away loses them when its copy catches up.
+    /// Removes all stored messages from the user's inbox, and returns how many were removed.
+    ///
+    /// Clients that have not received those messages are notified of a possible gap. A node that is
+    /// currently down drops them when its replica catches up.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if too few nodes have stored the removal in time. It may have happened all the same.
+    /// Returns [`ErrorCode::Unreachable`] if too few nodes store the removal in time. The removal
+    /// may still have taken effect.
     pub async fn clear_inbox(&self, user: &UserId) -> Result<u64, ErrorCode> {
         self.remove(&Removal::AllIn(user.into())).await
     }
 
-    /// Removes all stored messages from a user, from all inboxes and rooms, as [`Self::clear_inbox`] does. This includes
-    /// messages that backends sent in the user's name.
+    /// Removes all stored messages sent by the user from every inbox and room, and returns how many
+    /// were removed.
+    ///
+    /// This includes messages that backends sent on the user's behalf. Removal works as described
+    /// for [`Self::clear_inbox`].
     ///
     /// # Errors
-    /// See [`Self::clear_inbox`]. [`ErrorCode::Unknown`] if a node has not finished its search in time.
+    /// Returns the same errors as [`Self::clear_inbox`], or [`ErrorCode::Unknown`] if a node does
+    /// not finish searching in time.
     pub async fn remove_sent_by(&self, user: &UserId) -> Result<u64, ErrorCode> {
         self.remove(&Removal::SentBy(user.clone())).await
     }
@@ -326,11 +378,11 @@ impl Handle {
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
-    /// Returns a page of the rooms of which a user is a member, with their unread counts and last messages.
+    /// Returns a page of the user's conversations, each with its unread count and last message.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if the user's owner has not answered in time. [`ErrorCode::RateLimited`] if the node has
-    /// too many such calls.
+    /// - [`ErrorCode::Unreachable`] if the user's owner does not respond in time.
+    /// - [`ErrorCode::RateLimited`] if the node is handling too many of these requests.
     pub async fn rooms_of(
         &self,
         user: &UserId,
@@ -340,40 +392,45 @@ impl Handle {
         self.unless_stopped(page, ErrorCode::Unreachable).await
     }
 
-    /// Erases the inbox, the memberships and the sent messages of a user, and returns the number of these messages.
+    /// Erases the user's inbox, memberships and sent messages, and returns the number of messages
+    /// removed.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] or [`ErrorCode::Unknown`] if a part has not finished in time. A repeat does the rest.
+    /// Returns [`ErrorCode::Unreachable`] or [`ErrorCode::Unknown`] if one of the steps does not
+    /// finish in time. Retry to complete the remaining steps.
     pub async fn erase_user(&self, user: &UserId) -> Result<u64, Rejection> {
         let removed = self.service.erase_user(user, None);
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
-    /// Returns a room, even if nobody is in it.
+    /// Returns a handle to the named room. The room does not have to be in use.
     pub fn room(&self, name: &RoomName) -> Room {
-        let (handle, name) = (self.clone(), name.clone());
-        Room { handle, name }
+        Room {
+            handle: self.clone(),
+            name: name.clone(),
+        }
     }
 
-    /// Waits for an answer. If the node stops first, no answer will come, so this returns the error `or`.
+    /// Awaits `response`, or fails with `if_stopped` if the node stops first, since the response
+    /// would then never arrive.
     pub(super) async fn unless_stopped<T, E: From<ErrorCode>>(
         &self,
-        answer: impl Future<Output = Result<T, E>>,
-        or: ErrorCode,
+        response: impl Future<Output = Result<T, E>>,
+        if_stopped: ErrorCode,
     ) -> Result<T, E> {
         tokio::select! {
             biased;
-            answer = answer => answer,
-            () = self.stop.cancelled() => Err(or.into()),
+            result = response => result,
+            () = self.stop.cancelled() => Err(if_stopped.into()),
         }
     }
 }
 
-pub(super) fn new_id() -> String {
+pub(super) fn new_message_id() -> String {
     format!("{:x}", rand::random::<u128>())
 }
 
-/// Access to a room.
+/// A handle to a single room, returned by [`Handle::room`].
 #[derive(Debug, Clone)]
 pub struct Room {
     handle: Handle,
@@ -381,22 +438,23 @@ pub struct Room {
 }
 
 impl Room {
-    /// Sends a message to the room; see [`Handle::send`].
+    /// Sends a message to the room. See [`Handle::send`] for details.
     pub fn send(&self, from: &UserId, body: impl Into<Body>) -> Sent {
         self.handle.send(from, &self.name, body)
     }
 
-    /// Returns a page of the messages that are stored for the room.
+    /// Returns a page of the room's stored messages.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::NotFound`] if the message in
-    /// [`Page::around`] is not stored.
+    /// - [`ErrorCode::Unreachable`] if the owner does not respond in time.
+    /// - [`ErrorCode::NotFound`] if the message specified by [`Page::around`] is not stored.
     pub async fn messages(&self, page: Page) -> Result<Messages, ErrorCode> {
         let room = StreamKey::Room(self.name.clone());
         self.handle.messages(&room, page).await
     }
 
-    /// Removes all stored messages of the room, as [`Handle::clear_inbox`] does.
+    /// Removes all of the room's stored messages, and returns how many were removed. This is the
+    /// room equivalent of [`Handle::clear_inbox`].
     ///
     /// # Errors
     /// See [`Handle::clear_inbox`].
@@ -405,7 +463,8 @@ impl Room {
         self.handle.remove(&Removal::AllIn(room)).await
     }
 
-    /// Makes a user a lasting member of the room; see [`Self::update_members`].
+    /// Adds the user as a member, and returns the new member count. This is a shorthand for
+    /// [`Self::update_members`].
     ///
     /// # Errors
     /// See [`MemberUpdate::new`] and [`Self::update_members`].
@@ -418,7 +477,8 @@ impl Room {
         self.update_members(update).await
     }
 
-    /// Ends the membership of a user, if there is one; see [`Self::update_members`].
+    /// Removes the user's membership, if any, and returns the new member count. This is a shorthand
+    /// for [`Self::update_members`].
     ///
     /// # Errors
     /// See [`Self::update_members`].
@@ -427,22 +487,29 @@ impl Room {
         self.update_members(update).await
     }
 
-    /// Adds and removes members, and returns the number of members. When it returns, the open sessions of these
-    /// users have the change. A user who is already a member gets the given options, and keeps the read position.
+    /// Adds and removes members, and returns the new member count.
+    ///
+    /// By the time this method returns, the change applies to the affected users' open sessions.
+    /// Adding an existing member updates their options and preserves their read position.
     ///
     /// # Errors
-    /// Nothing has changed after [`ErrorCode::TooLarge`] (too many members, or too many rooms for a user),
-    /// [`ErrorCode::InboxFull`] (no memory) and [`ErrorCode::RateLimited`]. After [`ErrorCode::Unreachable`] and
-    /// [`ErrorCode::Unknown`] the call should be repeated.
+    /// The following errors leave the room unchanged:
+    ///
+    /// - [`ErrorCode::TooLarge`] if the room would have too many members, or a user too many rooms.
+    /// - [`ErrorCode::InboxFull`] if there is not enough memory.
+    /// - [`ErrorCode::RateLimited`].
+    ///
+    /// After [`ErrorCode::Unreachable`] or [`ErrorCode::Unknown`], retry the call.
     pub async fn update_members(&self, update: MemberUpdate) -> Result<u64, Rejection> {
         let count = self.handle.service.update_members(&self.name, update);
         self.handle.unless_stopped(count, ErrorCode::Unknown).await
     }
 
-    /// Returns the data of the room, such as its title.
+    /// Returns the room's application data, such as its title.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] if the room has no members, and those of [`Self::memberships`].
+    /// Returns [`ErrorCode::NotFound`] if the room has no members, or any error listed for
+    /// [`Self::memberships`].
     pub async fn data(&self) -> Result<Data, Rejection> {
         let data = self.handle.service.room_data(&self.name);
         self.handle
@@ -450,19 +517,25 @@ impl Room {
             .await
     }
 
-    /// Changes the data of the room, and returns all of it. Each key of `patch` replaces the old one, and `null` removes it.
+    /// Merges `patch` into the room's data, and returns the result.
+    ///
+    /// Each key in `patch` replaces the existing value, and a `null` value removes the key.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] if the room has no members, [`ErrorCode::TooLarge`] above 8 KiB, and those of a message.
+    /// - [`ErrorCode::NotFound`] if the room has no members.
+    /// - [`ErrorCode::TooLarge`] if the data would exceed 8 KiB.
+    /// - Any error that sending a message can produce.
     pub async fn patch_data(&self, patch: &Data) -> Result<Data, Rejection> {
         let data = self.handle.service.patch_room_data(&self.name, patch, None);
         self.handle.unless_stopped(data, ErrorCode::Unknown).await
     }
 
-    /// Changes the own settings of a member, and returns all of them.
+    /// Updates a member's personal settings for the room, and returns the complete settings.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] if the user is no member, [`ErrorCode::TooLarge`] above 1 KiB, and those of a message.
+    /// - [`ErrorCode::NotFound`] if the user is not a member.
+    /// - [`ErrorCode::TooLarge`] if the settings would exceed 1 KiB.
+    /// - Any error that sending a message can produce.
     pub async fn patch_prefs(&self, user: &UserId, patch: &PrefsPatch) -> Result<Prefs, Rejection> {
         let prefs = self
             .handle
@@ -471,11 +544,11 @@ impl Room {
         self.handle.unless_stopped(prefs, ErrorCode::Unknown).await
     }
 
-    /// Returns a page of the lasting members of the room, with their read positions.
+    /// Returns a page of the room's members, with their read positions.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::RateLimited`] if the node has too many such
-    /// calls.
+    /// - [`ErrorCode::Unreachable`] if the owner does not respond in time.
+    /// - [`ErrorCode::RateLimited`] if the node is handling too many of these requests.
     pub async fn memberships(&self, query: MembersQuery) -> Result<MemberPage, Rejection> {
         let page = self.handle.service.members(&self.name, query);
         self.handle
@@ -483,7 +556,7 @@ impl Room {
             .await
     }
 
-    /// Erases the messages and the members of the room, and returns the number of the messages.
+    /// Erases the room's messages and memberships, and returns the number of messages removed.
     ///
     /// # Errors
     /// See [`Handle::clear_inbox`].
@@ -494,11 +567,13 @@ impl Room {
             .await
     }
 
-    /// Returns the number of users who have joined the room, and up to 1,000 of them in order, starting after `after`.
-    /// [`Self::memberships`] has the lasting members.
+    /// Returns the number of users who are currently joined to the room, along with a sorted page
+    /// of up to 1,000 of them that starts after `after`.
+    ///
+    /// This reports presence. For the room's persistent members, use [`Self::memberships`].
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time.
+    /// Returns [`ErrorCode::Unreachable`] if the owner does not respond in time.
     pub async fn members(&self, after: Option<&UserId>) -> Result<RosterPage, ErrorCode> {
         let handle = &self.handle;
         let users = handle.service.room(&self.name, after, ROOM_USERS_MAX);

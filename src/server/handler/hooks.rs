@@ -1,4 +1,4 @@
-//! Binds a program's handler to a session.
+//! Adapts an application's handler to the [`Hooks`] interface that sessions call.
 
 use std::sync::Arc;
 
@@ -11,23 +11,23 @@ use super::traits::{Handler, RawHandler};
 use super::verdict::{Body, Incoming, SessionError, Verdict};
 use crate::session::{Decision, Hooks};
 
-/// The handler of a node.
-pub(crate) enum Program {
-    /// Judges the requests of clients.
-    Requests(Arc<dyn Handler>),
-    /// Handles all messages itself.
-    Frames(Arc<dyn RawHandler>),
+/// The handler that the application started the node with.
+pub(crate) enum NodeHandler {
+    /// Intercepts requests in Ringpost's client protocol.
+    Standard(Arc<dyn Handler>),
+    /// Implements a custom protocol on raw WebSocket messages.
+    Raw(Arc<dyn RawHandler>),
 }
 
-impl Program {
-    /// Returns the hooks by which the session of `connection` calls the handler.
+impl NodeHandler {
+    /// Binds the handler to `connection`, and returns the hooks for that session to call.
     pub(crate) fn bind(&self, connection: Connection) -> Arc<dyn Hooks> {
         match self {
-            Self::Requests(handler) => Arc::new(BoundHandler {
+            Self::Standard(handler) => Arc::new(BoundHandler {
                 handler: Arc::clone(handler),
                 session: Session(connection),
             }),
-            Self::Frames(handler) => Arc::new(BoundHandler {
+            Self::Raw(handler) => Arc::new(BoundHandler {
                 handler: Arc::clone(handler),
                 session: RawSession(connection),
             }),
@@ -35,7 +35,7 @@ impl Program {
     }
 }
 
-/// A handler with the session that its calls are about.
+/// A handler paired with the session that is passed to each of its methods.
 struct BoundHandler<H: ?Sized, S> {
     handler: Arc<H>,
     session: S,
@@ -50,7 +50,7 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
     async fn on_send(&self, send: &SendRequest<'_>) -> Decision {
         match self
             .handler
-            .on_message(&self.session, Incoming::of(send))
+            .on_message(&self.session, Incoming::from_request(send))
             .await
         {
             Verdict::Pass => Decision::Pass,
@@ -59,7 +59,7 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
                 body: body.into_text(),
             },
             Verdict::Reject(rejection) => Decision::Reject(rejection),
-            Verdict::Taken => Decision::Taken,
+            Verdict::Handled => Decision::Taken,
         }
     }
 
@@ -68,13 +68,13 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
     }
 
     async fn on_call(&self, method: &str, argument: &str) -> Option<Result<Box<str>, Rejection>> {
-        let argument = Body::checked(argument);
+        let argument = Body::from_validated(argument);
         let result = self.handler.on_call(&self.session, method, &argument);
         Some(result.await?.map(Body::into_text))
     }
 
     async fn on_close_code(&self, code: u16) {
-        if let Some(error) = error_of(&self.session, code) {
+        if let Some(error) = session_error(&self.session, code) {
             self.handler.on_error(&self.session, error).await;
         }
     }
@@ -95,7 +95,7 @@ impl Hooks for BoundHandler<dyn RawHandler, RawSession> {
     }
 
     async fn on_close_code(&self, code: u16) {
-        if let Some(error) = error_of(&self.session, code) {
+        if let Some(error) = session_error(&self.session, code) {
             self.handler.on_error(&self.session, error).await;
         }
     }
@@ -105,7 +105,8 @@ impl Hooks for BoundHandler<dyn RawHandler, RawSession> {
     }
 }
 
-/// Returns the error that a close code stands for. A code that the program itself has chosen is not an error.
-fn error_of(connection: &Connection, code: u16) -> Option<SessionError> {
-    SessionError::of(code).filter(|_| !connection.was_closed_by_program())
+/// Maps a close code to the error to report. There is no error if the application closed the
+/// connection itself, whatever code it used.
+fn session_error(connection: &Connection, code: u16) -> Option<SessionError> {
+    SessionError::from_close_code(code).filter(|_| !connection.was_closed_by_application())
 }

@@ -1,8 +1,8 @@
-//! Handlers: a program's own logic for the sessions of a node.
+//! Custom application logic for a node's client sessions.
 //!
-//! A [`Handler`] judges the requests of clients before Ringpost acts on them;
-//! [`Node::start_with`](crate::Node::start_with) runs a node with it. Clients speak Ringpost's protocol, so redirects,
-//! rooms, inboxes, receipts and resuming work as usual:
+//! A [`Handler`] intercepts client requests before Ringpost acts on them. Pass one to
+//! [`Node::start_with`](crate::Node::start_with). Clients still speak Ringpost's protocol, so
+//! redirects, rooms, inboxes, receipts and resuming all work as usual.
 //!
 //! ```no_run
 //! # mod ringpost { pub use {async_trait::async_trait, ringpost_server::handler::*}; }
@@ -14,29 +14,46 @@
 //! impl Handler for Polite {
 //!     async fn on_message(&self, session: &Session, message: Incoming) -> Verdict {
 //!         match message.body.text() {
-//!             Some(text) if text.contains("damn") => Verdict::refuse("mind your language"),
+//!             Some(text) if text.contains("damn") => Verdict::reject("mind your language"),
 //!             _ => Verdict::Pass,
 //!         }
 //!     }
 //! }
 //! ```
 //!
-//! A [`RawHandler`] gets the messages of clients unchanged, for programs with a protocol of their own.
-//! A [`Handle`] sends from anywhere: from a handler, an HTTP server, a timer.
+//! To define your own protocol instead, implement [`RawHandler`], which receives WebSocket messages
+//! unmodified. To send messages from anywhere in the application, such as a handler, an HTTP server
+//! or a timer, use a [`Handle`].
 //!
-//! - **Calls for a session never overlap.** `on_open` comes first and `on_close` last. The next request is read when the
-//!   previous call has returned. Queued messages and pings are written to the client meanwhile.
-//! - **Sessions do not wait for each other.** A slow call delays only its own session, as long as it awaits. Use
-//!   `tokio::task::spawn_blocking` for long computations and blocking calls, as anywhere in Tokio.
-//! - **A panic ends one session,** with 1011. It is logged and counted (`handler_panics`).
-//! - **With tokens, a handler sees only requests that are allowed** (by the claims, the node's rules or the backend), and
-//!   may refuse them. The handler's own actions are not checked.
-//! - **Each node has its own handler,** which sees the sessions of that node. Messages from backends and other nodes pass
-//!   no handler: a client's message is judged on the client's node.
-//! - **Clients repeat** messages without a receipt, under the same id, perhaps on another node. A handler that always
-//!   decides alike keeps repeats from being delivered twice.
+//! # Execution model
 //!
-//! If a node is ended without draining, running calls are cancelled and `on_close` is not called.
+//! Calls for one session run sequentially, starting with `on_open` and ending with `on_close`. The
+//! node reads the next request only after the previous call returns, but keeps writing queued
+//! messages and pings to the client in the meantime.
+//!
+//! Sessions run concurrently, so a slow call delays only its own session, provided that it does not
+//! block the thread. As with any Tokio task, move blocking calls and long computations to
+//! `tokio::task::spawn_blocking`.
+//!
+//! If the node stops without draining, calls in progress are canceled and `on_close` is not called.
+//!
+//! # What a handler sees
+//!
+//! Each node has its own handler, which sees only that node's sessions. A client's message is
+//! therefore checked once, on the node that the client is connected to. Messages from backends and
+//! from other nodes bypass handlers.
+//!
+//! When tokens are enabled, a handler sees only requests that the token's claims, the node's access
+//! rules or the backend have allowed. It can still reject them. The handler's own actions are not
+//! subject to access control.
+//!
+//! A client that does not get a receipt retries the message with the same ID, possibly on another
+//! node. Return the same verdict for every attempt, so that a retry is not delivered twice.
+//!
+//! # Panics
+//!
+//! If a handler method panics, the node closes that session with code 1011, logs the panic and
+//! increments `ringpost_handler_panics_total`. Other sessions are not affected.
 
 mod handle;
 mod hooks;
@@ -45,7 +62,7 @@ mod traits;
 mod verdict;
 
 pub use self::handle::{Change, Handle, Room, SendOptions, Sent};
-pub(crate) use self::hooks::Program;
+pub(crate) use self::hooks::NodeHandler;
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::traits::{Handler, RawHandler};
 pub use self::verdict::{Body, Incoming, InvalidBody, Rejection, SendKind, SessionError, Verdict};

@@ -1,4 +1,4 @@
-//! Sessions, for handlers.
+//! The session types that are passed to handlers.
 
 use std::any::Any;
 use std::fmt;
@@ -12,8 +12,7 @@ use ringpost_base::error::{CloseCode, ErrorCode};
 use ringpost_base::id::{RoomName, SessionId, UserId};
 use ringpost_base::util::lock::locked_ignoring_poison;
 
-use super::handle::Handle;
-use super::handle::new_id;
+use super::handle::{Handle, new_message_id};
 use super::verdict::Body;
 pub use ringpost_messaging::auth::login::Claims;
 use ringpost_messaging::subsystem::SessionHandle as _;
@@ -21,8 +20,10 @@ use ringpost_protocol::client::{Close, Outgoing, RawMessage as Message};
 
 use crate::router;
 
-/// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the
-/// connection. A program may keep one after the connection has ended; it then does nothing.
+/// A client connection. Both [`Session`] and [`RawSession`] dereference to this type.
+///
+/// Clones refer to the same connection. It is safe to keep one after the connection has ended, at
+/// which point operations on it have no effect.
 #[derive(Clone)]
 pub struct Connection(Arc<Shared>);
 
@@ -30,10 +31,10 @@ struct Shared {
     session: Arc<router::Session>,
     handle: Handle,
     remote: SocketAddr,
-    /// The program's values. Needs no memory while it is empty.
+    /// Application state, keyed by type. Does not allocate while empty.
     values: Mutex<Extensions>,
-    /// True if the program has closed the connection.
-    closed: AtomicBool,
+    /// Whether the application initiated the close.
+    closed_by_application: AtomicBool,
 }
 
 impl Connection {
@@ -43,27 +44,32 @@ impl Connection {
             handle,
             remote,
             values: Mutex::default(),
-            closed: AtomicBool::new(false),
+            closed_by_application: AtomicBool::new(false),
         }))
     }
 
-    /// The session's id, unique on its node.
+    /// Returns the session ID, which is unique within this node.
     pub fn id(&self) -> SessionId {
         self.0.session.id()
     }
 
-    /// The session's user.
+    /// Returns the user that the session belongs to.
     pub fn user(&self) -> &UserId {
         self.0.session.user()
     }
 
-    /// The client's address, or the address of a proxy that is not in `--trusted-proxies` or does not name its clients.
-    /// The port is 0 if the proxy does not name it.
+    /// Returns the client's address.
+    ///
+    /// Behind a proxy, this is the proxy's address unless the proxy is listed in
+    /// `--trusted-proxies` and forwards the client's address. The port is 0 if the proxy forwards
+    /// only the IP address.
     pub fn remote_addr(&self) -> SocketAddr {
         self.0.remote
     }
 
-    /// The claims of the user's token; `None` if the node takes no tokens. Every call parses them again.
+    /// Returns the claims of the user's token, or `None` if tokens are not enabled.
+    ///
+    /// The claims are parsed again on every call.
     pub fn claims(&self) -> Option<Arc<Claims>> {
         self.0
             .session
@@ -71,48 +77,53 @@ impl Connection {
             .map(|claims| Arc::new(claims.to_map()))
     }
 
-    /// The node's handle, for sending to others.
+    /// Returns the node's [`Handle`], which can send to other users and rooms.
     pub fn handle(&self) -> &Handle {
         &self.0.handle
     }
 
-    /// Returns true if the connection is neither closed nor closing.
+    /// Returns `true` if the connection is neither closed nor closing.
     pub fn is_open(&self) -> bool {
         !self.0.session.outbox().is_closing()
     }
 
-    /// Stores a value with the session, one per type, and returns the previous one. The
-    /// values are dropped with the last clone of the connection.
+    /// Attaches a value to the session, and returns the previous value of the same type, if any.
+    ///
+    /// Attached values are dropped along with the last clone of the connection.
     pub fn insert<T: Any + Send + Sync>(&self, value: T) -> Option<Arc<T>> {
         locked_ignoring_poison(&self.0.values).insert(Arc::new(value))
     }
 
-    /// Returns the value of this type.
+    /// Returns the value of type `T` that was attached with [`Self::insert`], if any.
     pub fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
         locked_ignoring_poison(&self.0.values).get().cloned()
     }
 
-    /// Closes the connection after its queued messages. Returns false if it was already closing. The reason is cut to
-    /// the size that a Close frame allows. Clients reconnect unless the code is 4500 or higher, so
-    /// use [`CloseCode::Disconnected`] to send one away.
+    /// Closes the connection once its queued messages have been written. Returns `false` if it was
+    /// already closing.
+    ///
+    /// `reason` is truncated to fit in a Close frame. Clients reconnect after any code below 4500,
+    /// so use [`CloseCode::Disconnected`] if the client should stay disconnected.
     pub fn close(&self, code: CloseCode, reason: &str) -> bool {
         self.close_as(code.number(), reason)
     }
 
-    /// Closes the connection with a code of the program's own, from 4000 to 4999; other codes do nothing. Clients
-    /// reconnect after codes up to 4499 only. See [`Self::close`].
+    /// Like [`Self::close`], but with an application-defined code in the range 4000-4999.
+    ///
+    /// Clients reconnect only after codes up to 4499. If `code` is out of range, this method does
+    /// nothing and returns `false`.
     pub fn close_with(&self, code: u16, reason: &str) -> bool {
         (4000..=4999).contains(&code) && self.close_as(code, reason)
     }
 
     fn close_as(&self, code: u16, reason: &str) -> bool {
-        let first = self.0.session.outbox().close(Close::new(code, reason));
-        self.0.closed.fetch_or(first, Ordering::Relaxed);
-        first
+        let initiated = self.0.session.outbox().close(Close::new(code, reason));
+        self.0.closed_by_application.fetch_or(initiated, Ordering::Relaxed);
+        initiated
     }
 
-    pub(crate) fn was_closed_by_program(&self) -> bool {
-        self.0.closed.load(Ordering::Relaxed)
+    pub(crate) fn was_closed_by_application(&self) -> bool {
+        self.0.closed_by_application.load(Ordering::Relaxed)
     }
 }
 
@@ -126,26 +137,35 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// A session that speaks Ringpost's protocol. All methods of [`Connection`] are available.
+/// A client session that speaks Ringpost's protocol, as passed to a [`Handler`](super::Handler).
+///
+/// Dereferences to [`Connection`].
 #[derive(Debug, Clone)]
 pub struct Session(pub(crate) Connection);
 
 impl Session {
-    /// Queues a message for this session only: a `message` of the stream `inbox` that is not stored (qos 0). The sender
-    /// need not be a user who ever connects. [`Handle::send`] reaches all sessions of the user.
+    /// Queues a message for this session only. To reach all of the user's sessions, use
+    /// [`Handle::send`].
     ///
-    /// Returns false if the session is closing, or if the message is dropped because the client reads too slowly.
+    /// The client receives a transient (QoS 0) `message` on its `inbox` stream. `from` can be any
+    /// user ID, even one that never connects.
+    ///
+    /// Returns `false` if the session is closing, or if the message was dropped because the client
+    /// is reading too slowly.
     pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
         let (router, body) = (&self.handle().router, body.into());
-        router.say(&self.0.0.session, from, &new_id(), body.as_str())
+        router.say(&self.0.0.session, from, &new_message_id(), body.as_str())
     }
 
-    /// Adds the session to a room, as if its client had asked, but without a receipt. Returns when the session is in
-    /// the room, and gets its messages from then on.
+    /// Joins a room on the client's behalf, without sending the client a receipt.
+    ///
+    /// Once this method returns, the session is in the room and receives its messages.
     ///
     /// # Errors
-    /// [`ErrorCode::NotAllowed`]: the session is in the maximum number of rooms. [`ErrorCode::Unreachable`]: the room's
-    /// owner did not answer in time. [`ErrorCode::Unknown`]: the session has ended, or its client is joining the room.
+    /// - [`ErrorCode::NotAllowed`] if the session is already in the maximum number of rooms.
+    /// - [`ErrorCode::Unreachable`] if the room's owner does not respond in time.
+    /// - [`ErrorCode::Unknown`] if the session has ended, or the client's own request to join the
+    ///   room is in progress.
     pub async fn join(&self, room: &RoomName) -> Result<(), ErrorCode> {
         if !self.is_open() {
             return Err(ErrorCode::Unknown);
@@ -158,12 +178,13 @@ impl Session {
         handle.unless_stopped(joined, ErrorCode::Unknown).await
     }
 
-    /// Removes the session from a room, without a receipt. Returns true if it was in the room.
+    /// Leaves a room on the client's behalf, without sending the client a receipt. Returns `true`
+    /// if the session was in the room.
     pub fn leave(&self, room: &RoomName) -> bool {
         let (handle, session) = (self.handle(), &self.0.0.session);
-        let was_there = handle.router.leave(session, room);
+        let was_in_room = handle.router.leave(session, room);
         handle.permissions.after_leaving(session, room);
-        was_there
+        was_in_room
     }
 }
 
@@ -175,13 +196,18 @@ impl Deref for Session {
     }
 }
 
-/// A session of a [`RawHandler`](super::RawHandler). All methods of [`Connection`] are available.
+/// A client session that speaks a custom protocol, as passed to a
+/// [`RawHandler`](super::RawHandler).
+///
+/// Dereferences to [`Connection`].
 #[derive(Debug, Clone)]
 pub struct RawSession(pub(crate) Connection);
 
 impl RawSession {
-    /// Queues a message for the client. Returns false if the session is closing, for
-    /// example because the client does not read (4413).
+    /// Queues a WebSocket message for the client.
+    ///
+    /// Returns `false` if the session is closing, for example because the client has stopped
+    /// reading (close code 4413).
     pub fn send(&self, message: &Message) -> bool {
         self.0.0.session.push(Outgoing::Raw(message.clone()))
     }

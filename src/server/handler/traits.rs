@@ -1,4 +1,4 @@
-//! The traits that a program implements.
+//! The handler traits that applications implement.
 
 use ringpost_base::id::RoomName;
 use ringpost_protocol::client::RawMessage as Message;
@@ -6,33 +6,44 @@ use ringpost_protocol::client::RawMessage as Message;
 use super::session::{RawSession, Session};
 use super::verdict::{Body, Incoming, Rejection, SessionError, Verdict};
 
-/// A program's logic for the sessions of its node; see [the module](super). The default methods change nothing.
+/// Callbacks that run at each stage of a client session.
+///
+/// Every method has a default implementation that leaves the node's behavior unchanged. See the
+/// [module documentation](super) for an example and the execution model.
 #[allow(unused_variables, reason = "default methods")]
 #[async_trait::async_trait]
 pub trait Handler: Send + Sync + 'static {
-    /// A session has started. Messages that are sent to the session here arrive after its `welcome`.
+    /// Called when a session starts. Messages sent to the session from this method arrive after its
+    /// `welcome`.
     async fn on_open(&self, session: &Session) {}
 
-    /// A client sends a message, or changes one. Changes come here too, so that no edit bypasses a
-    /// check; [`Incoming::kind`] tells them apart. Invalid requests are refused before this call.
+    /// Called when a client sends a message or changes an existing one.
+    ///
+    /// Changes go through this method so that an edit cannot bypass your checks. Use
+    /// [`Incoming::kind`] to tell the two apart. Invalid requests are rejected before they reach
+    /// the handler.
     async fn on_message(&self, session: &Session, message: Incoming) -> Verdict {
         Verdict::Pass
     }
 
-    /// A client asks to join a room. For a list of rooms this is called for each; the receipt has the errors of refused
-    /// rooms. [`Session::join`] does not call this.
+    /// Called when a client asks to join a room.
+    ///
+    /// If a request lists several rooms, this method is called once per room, and the receipt
+    /// reports an error for each rejected room. It is not called for [`Session::join`].
     ///
     /// # Errors
-    /// The [`Rejection`] for the client.
+    /// Return a [`Rejection`] to deny the request. It is sent to the client.
     async fn on_join(&self, session: &Session, room: &RoomName) -> Result<(), Rejection> {
         Ok(())
     }
 
-    /// A client calls a method, with a JSON value. `None` leaves the answer to the backend at `--access-url`; without a
-    /// backend the call fails with `unsupported`. Clients do not repeat calls.
+    /// Called when a client invokes `method` with a JSON argument. Clients do not retry calls.
+    ///
+    /// Return `None` to forward the call to the backend at `--access-url`. If no backend is
+    /// configured, the call then fails with `unsupported`.
     ///
     /// # Errors
-    /// The [`Rejection`] for the client.
+    /// Return a [`Rejection`] to fail the call. It is sent to the client.
     async fn on_call(
         &self,
         session: &Session,
@@ -42,29 +53,33 @@ pub trait Handler: Send + Sync + 'static {
         None
     }
 
-    /// The session has ended because of an error; `on_close` follows.
+    /// Called when a session ends with an error, just before [`Self::on_close`].
     async fn on_error(&self, session: &Session, error: SessionError) {}
 
-    /// The session has ended, for whatever reason. Nothing can be sent to it any more.
+    /// Called when a session has ended for any reason. The session can no longer receive messages.
     async fn on_close(&self, session: &Session) {}
 }
 
-/// Replaces Ringpost's client protocol: the handler gets every message unchanged. The ring, redirects in the handshake,
-/// heartbeats and limits still work. There are no rooms, inboxes and receipts. A drain closes the sessions with 1012.
+/// Callbacks that replace Ringpost's client protocol with your own.
 ///
-/// The rules in [the module](super) apply to its calls, too.
+/// The handler receives every WebSocket message unmodified. The node still provides the ring,
+/// handshake redirects, heartbeats and limits, but no rooms, inboxes or receipts. When the node
+/// drains, it closes raw sessions with code 1012.
+///
+/// The execution model in the [module documentation](super) also applies to this trait.
 #[allow(unused_variables, reason = "default methods")]
 #[async_trait::async_trait]
 pub trait RawHandler: Send + Sync + 'static {
-    /// A session has started.
+    /// Called when a session starts.
     async fn on_open(&self, session: &RawSession) {}
 
-    /// A client has sent a message. The next message is read when this returns.
+    /// Called for each message from the client. The next message is not read until this method
+    /// returns.
     async fn on_message(&self, session: &RawSession, message: Message);
 
-    /// The session has ended because of an error; `on_close` follows.
+    /// Called when a session ends with an error, just before [`Self::on_close`].
     async fn on_error(&self, session: &RawSession, error: SessionError) {}
 
-    /// The session has ended, for whatever reason.
+    /// Called when a session has ended for any reason.
     async fn on_close(&self, session: &RawSession) {}
 }

@@ -1,4 +1,4 @@
-//! Messages that a handler judges, their bodies, and its verdicts.
+//! The values that a handler receives and returns: messages, bodies, verdicts and errors.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,60 +12,77 @@ use ringpost_base::error::{CloseCode, ErrorCode};
 pub use ringpost_protocol::client::SendKind;
 use ringpost_protocol::client::{Qos, Recipient, SendRequest, check_body};
 
-/// A JSON value as text. A `&str` or a `String` becomes a JSON string.
+/// A message body: a single JSON value, stored as text.
+///
+/// Converting from a `&str` or `String` produces a JSON *string*. For any other value, use
+/// [`Body::json`] or [`Body::from_json_text`].
+///
+/// # Examples
+///
+/// ```
+/// # mod ringpost { pub use ringpost_server::handler::*; }
+/// use ringpost::Body;
+///
+/// assert_eq!(Body::from("hello").as_str(), r#""hello""#);
+/// assert_eq!(Body::json(&[1, 2]).unwrap().as_str(), "[1,2]");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Body(Box<str>);
 
-/// Error for a body that cannot be written as JSON, or that common JSON libraries refuse.
+/// The error returned when a body is not valid JSON, or exceeds the limits of common JSON
+/// libraries.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidBody(String);
 
 impl Body {
-    /// Serializes a value.
+    /// Creates a body by serializing `value` as JSON.
     ///
     /// # Errors
-    /// [`InvalidBody`] if the value cannot be serialized, or for the reasons of [`Self::from_json_text`].
+    /// Returns [`InvalidBody`] if serialization fails, or if the result exceeds the limits listed
+    /// for [`Self::from_json_text`].
     pub fn json(value: &(impl Serialize + ?Sized)) -> Result<Self, InvalidBody> {
         let text = serde_json::to_string(value).map_err(|error| InvalidBody(error.to_string()))?;
         Self::from_json_text(&text)
     }
 
-    /// Checks a JSON text.
+    /// Creates a body from JSON text, after validating it.
     ///
     /// # Errors
-    /// [`InvalidBody`] if the text is not JSON, is nested more than 126 deep, has a number of more than 1,000 digits,
-    /// or a field name of more than 50,000 bytes.
+    /// Returns [`InvalidBody`] if the text is not valid JSON, is nested more than 126 levels deep,
+    /// or contains a number with more than 1,000 digits or a key longer than 50,000 bytes.
     pub fn from_json_text(text: &str) -> Result<Self, InvalidBody> {
         let text = check_body(text).map_err(|error| InvalidBody(error.to_string()))?;
         Ok(Self(text.trim_ascii().into()))
     }
 
-    /// Wraps the body of a request, which is checked already.
-    pub(crate) fn checked(text: &str) -> Self {
+    /// Wraps JSON text that has already been validated, such as a request body.
+    pub(crate) fn from_validated(text: &str) -> Self {
         Self(text.into())
     }
 
-    /// Returns the JSON text without a copy.
+    /// Converts the body into its JSON text without copying.
     pub(crate) fn into_text(self) -> Box<str> {
         self.0
     }
 
-    /// The JSON text.
+    /// Returns the JSON text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The value, if it is a string.
+    /// Returns the decoded string if the body is a JSON string, and `None` otherwise.
     pub fn text(&self) -> Option<String> {
         serde_json::from_str(&self.0).ok()
     }
 
-    /// Deserializes the value. Prefer a type of your own: `serde_json::Value` misreads an object whose first key is
-    /// `$serde_json::private::RawValue`, and the sender chooses the keys.
+    /// Deserializes the body into a `T`.
+    ///
+    /// Prefer a concrete type over `serde_json::Value`. The sender controls the object keys, and
+    /// `Value` misinterprets an object whose first key is `$serde_json::private::RawValue`.
     ///
     /// # Errors
-    /// [`serde_json::Error`] if the value is not a `T`.
+    /// Returns a [`serde_json::Error`] if the body cannot be deserialized as a `T`.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         serde_json::from_str(&self.0)
     }
@@ -83,58 +100,63 @@ impl fmt::Display for Body {
     }
 }
 
-/// A message that a client wants to send, or a change of one.
+/// A message, or a change to one, that a client has asked to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Incoming {
-    /// The id that the client chose. Id and sender together identify the message. Empty if a message with qos 0 has none.
+    /// The client-chosen ID, which identifies the message together with its sender. Empty if a QoS
+    /// 0 message was sent without one.
     pub id: Box<str>,
     /// The recipient.
     pub to: Recipient,
-    /// Whether this is a message or a change.
+    /// Whether this is a new message or a change to an existing one.
     pub kind: SendKind,
-    /// The body: the new one for an edit, the text for an append, the name for a reaction, and `null` for a delete or a cancel.
+    /// The message body. For a change, this is the new body of an edit, the text of an append, the
+    /// name of a reaction, or `null` for a delete or cancel.
     pub body: Body,
-    /// Delivery guarantee.
+    /// The requested delivery guarantee.
     pub qos: Qos,
 }
 
 impl Incoming {
-    pub(crate) fn of(send: &SendRequest<'_>) -> Self {
+    pub(crate) fn from_request(send: &SendRequest<'_>) -> Self {
         Self {
             id: Box::from(&*send.id),
             to: send.to.clone(),
             kind: send.meta.kind.clone(),
-            body: Body::checked(&send.body),
+            body: Body::from_validated(&send.body),
             qos: send.qos,
         }
     }
 }
 
-/// A handler's decision about a message.
+/// A handler's decision on an [`Incoming`] message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// Send the message unchanged.
     Pass,
-    /// Send this message instead, with the same id and receipt. To everyone it has qos 0, regardless of the original.
+    /// Send a different message in its place, with the same ID and receipt. A message readdressed
+    /// to everyone always uses QoS 0.
     Rewrite {
         /// The new recipient.
         to: Recipient,
         /// The new body.
         body: Body,
     },
-    /// Refuse the message. The sender gets the receipt `failed`.
+    /// Reject the message. The sender receives a `failed` receipt.
     Reject(Rejection),
-    /// The handler has dealt with the message itself. The sender gets the receipt `sent`.
-    Taken,
+    /// Do not send the message, because the handler has consumed it. The sender receives a `sent`
+    /// receipt.
+    Handled,
 }
 
 impl Verdict {
-    /// Refuses a message with `not_allowed` and this text.
+    /// Returns a verdict that rejects the message with the code `not_allowed` and the given error
+    /// message.
     pub fn reject(message: impl Into<Cow<'static, str>>) -> Self {
         Self::Reject(Rejection::new(ErrorCode::NotAllowed, message))
     }
 
-    /// Replaces the body, the recipient or both.
+    /// Returns a verdict that sends `body` to `to` in place of the original message.
     pub fn rewrite(to: impl Into<Recipient>, body: impl Into<Body>) -> Self {
         let (to, body) = (to.into(), body.into());
         Self::Rewrite { to, body }
@@ -145,25 +167,26 @@ impl Verdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// The client broke the WebSocket protocol or its limits: 1002, 1007 or 1009.
+    /// The client violated the WebSocket protocol or a size limit (close code 1002, 1007 or 1009).
     Violation(CloseCode),
-    /// The client sent ten invalid messages in a row: 4500.
+    /// The client sent ten invalid messages in a row (close code 4500).
     NotTheProtocol,
-    /// The client kept exceeding its rate limit: 4429.
+    /// The client persistently exceeded its rate limit (close code 4429).
     RateLimited,
-    /// The client read too slowly: 4413.
+    /// The client read too slowly (close code 4413).
     TooSlow,
-    /// The client sent nothing within the heartbeat time: 4408.
+    /// The client sent nothing within the heartbeat timeout (close code 4408).
     HeartbeatMissed,
-    /// The user's owner was unreachable, so the session got no welcome: 1013.
+    /// The user's owner was unreachable, so the session never received its `welcome` (close code
+    /// 1013).
     Unreachable,
-    /// A call of the handler for this session panicked: 1011.
+    /// A handler method panicked while serving this session (close code 1011).
     Panicked,
 }
 
 impl SessionError {
-    /// The error behind a close code that a node has sent.
-    pub(crate) fn of(code: u16) -> Option<Self> {
+    /// Maps a close code sent by the node to an error, or to `None` if it does not indicate one.
+    pub(crate) fn from_close_code(code: u16) -> Option<Self> {
         let codes = CloseCode::value_variants();
         let code = *codes.iter().find(|known| known.number() == code)?;
         Some(match code {
@@ -186,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_becomes_a_json_string_and_json_text_stays_unchanged() {
+    fn encodes_strings_and_preserves_json_text() {
         assert_eq!(Body::from("a \"b\"\n").as_str(), r#""a \"b\"\n""#);
         assert_eq!(Body::from("x").text().as_deref(), Some("x"));
         let object = Body::from_json_text(r#" {"a": 1.0} "#).unwrap();
@@ -197,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_or_deeply_nested_json_is_rejected() {
+    fn rejects_invalid_or_deeply_nested_json() {
         assert!(Body::from_json_text("{").is_err());
         assert!(Body::from_json_text("1 2").is_err());
         let nested = |levels: usize| [vec!["["; levels], vec!["]"; levels]].concat().concat();

@@ -118,7 +118,7 @@ impl Handler for Script {
             }
             _ => return Verdict::Pass,
         };
-        Verdict::Taken
+        Verdict::Handled
     }
 
     async fn on_join(&self, session: &Session, room: &RoomName) -> Result<(), Rejection> {
