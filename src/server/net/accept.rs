@@ -1,4 +1,4 @@
-//! Accepts connections until the node stops, in spite of errors.
+//! The accept loop shared by all of a node's listeners.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,41 +9,43 @@ use tokio_util::sync::CancellationToken;
 
 use crate::runtime::log_throttle::LogThrottle;
 
-/// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
-/// The task yields after accepting this many connections. The kernel queues the
-/// others meanwhile, so that a crowd of handshakes does not hold up messages.
-const AT_ONCE: u32 = 16;
+/// How long to back off after a failed `accept`, which usually means that the process is out of
+/// file descriptors.
+const ERROR_BACKOFF: Duration = Duration::from_millis(50);
+/// Number of connections to accept before yielding. The rest wait in the kernel's backlog, which
+/// keeps a burst of handshakes from delaying message delivery.
+const BATCH_SIZE: u32 = 16;
 
-/// Passes each new connection to `take`, until `stop` is cancelled.
+/// Passes each new connection to `on_connection` until `stop` is canceled. Accept errors are
+/// counted and logged, but never end the loop.
 pub(crate) async fn accept_all(
     listener: TcpListener,
     counters: &Counters,
     stop: &CancellationToken,
-    mut take: impl FnMut(TcpStream, SocketAddr),
+    mut on_connection: impl FnMut(TcpStream, SocketAddr),
 ) {
-    let mut failures = LogThrottle::default();
+    let mut failure_log = LogThrottle::default();
     let mut count = 0;
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, remote)) => {
-                // Answers are small and should leave at once.
+                // Responses are small and latency-sensitive, so disable Nagle's algorithm.
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%remote, %error, "cannot set TCP_NODELAY");
                 }
-                take(stream, remote);
-                count = (count + 1) % AT_ONCE;
+                on_connection(stream, remote);
+                count = (count + 1) % BATCH_SIZE;
                 if count == 0 {
                     tokio::task::yield_now().await;
                 }
             }
             Err(error) => {
                 counters.accept_errors.inc();
-                if let Some(failures) = failures.allow() {
+                if let Some(failures) = failure_log.allow() {
                     let at = listener.local_addr().ok();
                     tracing::warn!(?at, %error, failures, "cannot accept connections");
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
             }
         }
     }

@@ -1,4 +1,5 @@
-//! What all listeners and connections share: accepting, TLS, and the budget for connections that are not authenticated yet.
+//! Code shared by the client, admin and peer listeners: the accept loop, and the budget for
+//! unauthenticated connections.
 
 pub(crate) mod accept;
 pub(crate) mod pre_auth;

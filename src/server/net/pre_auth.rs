@@ -1,4 +1,5 @@
-//! Reservations of connections that are not authenticated yet, in a [`PreAuthBudget`].
+//! A thread-safe wrapper around [`PreAuthBudget`], which bounds the resources that connections can
+//! hold before they authenticate.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -7,51 +8,54 @@ use ringpost_base::util::lock::locked;
 use ringpost_messaging::limits::pre_auth::PreAuthBudget;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The budget of one listening address.
+/// The budget for one listener. Clones share the same budget.
 #[derive(Clone)]
 pub(crate) struct SharedPreAuthBudget(Arc<Mutex<PreAuthBudget<DropGuard>>>);
 
-/// One connection's part of the budget, until this value is dropped.
+/// One connection's claim on the budget, released on drop.
 pub(crate) struct Reservation {
-    strangers: SharedPreAuthBudget,
+    budget: SharedPreAuthBudget,
     id: u64,
-    /// Cancelled when the connection is evicted to make room for others. It must then be closed.
+    /// Canceled when the connection is evicted to make room for others. The connection must then be
+    /// closed.
     pub evicted: CancellationToken,
 }
 
 impl SharedPreAuthBudget {
-    /// See [`PreAuthBudget::new`].
+    /// Creates an empty budget. See [`PreAuthBudget::new`] for the limits.
     pub fn new(total_max: usize, per_address_max: usize) -> Self {
         let budget = PreAuthBudget::new(total_max, per_address_max);
         Self(Arc::new(Mutex::new(budget)))
     }
 
-    /// Returns a reservation of no bytes. `address` is `None` if the address has no limit of its own.
+    /// Creates a zero-byte reservation. Pass `None` for an address that is exempt from the
+    /// per-address limit.
     pub fn reserve(&self, address: Option<IpAddr>) -> Reservation {
         let evicted = CancellationToken::new();
+        // The budget evicts an entry by dropping it, and dropping the guard cancels the token.
         let id = locked(&self.0).add(address, evicted.clone().drop_guard());
         Reservation {
-            strangers: self.clone(),
+            budget: self.clone(),
             id,
             evicted,
         }
     }
 
-    /// Evicts the oldest reservation. Returns whether there was one.
+    /// Evicts the oldest reservation. Returns `false` if there is none.
     pub fn evict_oldest(&self) -> bool {
         locked(&self.0).evict_oldest()
     }
 }
 
 impl Reservation {
-    /// Sets the bytes that the connection holds. That may evict other connections.
+    /// Updates the number of bytes that the connection holds, which may evict other connections.
     pub fn resize(&self, bytes: usize) {
-        locked(&self.strangers.0).resize(self.id, bytes);
+        locked(&self.budget.0).resize(self.id, bytes);
     }
 
-    /// Leaves the budget. The connection cannot be evicted afterwards.
+    /// Releases the reservation, after which the connection can no longer be evicted.
     pub fn release(&self) {
-        if let Some(guard) = locked(&self.strangers.0).remove(self.id) {
+        if let Some(guard) = locked(&self.budget.0).remove(self.id) {
             guard.disarm();
         }
     }

@@ -1,4 +1,4 @@
-//! Binds the addresses of a node, and says where others reach them.
+//! Binds a node's listeners, and determines the addresses that it advertises.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,36 +10,35 @@ use tokio::runtime;
 
 use super::error::StartError;
 
-/// Most connections that wait to be accepted, if the system allows so many. A client that finds the queue full waits a
-/// second for its next try, and after a failure thousands connect at once.
+/// Listen backlog, subject to the system limit. It is large because thousands of clients reconnect
+/// together after a node fails, and a client that finds the backlog full waits a second before it
+/// retries.
 const BACKLOG: u32 = 4096;
 
-/// The addresses of a running node.
+/// The ID and addresses of a running node, returned by [`Node::ready`](crate::Node::ready).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ready {
-    /// The node's id.
+    /// The node's ID.
     pub id: NodeId,
-    /// URL for clients.
+    /// The base URL that clients connect to.
     pub url: String,
-    /// `host:port` for other nodes.
+    /// The `host:port` that other nodes connect to.
     pub peer: String,
-    /// `host:port` for operators.
+    /// The `host:port` of the admin listener.
     pub admin: String,
 }
 
 impl Ready {
-    /// Returns the advertised addresses, or else those to which the listeners are bound.
+    /// Uses the advertised addresses from `config` where set, and the bound addresses otherwise.
     pub(super) fn new(
         config: &Config,
         client: SocketAddr,
         peer: SocketAddr,
         admin: SocketAddr,
     ) -> Self {
-        let advertised = config.advertise_peer.clone();
-        let peer = advertised.unwrap_or_else(|| peer.to_string());
-        let scheme = config.tls_cert.as_ref().map_or("ws", |_| "wss");
-        let url = config.advertise_url.clone();
-        let url = url.unwrap_or_else(|| format!("{scheme}://{}", reached_at(client, &peer)));
+        let peer = config.advertise_peer.clone().unwrap_or_else(|| peer.to_string());
+        let scheme = if config.tls_cert.is_some() { "wss" } else { "ws" };
+        let url = config.advertise_url.clone().unwrap_or_else(|| format!("{scheme}://{}", reachable_address(client, &peer)));
         Self {
             id: config.id.clone(),
             url,
@@ -49,37 +48,41 @@ impl Ready {
     }
 }
 
-/// Returns the address at which clients reach a listener. A wildcard address is replaced by the host of `peer`
-/// (`host:port`), because each member needs a URL that leads to it, even if `--redirect never` sends no client there.
-fn reached_at(at: SocketAddr, peer: &str) -> String {
+/// Returns the address that clients can use to reach a listener bound to `bound`.
+///
+/// A wildcard address is replaced with the host part of `peer` (`host:port`). Every member needs a
+/// URL that resolves to it, even if `--redirect never` means that no client is sent there.
+fn reachable_address(bound: SocketAddr, peer: &str) -> String {
     match peer.rsplit_once(':') {
-        Some((host, _)) if at.ip().is_unspecified() => format!("{host}:{}", at.port()),
-        _ => at.to_string(),
+        Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
+        _ => bound.to_string(),
     }
 }
 
-/// A socket that is bound but not listening yet, so that the system still refuses connections to it.
+/// A socket that is bound but not yet listening, so connection attempts still fail immediately.
 ///
-/// A node binds its addresses before it reads its disk, so that a wrong one fails the start at once. It listens only afterwards.
-/// Otherwise a client would wait in the queue for that whole time, although other nodes could serve it.
+/// A node binds its sockets before it loads the data directory, so that a bad address fails startup
+/// right away. It listens only once loading is done. Otherwise clients would sit in the backlog for
+/// the whole time, when another node could have served them.
 #[derive(Debug)]
 pub(super) struct BoundSocket {
-    /// The name of the setting.
+    /// The name of the setting that specifies the address, for error messages.
     key: &'static str,
-    /// With the port that the system has chosen, if the setting has port 0.
+    /// The bound address, including the assigned port if the setting specified port 0.
     pub address: SocketAddr,
     socket: TcpSocket,
 }
 
 impl BoundSocket {
-    /// Binds the address of a setting.
+    /// Binds `address`, which comes from the setting named `key`.
     pub fn new(key: &'static str, address: SocketAddr) -> Result<Self, StartError> {
         let bind = || {
             let socket = match address {
                 SocketAddr::V4(_) => TcpSocket::new_v4()?,
                 SocketAddr::V6(_) => TcpSocket::new_v6()?,
             };
-            // The connections of the previous process may still be closing. On Windows this option would take a port that is in use.
+            // The previous process may have left connections in `TIME_WAIT`. On Windows, this
+            // option would instead allow binding a port that is in use.
             socket.set_reuseaddr(cfg!(unix))?;
             socket.bind(address)?;
             Ok(Self {
@@ -88,19 +91,20 @@ impl BoundSocket {
                 socket,
             })
         };
-        bind().map_err(failure(key, address))
+        bind().map_err(bind_error(key, address))
     }
 
-    /// Begins to take connections, which this runtime serves. Fails if another process has begun to listen there meanwhile.
+    /// Starts listening, and registers the socket with `runtime`. Fails if another process has
+    /// started listening on the address since it was bound.
     pub fn listen(self, runtime: &runtime::Handle) -> Result<TcpListener, StartError> {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         self.socket
             .listen(BACKLOG)
-            .map_err(failure(self.key, self.address))
+            .map_err(bind_error(self.key, self.address))
     }
 }
 
-fn failure(key: &'static str, address: SocketAddr) -> impl FnOnce(io::Error) -> StartError {
+fn bind_error(key: &'static str, address: SocketAddr) -> impl FnOnce(io::Error) -> StartError {
     move |error| StartError::Bind {
         key,
         address,
@@ -115,31 +119,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_address_is_reported_with_the_host_of_the_peer_address() {
-        for (at, peer, reached) in [
+    fn wildcard_address_uses_the_peer_host() {
+        for (bound, peer, expected) in [
             ("10.0.0.1:7001", "n1:7101", "10.0.0.1:7001"),
             ("0.0.0.0:7001", "n1.example:7101", "n1.example:7001"),
             ("[::]:7001", "[fd00::1]:7101", "[fd00::1]:7001"),
         ] {
-            assert_eq!(reached_at(at.parse().unwrap(), peer), reached);
+            assert_eq!(reachable_address(bound.parse().unwrap(), peer), expected);
         }
     }
 
-    // Other systems do not answer at all.
+    // Other systems do not respond to the connection attempt at all.
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_client_is_rejected_at_once_until_the_node_listens() {
+    fn connecting_fails_immediately_before_listen() {
         let bound = BoundSocket::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
         let error = std::net::TcpStream::connect(bound.address).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]
-    fn hundreds_of_clients_can_connect_at_once() {
+    fn backlog_holds_hundreds_of_connections() {
         let runtime = runtime::Runtime::new().unwrap();
         let bound = BoundSocket::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
         let address = bound.address;
-        // Nobody accepts.
+        // Nothing accepts from this listener, so every connection stays in the backlog.
         let _listener = bound.listen(runtime.handle()).unwrap();
         let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn");
         let system_max = system_max.map_or(128, |text| text.trim().parse().unwrap());

@@ -1,4 +1,5 @@
-//! The part of a node that serves clients, without the rest. It is for a simulation, which has its own sockets, clock and cluster.
+//! Runs only the client-facing part of a node, for simulations that provide their own sockets,
+//! clock and cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,36 +16,41 @@ use crate::router::Router;
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
 
-/// Handshakes, logins, sessions and their rights, in all client protocols, around a router that the caller drives.
+/// Serves handshakes, logins, sessions and permissions for all client protocols, on top of a router
+/// that the caller drives.
 ///
-/// It has no backend, no handler and no TLS. Its tasks run on the Tokio runtime of each call, and end with that runtime. They
-/// read Tokio's clock, so the router's clock must agree with that.
+/// There is no backend, handler or TLS. Each method spawns its tasks on the current Tokio runtime,
+/// and they end when that runtime does. The tasks use Tokio's clock, so the router's clock must
+/// agree with it.
 pub struct ClientSide {
     server: Arc<Server>,
     supervisor: Arc<Supervisor>,
 }
 
 impl ClientSide {
-    /// Begins to serve clients with the settings of the router, and to end their rights on time.
+    /// Starts the background tasks that expire permissions and deliver session commands, using the
+    /// router's configuration.
     ///
     /// # Errors
-    /// A file that the settings name cannot be used.
+    /// Returns an error if a file named in the configuration cannot be loaded.
     pub fn start(router: Arc<Router>) -> Result<Self, ConfigError> {
         let config = Arc::new(router.config.node.clone());
         let tokens = Trust::load(&config)?.tokens;
-        let (me, counters) = (router.me().clone(), Arc::clone(router.counters()));
+        let me = router.me().clone();
+        let counters = Arc::clone(router.counters());
         let supervisor = Arc::new(Supervisor::new(me, counters, CancellationToken::new()));
-        let (tasks, parts) = (Tasks::supervised(&supervisor), Parts::around(router, None));
+        let tasks = Tasks::supervised(&supervisor);
+        let parts = Parts::from_router(router, None);
         let enforcing = leases::enforce(Arc::clone(&parts.permissions), None, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&parts.orders);
-        tasks.spawn_essential("orders", async move { orders.keep_ordering().await });
+        tasks.spawn_essential("session commands", async move { orders.keep_ordering().await });
         let server = parts.client_server(config, None, tokens, None, Vec::new(), &tasks);
         let server = Arc::new(server);
         Ok(Self { server, supervisor })
     }
 
-    /// Serves a new connection from the address `remote`, beginning with its first HTTP request.
+    /// Serves a new connection from `remote`, starting at its first HTTP request.
     pub fn accept(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -53,9 +59,10 @@ impl ClientSide {
         self.server.accept_plain(stream, remote);
     }
 
-    /// Returns whether a task has panicked. A real node would only count that, if it was the task of a connection.
+    /// Returns whether any task has panicked. This includes connection tasks, whose panics a real
+    /// node would only count.
     pub fn has_panicked(&self) -> bool {
-        let of_connections = self.server.router.counters().connection_panics.get();
-        of_connections > 0 || self.supervisor.failure().is_some()
+        let connection_panics = self.server.router.counters().connection_panics.get();
+        connection_panics > 0 || self.supervisor.failure().is_some()
     }
 }

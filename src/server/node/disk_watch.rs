@@ -1,7 +1,8 @@
-//! Tells the other members whether this node's disk works.
+//! Announces the state of this node's disk to the other members.
 //!
-//! A failure is announced at once. A recovery is announced only after a *probation*, because a full disk
-//! works again as soon as the node has given its copies away, and would fail again when they come back.
+//! A failure is announced immediately, but a recovery only after a *probation* period. This
+//! prevents flapping: a full disk recovers as soon as the node has handed off its replicas, and
+//! would fill up again when they return.
 
 use std::time::Duration;
 
@@ -12,19 +13,20 @@ use tokio::sync::mpsc;
 use crate::peer::Command;
 use crate::router::Router;
 
-/// The probation after the first failure. It doubles with each further failure, up to the
-/// maximum. It is reset when the disk has worked for the maximum time beyond its probation.
+/// Probation after the first failure. It doubles with each further failure, up to
+/// [`PROBATION_MAX`], and resets once the disk has stayed healthy for [`PROBATION_MAX`] beyond its
+/// probation.
 const PROBATION_MIN: Duration = Duration::from_secs(10);
 const PROBATION_MAX: Duration = Duration::from_secs(600);
 
-/// Decides which state of the disk is announced. Times are those since the start of the node.
+/// Tracks which disk state to announce. All times are readings of the node's monotonic clock.
 #[derive(Debug)]
 struct Probation {
     announced: DiskState,
-    /// Last time at which the disk did not work.
+    /// When the disk was last seen failing.
     failed_at: Duration,
-    /// The length of the probation, counted from `failed_at`. Zero before the first failure.
-    time: Duration,
+    /// Length of the current probation, measured from `failed_at`. Zero until the first failure.
+    length: Duration,
 }
 
 impl Probation {
@@ -32,30 +34,31 @@ impl Probation {
         Self {
             announced: DiskState::Working,
             failed_at: Duration::ZERO,
-            time: Duration::ZERO,
+            length: Duration::ZERO,
         }
     }
 
-    /// Returns the state to announce. `is_needed` is true if the cluster refuses
-    /// messages without this node; the probation is then skipped.
+    /// Records the observed `state`, and returns the state to announce. Probation is skipped if
+    /// `is_needed` is set, meaning that the cluster rejects messages without this node.
     fn update(&mut self, now: Duration, state: DiskState, is_needed: bool) -> DiskState {
-        let worked = now.saturating_sub(self.failed_at);
+        let healthy_for = now.saturating_sub(self.failed_at);
         if state != DiskState::Working {
-            if worked >= self.time + PROBATION_MAX {
-                self.time = Duration::ZERO;
+            if healthy_for >= self.length + PROBATION_MAX {
+                self.length = Duration::ZERO;
             }
             if self.announced == DiskState::Working {
-                self.time = (2 * self.time).clamp(PROBATION_MIN, PROBATION_MAX);
+                self.length = (2 * self.length).clamp(PROBATION_MIN, PROBATION_MAX);
             }
-            (self.announced, self.failed_at) = (state, now);
-        } else if is_needed || worked >= self.time {
+            self.announced = state;
+            self.failed_at = now;
+        } else if is_needed || healthy_for >= self.length {
             self.announced = state;
         }
         self.announced
     }
 }
 
-/// Keeps the state of the disk in this node's identity up to date.
+/// Keeps the disk state in this node's gossiped identity up to date.
 #[derive(Debug)]
 pub(super) struct DiskWatch {
     probation: Probation,
@@ -70,7 +73,7 @@ impl DiskWatch {
         }
     }
 
-    /// Announces the state if it has changed. Does nothing if the node has no data directory.
+    /// Announces the disk state if it has changed. Does nothing if the node has no data directory.
     pub fn tick(&mut self, router: &Router) {
         let Self {
             probation,
@@ -86,17 +89,18 @@ impl DiskWatch {
         let state = probation.update(now, state, !router.cluster.others_can_store());
         match (before, state) {
             (DiskState::Working, DiskState::Rejecting) => {
-                tracing::warn!(node = %router.me(), probation = ?probation.time,
-                    "this node leaves its partitions to others until its disk works again");
+                tracing::warn!(node = %router.me(), probation = ?probation.length,
+                    "disk failed: handing off this node's partitions until it recovers");
             }
             (DiskState::Rejecting, DiskState::Working) => {
-                tracing::info!(node = %router.me(), "the disk works again: this node takes its share of the partitions");
+                tracing::info!(node = %router.me(),
+                    "disk recovered: this node accepts partitions again");
             }
             _ => {}
         }
-        let known = router.topology().view.me().and_then(|me| me.disk);
-        if known.is_some_and(|disk| disk.state != state) {
-            // If the queue is full, the next tick tries again.
+        let gossiped = router.topology().view.me().and_then(|me| me.disk);
+        if gossiped.is_some_and(|disk| disk.state != state) {
+            // If the queue is full, the next tick retries.
             let _ = commands.try_send(Command::Input(Input::Disk(state)));
         }
     }
@@ -109,7 +113,8 @@ mod tests {
     use super::*;
     use crate::router::TICK;
 
-    /// Lets the disk fail for a moment at `at` seconds. Returns the seconds until it is announced to work.
+    /// Simulates a brief disk failure at second `at`, and returns the number of seconds until the
+    /// recovery is announced.
     fn wait_after_failure(probation: &mut Probation, at: u64) -> u64 {
         let mut update = |time, state| probation.update(Duration::from_secs(time), state, false);
         assert_eq!(update(at, Rejecting), Rejecting);
@@ -118,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_keeps_failing_waits_longer_each_time_until_it_has_worked_for_long() {
+    fn probation_doubles_after_each_failure_and_eventually_resets() {
         let (mut probation, mut now) = (Probation::new(), 0);
         for wait in [10, 20, 40, 80, 160, 320, 600, 600] {
             assert_eq!(wait_after_failure(&mut probation, now), wait);
@@ -128,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_which_messages_are_rejected_does_not_wait() {
+    fn probation_is_skipped_if_the_cluster_needs_the_disk() {
         let mut probation = Probation::new();
         assert_eq!(probation.update(Duration::ZERO, Rejecting, true), Rejecting);
         assert_eq!(probation.update(TICK, Working, true), Working);

@@ -1,4 +1,4 @@
-//! Why a node could not start.
+//! Node startup errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,50 +8,50 @@ use ringpost_base::config::ConfigError;
 
 use crate::storage;
 
-/// Why a node could not start. Nothing keeps running.
+/// The error returned when a node fails to start. No threads or tasks are left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// An address could not be bound.
-    #[error("cannot listen on {address} (--{key}): {error}{}", advice(.error))]
+    /// A listener could not be bound to its address.
+    #[error("cannot listen on {address} (--{key}): {error}{}", bind_hint(.error))]
     Bind {
-        /// The name of the setting's flag.
+        /// The flag that specifies the address, without the leading dashes.
         key: &'static str,
         /// The configured address.
         address: SocketAddr,
-        /// The operating system's error.
+        /// The underlying I/O error.
         error: io::Error,
     },
     /// The data directory cannot be used.
     #[error("cannot use {} (--data-dir): {reason}", .path.display())]
     DataDir {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// The reason, as a sentence.
+        /// A human-readable description of the problem.
         reason: String,
     },
-    /// The threads could not be created.
+    /// The node's threads could not be spawned.
     #[error("cannot start the node's threads: {0}")]
     Threads(io::Error),
 }
 
 impl StartError {
-    /// Converts the storage's error, which is not public.
-    pub(super) fn of_data_dir(storage::OpenError { path, reason }: storage::OpenError) -> Self {
+    /// Converts a storage error. This is not a `From` impl because that type is private.
+    pub(super) fn from_storage(storage::OpenError { path, reason }: storage::OpenError) -> Self {
         let reason = reason.to_string();
         Self::DataDir { path, reason }
     }
 }
 
-/// Advice that ends the message about an address that could not be bound.
-fn advice(error: &io::Error) -> &'static str {
+/// Returns a hint to append to the message of a bind error.
+fn bind_hint(error: &io::Error) -> &'static str {
     use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
     match error.kind() {
-        AddrInUse => "; another process has this port: stop it, or choose another port",
+        AddrInUse => "; another process is using this port: stop it, or choose another port",
         AddrNotAvailable => "; this machine does not have this address",
-        PermissionDenied => "; choose a port from 1024 on, or allow CAP_NET_BIND_SERVICE",
+        PermissionDenied => "; choose a port above 1023, or grant CAP_NET_BIND_SERVICE",
         _ => "",
     }
 }

@@ -1,4 +1,5 @@
-//! Nodes with panics and with threads that stand still. No input causes these, so the tests reach into the node.
+//! Tests for how a node handles panics and stalled threads. No external input can trigger either,
+//! so the tests inject them through the node's internals.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -10,14 +11,17 @@ use ringpost_base::util::lock::{POISONED, locked};
 
 use super::*;
 
-/// Deadline for every condition. Long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for every wait, generous enough for a heavily loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(id: &str, threads: u16, seed: Option<&Node>) -> Node {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     let mut config = Config::new(NodeId::new(id).unwrap());
-    (config.listen, config.peer_listen, config.admin_listen) = (any, any, any);
-    (config.insecure_users, config.threads) = (true, Some(threads));
+    config.listen = any;
+    config.peer_listen = any;
+    config.admin_listen = any;
+    config.insecure_users = true;
+    config.threads = Some(threads);
     config
         .seeds
         .extend(seed.map(|seed| seed.ready.peer.clone()));
@@ -25,33 +29,34 @@ async fn start(id: &str, threads: u16, seed: Option<&Node>) -> Node {
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out, expected: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-fn state_at(observer: &Node, of: &Node) -> Option<MemberState> {
+fn state_seen_by(observer: &Node, node: &Node) -> Option<MemberState> {
     let topology = observer.handle.router.topology();
     topology
         .view
-        .member(&of.ready.id)
+        .member(&node.ready.id)
         .map(|member| member.state)
 }
 
-/// Returns the status of a request to the admin address.
+/// Sends a `GET` request to the admin port, and returns the response status.
 fn status(node: &Node, path: &str) -> u16 {
     let mut stream = TcpStream::connect(&node.ready.admin).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer.split(' ').nth(1).unwrap().parse().unwrap()
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
-/// Waits until the node has failed and closed its ports. Returns the task and the message of the failure.
-async fn failure_of(node: &Node) -> (&'static str, String) {
-    let ended = tokio::time::timeout(PATIENCE, node.wait()).await;
+/// Waits until the node has failed and closed its ports. Returns the name of the failed task and
+/// its panic message.
+async fn wait_for_failure(node: &Node) -> (&'static str, String) {
+    let ended = tokio::time::timeout(TIMEOUT, node.wait()).await;
     let Ok(Err(RunError::Panicked { task, message })) = ended else {
         panic!("the node has not failed: {ended:?}");
     };
@@ -65,33 +70,33 @@ async fn failure_of(node: &Node) -> (&'static str, String) {
 }
 
 #[tokio::test]
-async fn a_panic_under_the_lock_of_a_shard_stops_only_that_node() {
+async fn panic_under_a_shard_lock_stops_only_that_node() {
     let first = start("n1", 1, None).await;
     let second = start("n2", 1, Some(&first)).await;
-    until("n2 is a member", || state_at(&first, &second).is_some()).await;
-    // As in a call of a handler, whose panics are caught.
+    until("n2 is a member", || state_seen_by(&first, &second).is_some()).await;
+    // Catch the panic, as the node does when it calls a handler.
     let router = &second.handle.router;
     let id = router.partitions().next().unwrap();
     let panics = AssertUnwindSafe(|| router.look_at(id, |_| panic!("on purpose")));
     assert!(std::panic::catch_unwind(panics).is_err());
-    assert_eq!(failure_of(&second).await.1, POISONED);
-    let is_down = || state_at(&first, &second) == Some(MemberState::Down);
+    assert_eq!(wait_for_failure(&second).await.1, POISONED);
+    let is_down = || state_seen_by(&first, &second) == Some(MemberState::Down);
     until("n2 is down", is_down).await;
     assert_eq!(first.supervisor.failure(), None);
 }
 
 #[tokio::test]
-async fn a_panic_in_an_essential_task_or_its_helper_stops_the_node() {
+async fn panic_in_an_essential_task_or_its_helper_stops_the_node() {
     let node = start("n1", 1, None).await;
     node.tasks.spawn_essential("test", async {
         let helper = tokio::task::spawn_blocking(|| panic!("on purpose"));
         let _: Result<(), _> = crate::runtime::supervisor::propagate_panic(helper.await);
     });
-    assert_eq!(failure_of(&node).await, ("test", "on purpose".to_owned()));
+    assert_eq!(wait_for_failure(&node).await, ("test", "on purpose".to_owned()));
 }
 
 #[tokio::test]
-async fn a_panic_of_a_connection_stops_the_node_only_if_it_has_poisoned_a_lock() {
+async fn connection_panic_stops_the_node_only_if_it_poisons_a_lock() {
     let node = start("n1", 1, None).await;
     let panics = || node.handle.router.counters().connection_panics.get();
     node.tasks.spawn(async { panic!("on purpose") });
@@ -105,28 +110,28 @@ async fn a_panic_of_a_connection_stops_the_node_only_if_it_has_poisoned_a_lock()
             panic!("on purpose");
         });
     }
-    assert_eq!(failure_of(&node).await, ("connection", POISONED.to_owned()));
+    assert_eq!(wait_for_failure(&node).await, ("connection", POISONED.to_owned()));
 }
 
 #[tokio::test]
-async fn a_node_is_unhealthy_and_down_for_as_long_as_a_network_thread_stands_still() {
+async fn node_is_unhealthy_and_down_while_a_network_thread_is_stalled() {
     let first = start("n1", 1, None).await;
     let stalling = [
         start("n2", 1, Some(&first)).await,
         start("n3", 2, Some(&first)).await,
     ];
-    let are_all = |state| {
+    let all_in_state = |state| {
         stalling
             .iter()
-            .all(|node| state_at(&first, node) == Some(state))
+            .all(|node| state_seen_by(&first, node) == Some(state))
     };
-    until("all are members", || are_all(MemberState::Alive)).await;
+    until("all are members", || all_in_state(MemberState::Alive)).await;
     let holds = stalling.each_ref().map(|node| {
         let (hold, released) = std::sync::mpsc::channel::<()>();
         node.network.handle.spawn(async move { released.recv() });
         hold
     });
-    until("both are down", || are_all(MemberState::Down)).await;
+    until("both are down", || all_in_state(MemberState::Down)).await;
     for node in &stalling {
         for path in ["/healthz", "/readyz", "/v1/users/bob"] {
             assert_eq!(status(node, path), 503, "{path}");
@@ -134,7 +139,7 @@ async fn a_node_is_unhealthy_and_down_for_as_long_as_a_network_thread_stands_sti
     }
     assert_eq!(status(&first, "/healthz"), 200);
     drop(holds);
-    until("both are members again", || are_all(MemberState::Alive)).await;
+    until("both are members again", || all_in_state(MemberState::Alive)).await;
     for node in &stalling {
         assert_eq!(status(node, "/healthz"), 200);
         assert_eq!(node.handle.router.counters().network_stalls.get(), 1);
@@ -142,7 +147,7 @@ async fn a_node_is_unhealthy_and_down_for_as_long_as_a_network_thread_stands_sti
 }
 
 #[tokio::test]
-async fn a_network_thread_that_works_for_seconds_is_not_stalled() {
+async fn busy_network_thread_is_not_reported_as_stalled() {
     let node = start("n1", 1, None).await;
     let working = node.network.handle.spawn(async {
         let end = Instant::now() + Duration::from_secs(7);

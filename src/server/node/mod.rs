@@ -1,9 +1,15 @@
-//! Starts the parts of a node and stops them again.
+//! Assembles a [`Node`] from its components, starts it and shuts it down.
 //!
-//! A node has threads of its own, in four runtimes. The *network* threads serve clients and the links to other nodes. The
-//! *control* threads run ticks, handshakes of other nodes and the admin address. One thread has only gossip, so that nothing
-//! makes a healthy node look dead. It also runs the [`watchdog`]. One thread keeps the partition map.
-//! The [`Supervisor`] decides what a panic means.
+//! A node runs four Tokio runtimes, each on its own threads:
+//!
+//! - The *network* runtime serves clients and the links to other nodes. If the node has a handler,
+//!   clients are served on the application's runtime instead, because a handler may block.
+//! - The *control* runtime runs ticks, peer handshakes and the admin listener.
+//! - The *gossip* runtime runs only gossip and the [`watchdog`], so that load elsewhere cannot make
+//!   a healthy node look dead.
+//! - The *map* runtime maintains the partition map.
+//!
+//! Panics in any of the node's tasks are reported to the [`Supervisor`].
 
 mod addresses;
 mod client_side;
@@ -46,7 +52,7 @@ use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
 use crate::consensus::{self, Directory, MapHandle};
 use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
-use crate::handler::{Handle, Handler, Program, RawHandler};
+use crate::handler::{Handle, Handler, NodeHandler, RawHandler};
 use crate::peer::{self, Command, GossipDriver, PeerGate};
 use crate::router::{ProgramControls, Router, TICK};
 use crate::runtime::clock::{Clock as _, SystemClock};
@@ -60,86 +66,121 @@ pub use self::addresses::Ready;
 pub use self::client_side::ClientSide;
 pub use self::error::StartError;
 
-/// After this time without an answer from a seed, a node serves clients alone. It stores nothing without a majority.
+/// How long a node waits for a seed to respond before it serves clients on its own. It still needs
+/// a quorum to store anything.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
-/// Time for which the proposals of partitions are gathered, so that a failover takes few records.
-const PROPOSALS_GATHER: Duration = Duration::from_millis(10);
-/// Minimum time between two records with this node's proposals. However small a record is, it costs each node a pass over all
-/// partitions, and each voter a sync. Without the pause, a repair would cause a record for each partition that it completes.
-const PROPOSALS_PAUSE: Duration = Duration::from_millis(100);
-/// The log mentions two voters only after this time, because a cluster that grows or shrinks passes through two quickly.
+/// How long to batch partition proposals, so that a failover needs only a few records.
+const PROPOSAL_BATCH_DELAY: Duration = Duration::from_millis(10);
+/// Minimum interval between this node's proposal records. Every record, however small, costs each
+/// node a pass over all partitions and each voter a disk sync. Without this limit, a repair would
+/// produce one record per completed partition.
+const PROPOSAL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// How long a cluster must stay at two voters before that is logged. A cluster that is growing or
+/// shrinking passes through two voters briefly.
 const TWO_VOTERS_GRACE: Duration = Duration::from_secs(2);
-/// Maximum time for the last gossip at shutdown, and for the last receipts.
+/// Shutdown timeout for the final gossip round, and again for the final receipts.
 const FINAL_STEP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum time for the last write to the data directory at shutdown.
-const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for the last events at shutdown.
-const LAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Shutdown timeout for the final write to the data directory.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shutdown timeout for delivering the remaining webhook and archive events.
+const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A running node. Dropping it stops the node at once, without telling clients or other nodes.
+/// A running Ringpost node.
+///
+/// Start one with [`Node::start`], or with [`Node::start_with`] to add your own [`Handler`]. Call
+/// [`Node::drain`] to shut it down gracefully. Dropping a `Node` stops it immediately, without
+/// notifying clients or other nodes.
+///
+/// # Examples
+///
+/// ```no_run
+/// # mod ringpost { pub use {ringpost_base::{config::Config, id}, ringpost_server::Node}; }
+/// use ringpost::{Config, Node, id::NodeId};
+///
+/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+/// let mut config = Config::new(NodeId::new("n1")?);
+/// config.insecure_users = true;
+/// let node = Node::start(config).await?;
+/// println!("listening on {}", node.ready().url);
+/// node.drain().await;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Node {
-    // Fields are dropped in this order. Gossip ends first, so that other nodes notice the end at once.
-    // The threads end before the rest, so that the node does not report the end of its sessions.
+    // Field order matters for `Drop`. Gossip stops first, so that other nodes detect the failure
+    // promptly. All threads stop before the remaining fields are dropped, so that the node does not
+    // report its sessions as closed.
     gossip: Threads,
     map_thread: Threads,
     network: Threads,
     control: Threads,
-    _end: DropGuard,
+    _stop_on_drop: DropGuard,
     tasks: Tasks,
     supervisor: Arc<Supervisor>,
     parts: Parts,
-    /// Set by the first call of [`Node::drain`].
+    /// Initialized by the first call to [`Node::drain`].
     drain: OnceLock<Drain>,
-    /// Each change makes the node read its key files and rules again.
+    /// Signals the background tasks to reload the key files and access rules.
     reloads: watch::Sender<()>,
     ready: Ready,
     handle: Handle,
     map: MapHandle,
     commands: mpsc::Sender<Command>,
     ended: watch::Receiver<Option<RunError>>,
-    /// Cancelled after the last write to the data directory.
-    written: CancellationToken,
+    /// Canceled once the final write to the data directory has completed.
+    journal_closed: CancellationToken,
 }
 
 impl Node {
-    /// Starts a node that speaks Ringpost's own client protocol. It listens, and begins to search for its seeds.
+    /// Starts a node without a handler.
+    ///
+    /// When this function returns, the node is listening and has started contacting its seeds. It
+    /// may not have joined the cluster yet: see [`Node::why_not_ready`].
     ///
     /// # Errors
-    /// [`StartError`] if the configuration is invalid or an address cannot be bound.
+    /// Returns a [`StartError`] if the configuration is invalid, an address cannot be bound, or the
+    /// data directory cannot be used.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         Self::launch(config.into(), None).await
     }
 
-    /// Starts a node whose handler judges the requests of its sessions.
+    /// Starts a node that passes client requests through `handler`.
+    ///
+    /// Client sessions, and therefore the handler, run on the current Tokio runtime.
     ///
     /// # Errors
     /// See [`Node::start`].
     pub async fn start_with(config: Config, handler: impl Handler) -> Result<Self, StartError> {
-        Self::launch(config.into(), Some(Program::Requests(Arc::new(handler)))).await
+        Self::launch(config.into(), Some(NodeHandler::Standard(Arc::new(handler)))).await
     }
 
-    /// Starts a node whose sessions speak the handler's own protocol.
+    /// Starts a node whose clients speak a custom protocol implemented by `handler`.
+    ///
+    /// Client sessions, and therefore the handler, run on the current Tokio runtime.
     ///
     /// # Errors
     /// See [`Node::start`].
     pub async fn start_raw(config: Config, handler: impl RawHandler) -> Result<Self, StartError> {
-        Self::launch(config.into(), Some(Program::Frames(Arc::new(handler)))).await
+        Self::launch(config.into(), Some(NodeHandler::Raw(Arc::new(handler)))).await
     }
 
-    /// Checks the settings and the files that they name, as [`Node::start`] does, without binding addresses.
+    /// Validates the configuration and the files that it refers to. This performs the same checks
+    /// as [`Node::start`], but does not bind any addresses.
     ///
     /// # Errors
-    /// The first invalid setting.
+    /// Returns an error for the first invalid setting.
     pub fn check(config: &Config) -> Result<(), ConfigError> {
         Prepared::new(config).map(drop)
     }
 
-    /// Checks what [`Node::check`] leaves out, because it may change while the settings stay the same: whether the data
-    /// directory can be used, and whether clients and other nodes would accept this node's certificates today.
+    /// Checks the conditions that can change while the configuration stays the same, which
+    /// [`Node::check`] skips: that the data directory is usable, and that clients and other nodes
+    /// would currently accept this node's certificates.
     ///
     /// # Errors
-    /// The first setting with which the node would fail to start, or be of no use.
+    /// Returns an error for the first setting that would prevent the node from starting, or make it
+    /// unusable.
     pub fn check_environment(config: &Config) -> Result<(), ConfigError> {
         if let Some(path) = &config.data_dir {
             let rejected =
@@ -149,11 +190,14 @@ impl Node {
         credentials::check_certificates(config)
     }
 
-    /// Fetches the keys at each URL of `--jwt-keys` once, for up to ten seconds. Returns a sentence for each URL that has
-    /// none now. A node would start nevertheless.
+    /// Fetches the keys from each `--jwt-keys` URL once, waiting up to ten seconds.
+    ///
+    /// Returns a warning for each URL that currently provides no keys. These problems do not
+    /// prevent a node from starting.
     ///
     /// # Errors
-    /// Those of [`Node::check`], and an issuer that `--jwt-issuer` does not name.
+    /// Returns the same errors as [`Node::check`], or an error if an issuer is not listed in
+    /// `--jwt-issuer`.
     pub async fn check_key_urls(config: &Config) -> Result<Vec<String>, ConfigError> {
         if config.users.key_urls().count() == 0 {
             return Ok(Vec::new());
@@ -166,35 +210,35 @@ impl Node {
         clippy::unused_async,
         reason = "a node with a handler needs the caller's runtime"
     )]
-    async fn launch(config: Arc<Config>, program: Option<Program>) -> Result<Self, StartError> {
+    async fn launch(config: Arc<Config>, handler: Option<NodeHandler>) -> Result<Self, StartError> {
         let generation = Generation(SystemClock.unix_ms());
         let prepared = Prepared::new(&config)?;
         let trust = prepared.trust;
         let halt = CancellationToken::new();
         let [network, control, gossip, map_thread] =
             Threads::start(config.network_threads(), &halt).map_err(StartError::Threads)?;
-        let sessions = match program {
+        let sessions = match handler {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
         };
         let clients = BoundSocket::new("listen", config.listen)?;
         let peers = BoundSocket::new("peer-listen", config.peer_listen)?;
-        let operators = BoundSocket::new("admin-listen", config.admin_listen)?;
-        let ready = Ready::new(&config, clients.address, peers.address, operators.address);
+        let admin_socket = BoundSocket::new("admin-listen", config.admin_listen)?;
+        let ready = Ready::new(&config, clients.address, peers.address, admin_socket.address);
 
-        let me = own_member(&config, &ready, generation);
+        let me = local_member(&config, &ready, generation);
         let (seed, partitions) = (Seed::of_cluster(&config.cluster), Partitions::DEFAULT);
-        let alone = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
-        let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(alone))?;
+        let initial_view = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
+        let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(initial_view))?;
         let clients = clients.listen(&sessions)?;
         let peers = peers.listen(&control.handle)?;
-        let operators = operators.listen(&control.handle)?;
+        let admin_listener = admin_socket.listen(&control.handle)?;
         let router = Arc::clone(&parts.router);
         let membership = membership(&config, me);
         router.apply_view(membership.view());
-        // The node has no seed but itself, so there is nobody to wait for.
+        // A node whose only seed is itself has no other node to wait for.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
-            router.cluster.found();
+            router.cluster.bootstrap();
         }
         let key_fetchers = KeyFetcher::all(&config, &trust);
         let gate = PeerGate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
@@ -223,37 +267,38 @@ impl Node {
             map,
             network,
             control,
-            _end: tasks.stop.clone().drop_guard(),
+            _stop_on_drop: tasks.stop.clone().drop_guard(),
             ready,
             handle: parts.handle(&tasks),
             commands: driver.commands.clone(),
             ended: driver.ended.subscribe(),
-            written: CancellationToken::new(),
+            journal_closed: CancellationToken::new(),
             supervisor,
             parts,
             drain: OnceLock::new(),
             reloads: watch::Sender::default(),
             tasks,
         };
-        let _inside = node.control.handle.enter();
+        let _guard = node.control.handle.enter();
         node.spawn_background(trust.files);
-        node.fetch_keys(key_fetchers);
+        node.spawn_key_fetchers(key_fetchers);
         #[cfg(feature = "postgres")]
-        node.use_database(trust.postgres);
+        node.spawn_postgres(trust.postgres);
         node.spawn_journal(journal_writer);
-        node.follow_views(Arc::clone(&gate), driver.views.subscribe());
+        node.drive_router(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
-        node.serve_operators(operators, trust.api_keys, trust.admin_tls);
+        node.serve_admin(admin_listener, trust.api_keys, trust.admin_tls);
         let server = node.parts.client_server(
             config,
-            program,
+            handler,
             trust.tokens,
             trust.tls,
             prepared.allowed_origins,
             &node.tasks,
         );
-        // These tasks run on the same runtime as the sessions, which write out what the fan-out queues. So nothing piles up.
-        let _inside = sessions.enter();
+        // Run the fan-out on the same runtime as the sessions that write its output, so that it
+        // cannot outpace them.
+        let _guard = sessions.enter();
         let tasks = &node.tasks;
         let probed = Arc::clone(&router);
         tasks.spawn_essential(
@@ -267,8 +312,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Serves the admin address, on the present runtime.
-    fn serve_operators(
+    /// Starts the admin listener on the current runtime.
+    fn serve_admin(
         &self,
         listener: TcpListener,
         api_keys: Option<Arc<Reloaded<ApiKeys>>>,
@@ -290,7 +335,8 @@ impl Node {
             client_paths: crate::frontend::client_paths(),
             tasks: self.tasks.clone(),
         };
-        // On the threads of the admin address, and apart from the ticks, which may take long while calls are served.
+        // The pause detector shares the admin listener's threads. It needs its own task, because a
+        // tick can take a long time even though requests are still being served.
         let router = Arc::clone(&parts.router);
         self.tasks.spawn_essential("beats", async move {
             loop {
@@ -301,7 +347,8 @@ impl Node {
             .spawn_essential("admin listener", Arc::new(admin).run(listener));
     }
 
-    /// Starts the background tasks on the present runtime: reloading files, enforcing leases, and sending webhooks.
+    /// Spawns the background tasks on the current runtime: file reloading, lease enforcement,
+    /// session commands and webhook delivery.
     fn spawn_background(&self, files: credentials::Files) {
         let (tasks, router) = (&self.tasks, &self.parts.router);
         if let Err(error) = credentials::check_certificates(&router.config.node) {
@@ -324,9 +371,9 @@ impl Node {
             leases::enforce(Arc::clone(&self.parts.permissions), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         let orders = Arc::clone(&self.parts.orders);
-        tasks.spawn_essential("orders", async move { orders.keep_ordering().await });
-        let telling = log_two_voters(self.ready.id.clone(), self.map.standings());
-        tasks.spawn_essential("two voters", telling);
+        tasks.spawn_essential("session commands", async move { orders.keep_ordering().await });
+        let logging = log_two_voters(self.ready.id.clone(), self.map.standings());
+        tasks.spawn_essential("two voters", logging);
         if let Some(webhooks) = &self.parts.webhooks {
             for queue in 0..QUEUES {
                 let sending = Arc::clone(webhooks).send(Arc::clone(router), queue);
@@ -337,8 +384,8 @@ impl Node {
         }
     }
 
-    /// Keeps the keys of identity providers up to date, on the present runtime.
-    fn fetch_keys(&self, fetchers: Vec<KeyFetcher>) {
+    /// Spawns the tasks that refresh identity providers' keys, on the current runtime.
+    fn spawn_key_fetchers(&self, fetchers: Vec<KeyFetcher>) {
         let (config, counters) = (&self.parts.router.config.node, self.parts.router.counters());
         if let Some(warning) = config.users.audience_warning() {
             tracing::warn!(node = %self.ready.id, "{warning}");
@@ -354,9 +401,9 @@ impl Node {
         }
     }
 
-    /// Writes and reads the archive, and sends the messages of the outbox table, on the present runtime.
+    /// Spawns the PostgreSQL archive and outbox tasks, if enabled, on the current runtime.
     #[cfg(feature = "postgres")]
-    fn use_database(&self, login: Option<Arc<Reloaded<credentials::PostgresLogin>>>) {
+    fn spawn_postgres(&self, login: Option<Arc<Reloaded<credentials::PostgresLogin>>>) {
         use crate::backend::postgres::{Archive, Database, OutboxRelay};
         use crate::storage::archive::ArchiveFile;
         use ringpost_base::util::lock::locked;
@@ -369,7 +416,8 @@ impl Node {
             });
             let (database, router) = (Arc::clone(&database), Arc::clone(router));
             self.tasks.spawn_essential("archive", async move {
-                // The archive knows a writer by its generation, which gossip may raise on joining.
+                // The archive identifies writers by generation, and gossip may still raise this
+                // node's generation while it joins.
                 while !router.cluster.has_joined() {
                     tokio::time::sleep(TICK).await;
                 }
@@ -389,17 +437,17 @@ impl Node {
         self.tasks.spawn_essential("outbox", relay.run());
     }
 
-    /// Writes the journal to the data directory, on the present runtime.
+    /// Spawns the task that writes the journal to the data directory, on the current runtime.
     fn spawn_journal(&self, writer: Option<storage::JournalWriter>) {
         let tasks = &self.tasks;
-        let (written, stop) = (self.written.clone(), tasks.stop.clone());
-        let writing = writer.map(|writer| writer.run(stop));
-        let writing = OptionFuture::from(writing).map(move |_| written.cancel());
-        // After a panic there is no last write: the journal must not count as complete.
+        let closed = self.journal_closed.clone();
+        let writing = writer.map(|writer| writer.run(tasks.stop.clone()));
+        let writing = OptionFuture::from(writing).map(move |_| closed.cancel());
+        // A panic skips the final write, so that the journal is not marked complete.
         tasks.spawn_essential_until(self.supervisor.halt.clone(), "journal", writing);
     }
 
-    /// Serves the other nodes, and drives the membership.
+    /// Starts the peer listener, gossip and the watchdog.
     fn serve_peers(&self, listener: TcpListener, gate: Arc<PeerGate>, driver: GossipDriver) {
         let server = peer::Server {
             gate,
@@ -411,7 +459,7 @@ impl Node {
             tasks: self.tasks.clone(),
         };
         peer::serve(listener, server);
-        let _inside = self.gossip.handle.enter();
+        let _guard = self.gossip.handle.enter();
         self.tasks.spawn_essential("gossip", driver.run());
         watchdog::spawn(
             &self.network.handle,
@@ -423,15 +471,17 @@ impl Node {
         );
     }
 
-    /// Publishes new views, runs the links to new members, and drives the ticks.
-    fn follow_views(&self, gate: Arc<PeerGate>, mut views: watch::Receiver<Arc<View>>) {
+    /// Spawns the tasks that drive the router: one applies cluster changes and runs ticks, one
+    /// submits partition proposals, and one ends the bootstrap grace period.
+    fn drive_router(&self, gate: Arc<PeerGate>, mut views: watch::Receiver<Arc<View>>) {
         let router = Arc::clone(&self.parts.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
         let mut standings = self.map.standings();
-        // The map's thread is already running, so apply its current standing even if it does not change again.
+        // The map thread is already running, so apply its current state even if it never changes
+        // again.
         standings.mark_changed();
         let mut disk_watch = disk_watch::DiskWatch::new(self.commands.clone());
-        // Views, standings and ticks share a task, so that they are never handled at the same time.
+        // One task handles ticks, map updates and views, so that they never run concurrently.
         self.tasks.spawn_essential("ticks", async move {
             let mut ticks = tokio::time::interval(TICK);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -447,13 +497,13 @@ impl Node {
                     }
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
-                        // Build the ring here, so that neither a message nor gossip has to wait for it. Of
-                        // many views in a row, only the last one then needs a ring.
+                        // Build the ring here, off the message and gossip paths. When views change
+                        // in quick succession, only the latest one needs a ring.
                         LazyLock::force(&view.ring);
                         let before = router.topology().clone();
-                        let now = router.apply_view(view);
-                        let _inside = network.enter();
-                        peer::spawn_links(&gate, &before, &now, &tasks);
+                        let after = router.apply_view(view);
+                        let _guard = network.enter();
+                        peer::spawn_links(&gate, &before, &after, &tasks);
                     }
                 }
             }
@@ -462,10 +512,10 @@ impl Node {
         self.tasks.spawn_essential("proposals", async move {
             loop {
                 router.cluster.wait_for_proposals().await;
-                tokio::time::sleep(PROPOSALS_GATHER).await;
+                tokio::time::sleep(PROPOSAL_BATCH_DELAY).await;
                 if let Some(record) = router.cluster.take_proposals() {
                     map.submit(record);
-                    tokio::time::sleep(PROPOSALS_PAUSE).await;
+                    tokio::time::sleep(PROPOSAL_INTERVAL_MIN).await;
                 }
             }
         });
@@ -473,24 +523,26 @@ impl Node {
         let readiness = Arc::clone(&self.parts.readiness);
         self.tasks.spawn_essential("bootstrap", async move {
             tokio::time::sleep(BOOTSTRAP_GRACE).await;
-            // A node that was refused for its clock knows that a cluster exists. It must not serve clients alone.
+            // If a peer rejected this node for clock skew, a cluster exists, so the node must not
+            // serve clients on its own.
             while readiness.has_wrong_clock() {
                 tokio::time::sleep(TICK).await;
             }
             if !router.cluster.has_joined() && readiness.is_alone_in_spite_of_seeds() {
                 tracing::warn!(node = %router.me(),
-                    "no seed has answered: this node serves clients alone, and goes on trying");
+                    "no seed has responded: serving clients alone while retrying");
             }
-            router.cluster.found();
+            router.cluster.bootstrap();
         });
     }
 
-    /// Returns a handle that sends messages from anywhere in the program.
+    /// Returns a [`Handle`] for sending messages and managing users and rooms.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Lets operators read the program's settings and change its log. Only the first call counts.
+    /// Registers the controls that let operators inspect the process's settings and change its
+    /// logging. Only the first call has an effect.
     #[doc(hidden)]
     pub fn offer_controls(&self, controls: impl ProgramControls + 'static) {
         self.parts
@@ -500,45 +552,51 @@ impl Node {
             .get_or_init(|| Box::new(controls));
     }
 
-    /// Returns what this node knows of the partition map.
+    /// Returns this node's current view of the partition map.
     #[doc(hidden)]
     pub fn standing(&self) -> Standing {
         self.map.standings().borrow().clone()
     }
 
-    /// Submits a record to the partition map. It may get lost.
+    /// Submits a record to the partition map on a best-effort basis.
     #[doc(hidden)]
     pub fn submit(&self, record: Record) {
         self.map.submit(record);
     }
 
-    /// Removes members from the partition map, on an operator's word that they are gone for good. That also works
-    /// without a majority. Repeat it until [`Node::standing`] shows the result.
+    /// Removes members that an operator has declared permanently lost from the partition map. This
+    /// works even without a quorum. Retry until [`Node::standing`] reflects the removal.
     #[doc(hidden)]
     pub fn force_removal(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.map.force_removal(nodes.into_iter().collect());
     }
 
-    /// Declares that none of the processes is running that this value of `awaits_leases` waits for. Only a
-    /// program that runs all nodes itself can know that. Repeat it until [`Node::standing`] shows the result.
+    /// Declares that none of the processes whose leases the map is waiting out are still running.
+    /// `index` is the current value of `awaits_leases`.
+    ///
+    /// Only an application that runs every node itself can know this. Retry until
+    /// [`Node::standing`] reflects the change.
     #[doc(hidden)]
     pub fn declare_leases_over(&self, index: u64) {
         self.map.submit(Record::LeasesOver { index });
     }
 
-    /// Waits until an operator removes this node with `ringpost remove`. The program should then call [`Node::drain`].
-    /// While no program waits here, that command is refused for this node.
+    /// Waits until an operator removes this node with `ringpost remove`. The application should
+    /// then call [`Node::drain`].
+    ///
+    /// That command is rejected for this node unless the application is awaiting this method.
     pub async fn dismissed(&self) {
-        let mut orders = self.parts.router.inspections.is_dismissed.subscribe();
-        drop(orders.wait_for(|is_dismissed| *is_dismissed).await);
+        let mut dismissal = self.parts.router.inspections.is_dismissed.subscribe();
+        drop(dismissal.wait_for(|is_dismissed| *is_dismissed).await);
     }
 
-    /// Returns the node's addresses.
+    /// Returns the node's ID and addresses.
     pub fn ready(&self) -> &Ready {
         &self.ready
     }
 
-    /// Returns why clients should use another node for now, like `/readyz`, or `None` if the node is ready.
+    /// Returns the reason why clients should currently use another node, or `None` if this node is
+    /// ready. This is the same check as `/readyz`.
     pub fn why_not_ready(&self) -> Option<&'static str> {
         match self.supervisor.failure() {
             Some(_) => Some("the node has failed"),
@@ -546,17 +604,22 @@ impl Node {
         }
     }
 
-    /// Reads the files with keys, secrets, certificates and rules now, and the URLs with keys, without waiting for the next
-    /// check. The log has the result.
+    /// Triggers an immediate reload of the key, secret, certificate and access rule files and of
+    /// the key URLs, instead of waiting for the next periodic check.
+    ///
+    /// The reload runs in the background and logs its outcome. This is the equivalent of sending
+    /// SIGHUP to `ringpost serve`.
     pub fn reload(&self) {
         self.reloads.send_replace(());
     }
 
-    /// Waits until the node ends by itself. A node never ends the process: a program that needs it should end, or start
-    /// a new one, when this returns an error.
+    /// Waits until the node stops.
+    ///
+    /// A node never exits the process. If this method returns an error, an application that depends
+    /// on the node should either exit or start a new one.
     ///
     /// # Errors
-    /// [`RunError`]: the reason.
+    /// Returns a [`RunError`] if the node stopped on its own, for example after a panic.
     pub async fn wait(&self) -> Result<(), RunError> {
         let mut ended = self.ended.clone();
         let replaced = async { ended.wait_for(Option::is_some).await.ok()?.clone() };
@@ -564,47 +627,56 @@ impl Node {
         if let Some(replaced) = replaced.flatten() {
             return Err(replaced);
         }
-        // If gossip has panicked, its channel closes before the supervisor knows.
+        // If gossip panicked, its channel closes before the supervisor records the failure, so wait
+        // for the supervisor to stop the tasks.
         self.tasks.stop.cancelled().await;
         self.supervisor.failure().cloned().map_or(Ok(()), Err)
     }
 
-    /// Stops the node gracefully: leaves the ring, redirects the clients to their new owners, and ends when they are
-    /// gone or after the configured time. A node with a working data directory stays a member, and the others wait for it
-    /// with their repairs, unless it was [dismissed](Node::dismissed). Ends at once if the node fails; [`Node::wait`] then returns the reason.
+    /// Shuts the node down gracefully.
+    ///
+    /// The node leaves the ring, redirects its clients to their new owners and hands off its
+    /// partitions. It stops once that is done, or when the configured drain timeout expires.
+    ///
+    /// A node with a working data directory remains a cluster member, and the other nodes delay
+    /// repairs in expectation of its return, unless it was [dismissed](Node::dismissed).
+    ///
+    /// If the node fails during the drain, this method returns immediately and [`Node::wait`]
+    /// reports the cause.
     pub async fn drain(&self) {
-        let draining = AssertUnwindSafe(self.hand_over_and_stop()).catch_unwind();
+        let draining = AssertUnwindSafe(self.hand_off_and_stop()).catch_unwind();
         if let Some(Err(panic)) = self.supervisor.halt.run_until_cancelled(draining).await {
             self.supervisor.fail("drain", &panic);
         }
     }
 
-    /// Waits until the events that only this node can send are sent. It still has a
-    /// feed only if no other node has taken its partitions.
-    async fn send_last_events(&self, deadline: Instant) {
+    /// Waits until the events that only this node can deliver have been sent. Its event feed is
+    /// non-empty at this point only for partitions that no other node has taken over.
+    async fn flush_events(&self, deadline: Instant) {
         if let Some(webhooks) = &self.parts.webhooks {
             webhooks.flush(deadline).await;
         }
         let router = &self.parts.router;
         let is_sent = || {
-            [Consumer::Webhook, Consumer::Archive].map(|consumer| router.feed_lag(consumer))
-                == [None; 2]
+            router.feed_lag(Consumer::Webhook).is_none()
+                && router.feed_lag(Consumer::Archive).is_none()
         };
         wait_until(deadline, is_sent).await;
         if !is_sent() && router.config.node.data_dir.is_none() {
-            tracing::warn!(node = %self.ready.id, "stopped with events in the feed; those without another copy are lost");
+            tracing::warn!(node = %self.ready.id,
+                "stopped with undelivered events in the feed; unreplicated ones are lost");
         }
     }
 
-    /// Runs the steps of a drain: leaves the ring, moves the sessions, hands over the
-    /// partitions and the vote, sends the last events, and stops.
-    async fn hand_over_and_stop(&self) {
+    /// Runs the steps of a drain in order: leave the ring, move the sessions, hand off the
+    /// partitions, step down as a voter, send the remaining events, and stop.
+    async fn hand_off_and_stop(&self) {
         let config = &self.parts.router.config.node;
         let timeout = config.drain_timeout;
         let has_events = config.webhook.url.is_some() || config.postgres.archive;
-        let events_timeout = LAST_EVENTS_TIMEOUT.min(timeout / 4) * u32::from(has_events);
-        let began = Instant::now();
-        let deadline = began + timeout;
+        let events_timeout = if has_events { FINAL_EVENTS_TIMEOUT.min(timeout / 4) } else { Duration::ZERO };
+        let started_at = Instant::now();
+        let deadline = started_at + timeout;
         let router = &self.parts.router;
         let drain = self.drain.get_or_init(|| Drain::begin(Arc::clone(router)));
         let restarts = drain.restarts;
@@ -612,9 +684,9 @@ impl Node {
         if !drain.stays_member {
             self.map.begin_leaving();
         }
-        let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
-        let left_the_ring = async {
-            tell(Input::Drain {
+        let send_input = async |input| drop(self.commands.send(Command::Input(input)).await);
+        let leave_ring = async {
+            send_input(Input::Drain {
                 is_leaving: false,
                 restarts,
             })
@@ -624,43 +696,44 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let _ = tokio::time::timeout_at(deadline.into(), left_the_ring).await;
-        // Reserve the end of the timeout for the steps that follow the move of the sessions.
+        let _ = tokio::time::timeout_at(deadline.into(), leave_ring).await;
+        // Reserve part of the timeout for the steps that follow moving the sessions.
         let step_timeout = FINAL_STEP_TIMEOUT.min(timeout / 4);
-        let last = step_timeout * 2 + events_timeout;
-        let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
-        drain.move_sessions(sessions_until).await;
-        tell(Input::Drain {
+        let reserved = step_timeout * 2 + events_timeout;
+        let handoff_deadline = deadline.checked_sub(reserved).unwrap_or(deadline);
+        drain.move_sessions(handoff_deadline).await;
+        send_input(Input::Drain {
             is_leaving: true,
             restarts,
         })
         .await;
         loop {
-            drain.wait_until_handed_over(sessions_until).await;
-            if !drain.cluster_goes_on() {
+            drain.wait_for_handoff(handoff_deadline).await;
+            if !drain.cluster_continues() {
                 break;
             }
-            // Give up the vote even if the drain has used up its time. Otherwise the others
-            // would still count this node for their majority.
-            let until = sessions_until.max(Instant::now() + step_timeout);
+            // Step down as a voter even if the drain is out of time. Otherwise the other nodes
+            // would keep counting this one toward their quorum.
+            let until = handoff_deadline.max(Instant::now() + step_timeout);
             tokio::select! {
-                () = self.map.leave(began, until) => break,
-                () = drain.needed_again(sessions_until) => {}
+                () = self.map.leave(started_at, until) => break,
+                () = drain.needed_again(handoff_deadline) => {}
             }
         }
         drain.report_left_behind();
-        self.send_last_events(Instant::now() + events_timeout).await;
+        self.flush_events(Instant::now() + events_timeout).await;
         router.abandon();
-        tell(Input::Leave).await;
-        // Gives the last packets time to leave on open connections.
+        send_input(Input::Leave).await;
+        // Give the final packets time to go out on the open connections.
         tokio::time::sleep(peer::FINAL_PACKETS_TIME.min(step_timeout)).await;
         self.tasks.stop.cancel();
-        // Ends the sessions that are left.
+        // Abort any remaining sessions.
         self.network.end.cancel();
         self.tasks.all.close();
-        let written = tokio::time::timeout(LAST_WRITE_TIMEOUT, self.written.cancelled()).await;
+        let written = tokio::time::timeout(FINAL_WRITE_TIMEOUT, self.journal_closed.cancelled()).await;
         if written.is_err() {
-            tracing::error!(node = %self.ready.id, "stopped before the last messages were written to disk");
+            tracing::error!(node = %self.ready.id,
+                "stopped before the last messages were written to disk");
         }
         let _ = tokio::time::timeout(step_timeout, self.tasks.all.wait()).await;
         tracing::info!(node = %self.ready.id, "stopped");
@@ -681,21 +754,24 @@ impl MapWriter for MapHandle {
     }
 }
 
-/// Logs that two voters cannot survive a failure, each time that the cluster settles at two. Never returns.
+/// Logs a reminder that two voters cannot tolerate a failure, each time the cluster settles at that
+/// size. Never returns.
 async fn log_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) {
     let has_two = |standing: &Standing| standing.voters.len() == 2;
     while standings.wait_for(has_two).await.is_ok() {
         tokio::time::sleep(TWO_VOTERS_GRACE).await;
         if has_two(&standings.borrow()) {
             tracing::info!(%node,
-                "a cluster of two accepts no writes without both nodes: it takes three to survive a failure");
+                "a cluster of two needs both nodes to accept writes; run three to \
+                 tolerate a failure");
         }
         drop(standings.wait_for(|standing| !has_two(standing)).await);
     }
     std::future::pending::<()>().await;
 }
 
-/// Starts the tasks of the partition map on their thread. `journal` is `None` without a data directory.
+/// Starts the partition map's tasks on `thread`. `journal` is `None` if the node has no data
+/// directory.
 fn start_map(
     thread: &Threads,
     router: &Arc<Router>,
@@ -715,12 +791,12 @@ fn start_map(
             had_copies: journal.had_copies,
         }),
     };
-    let _inside = thread.handle.enter();
+    let _guard = thread.handle.enter();
     MapHandle::start(setup, tasks)
 }
 
-/// Returns this node as a member.
-fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member {
+/// Returns this node's initial membership record.
+fn local_member(config: &Config, ready: &Ready, generation: Generation) -> Member {
     Member {
         id: config.id.clone(),
         generation,
@@ -741,7 +817,7 @@ fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member 
     }
 }
 
-/// Creates the membership of a node that has met no other yet.
+/// Creates the membership state for a node that has not contacted any peers yet.
 fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
     let identity = Identity::new(me);
     let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
@@ -749,7 +825,7 @@ fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
         .with_networks(config.peer_networks())
 }
 
-/// The values that are parsed from settings and files. They must be valid before the node starts.
+/// Values parsed from the configuration and its files, which must be valid for the node to start.
 struct Prepared {
     allowed_origins: Vec<AllowedOrigin>,
     trust: Trust,
@@ -758,12 +834,11 @@ struct Prepared {
 impl Prepared {
     fn new(config: &Config) -> Result<Self, ConfigError> {
         config.check()?;
-        let origin = |text: &String| {
+        let parse_origin = |text: &String| {
             text.parse::<AllowedOrigin>()
-                .map_err(|why| ConfigError::new("allowed-origins", text, why.to_string()))
+                .map_err(|error| ConfigError::new("allowed-origins", text, error.to_string()))
         };
-        let allowed_origins = config.allowed_origins.iter().map(origin);
-        let allowed_origins = allowed_origins.collect::<Result<_, _>>()?;
+        let allowed_origins = config.allowed_origins.iter().map(parse_origin).collect::<Result<_, _>>()?;
         let trust = Trust::load(config)?;
         Ok(Self {
             allowed_origins,

@@ -1,4 +1,5 @@
-//! Creates the router of a node and the parts around it, and connects them. Nothing runs yet.
+//! Constructs a node's router and the components around it, and wires them together. No tasks are
+//! started here.
 
 use std::sync::{Arc, Mutex, Once};
 
@@ -18,7 +19,7 @@ use crate::backend::access::AccessBackend;
 use crate::backend::webhook::Webhooks;
 use crate::credentials::{ServerTls, TokenKeys, Trust};
 use crate::frontend;
-use crate::handler::{Handle, Program};
+use crate::handler::{Handle, NodeHandler};
 use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::tasks::Tasks;
@@ -26,23 +27,25 @@ use crate::service::{BackendService, Readiness};
 use crate::session::{CommandRelay, Orders, Permissions, SessionContext};
 use crate::storage::{self, JournalWriter};
 
-/// The state that the listeners and the tasks of a node share. Each of them gets only the parts that it needs.
+/// The components shared by a node's listeners and tasks. Each listener or task is given only the
+/// ones it needs.
 #[derive(Debug)]
 pub(super) struct Parts {
     pub router: Arc<Router>,
     pub gauges: Arc<Gauges>,
 
-    // The router reports to these through its hooks.
-    /// `None` without `--webhook-url`.
+    // Components that the router calls through its hooks.
+    /// `None` unless `--webhook-url` is set.
     pub webhooks: Option<Arc<Webhooks>>,
-    /// `None` without `--access-url`.
+    /// `None` unless `--access-url` is set.
     pub access_backend: Option<Arc<AccessBackend>>,
     pub relay: Arc<CommandRelay>,
-    /// The receiver of requests to the archive. `None` without `--archive`, and after the archive's task has taken it.
+    /// The router's requests to the archive. `None` if `--archive` is not set, or once the archive
+    /// task has taken the receiver.
     #[cfg_attr(not(feature = "postgres"), expect(dead_code))]
     pub archive_requests: Mutex<Option<mpsc::Receiver<ArchiveRequest>>>,
 
-    // These call the router.
+    // Components that call the router.
     pub permissions: Arc<Permissions>,
     pub orders: Arc<Orders>,
     pub service: Arc<BackendService>,
@@ -50,7 +53,8 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Creates the parts of a node that is alone in `view`. With a data directory, reads it and returns its writer.
+    /// Creates the components for a node that is the only member of `view`. If a data directory is
+    /// configured, this loads it and also returns its journal writer.
     pub fn new(
         config: &Config,
         trust: &Trust,
@@ -58,7 +62,7 @@ impl Parts {
     ) -> Result<(Self, Option<JournalWriter>), StartError> {
         let mut settings = RouterConfig::new(config, Arc::clone(&trust.access));
         settings.ticket_key = trust.tokens.is_some().then(|| TicketKey(rand::random()));
-        // Session ids start at a random number, so that they do not reveal the load.
+        // Start session IDs at a random number, so that they do not reveal the node's load.
         let first_session = rand::random_range(0..1 << 48);
         let router = Router::new(view, settings, first_session, Arc::new(SystemClock));
 
@@ -77,19 +81,20 @@ impl Parts {
             (router, None)
         };
         let (router, journal_writer) =
-            storage::open(router, config).map_err(StartError::of_data_dir)?;
+            storage::open(router, config).map_err(StartError::from_storage)?;
         let parts = Self {
             gauges,
             webhooks,
             relay,
             archive_requests: archive_requests.into(),
-            ..Self::around(router, access_backend)
+            ..Self::from_router(router, access_backend)
         };
         Ok((parts, journal_writer))
     }
 
-    /// Creates the parts around a router that has no hooks: it sends no webhooks, and passes no commands to the relay.
-    pub fn around(router: Arc<Router>, access_backend: Option<Arc<AccessBackend>>) -> Self {
+    /// Creates the components for an existing router without installing any hooks, so the router
+    /// sends no webhooks and passes no commands to the relay.
+    pub fn from_router(router: Arc<Router>, access_backend: Option<Arc<AccessBackend>>) -> Self {
         let permissions = Arc::new(Permissions::new(Arc::clone(&router)));
         let access_cache = access_backend.clone().map(|backend| backend as _);
         let queue_bytes_max = router.config.node.limits.peer_queue_bytes_max;
@@ -107,7 +112,7 @@ impl Parts {
         }
     }
 
-    /// Returns a handle for the program. It works until `tasks` are stopped.
+    /// Returns an application [`Handle`] that works until `tasks` is stopped.
     pub fn handle(&self, tasks: &Tasks) -> Handle {
         Handle {
             router: Arc::clone(&self.router),
@@ -117,11 +122,11 @@ impl Parts {
         }
     }
 
-    /// Creates what the connections of clients share.
+    /// Creates the state shared by all client connections.
     pub fn client_server(
         &self,
         config: Arc<Config>,
-        program: Option<Program>,
+        handler: Option<NodeHandler>,
         tokens: Option<Arc<TokenKeys>>,
         tls: Option<ServerTls>,
         allowed_origins: Vec<AllowedOrigin>,
@@ -138,7 +143,7 @@ impl Parts {
         frontend::Server {
             router: Arc::clone(&self.router),
             readiness: Arc::clone(&self.readiness),
-            program,
+            handler,
             handle: self.handle(tasks),
             frames: FrameLimits::for_messages_of(limits.message_bytes_max),
             tokens,
@@ -148,12 +153,12 @@ impl Parts {
             allowed_origins,
             compressor: Compressor::default(),
             rejected_origins_log: Mutex::default(),
-            locates: Mutex::default(),
+            locate_bucket: Mutex::default(),
             admission: Admission::new(&config).into(),
-            strangers: frontend::unfinished_budget(limits.message_bytes_max),
+            pre_auth: frontend::pre_auth_budget(limits.message_bytes_max),
             rejected_clients_log: Mutex::default(),
             rejected_proxy_headers_log: Mutex::default(),
-            warned_of_unnamed_clients: Once::new(),
+            missing_forwarded_warning: Once::new(),
             tls,
             started: Instant::now(),
             tasks: tasks.clone(),

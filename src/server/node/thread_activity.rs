@@ -1,4 +1,5 @@
-//! Asks the operating system which threads of a runtime are running, or waiting for a processor. This works only on Linux.
+//! Reads `/proc` to find out how many of a runtime's threads are running or waiting for a CPU.
+//! Available only on Linux.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,46 +8,53 @@ use std::sync::Mutex;
 
 use ringpost_base::util::lock::locked;
 
-/// The running threads of a runtime.
+/// Tracks the OS-level activity of a runtime's threads.
 #[derive(Debug, Default)]
 pub(crate) struct ThreadActivity {
-    /// The directory of each thread in `/proc`, and its processor time at the last look.
+    /// Maps each thread's `/proc` directory to its CPU time at the previous check. The times are
+    /// only compared, so they are not parsed.
     threads: Mutex<BTreeMap<PathBuf, String>>,
 }
 
 impl ThreadActivity {
-    /// Adds the calling thread.
+    /// Starts tracking the calling thread.
     pub fn register(&self) {
-        locked(&self.threads).extend(own_directory().map(|path| (path, String::new())));
+        if let Some(path) = current_thread_dir() {
+            locked(&self.threads).insert(path, String::new());
+        }
     }
 
-    /// Removes the calling thread.
+    /// Stops tracking the calling thread.
     pub fn unregister(&self) {
-        if let Some(path) = own_directory() {
+        if let Some(path) = current_thread_dir() {
             locked(&self.threads).remove(&path);
         }
     }
 
-    /// Returns the number of threads that can run, or have run since the last call; `None` if that is unknown.
+    /// Returns the number of threads that are runnable or have run since the previous call, or
+    /// `None` if that cannot be determined.
     pub fn count_active(&self) -> Option<usize> {
         let mut threads = locked(&self.threads);
         let mut active = 0;
-        for (directory, before) in threads.iter_mut() {
+        for (directory, previous) in threads.iter_mut() {
             let stat = fs::read_to_string(directory.join("stat")).ok()?;
-            // After the name come the state, ten other fields, and the user and system time in steps of 10 ms.
+            // The thread name is followed by the state, ten other fields, and then the user and
+            // system time in units of 10 ms.
             let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
-            let can_run = fields.next()? == "R";
-            // Most kernels also have the time in nanoseconds.
-            let exact = fs::read_to_string(directory.join("schedstat"));
-            let time = fields.skip(10).take(2).collect::<String>() + &exact.unwrap_or_default();
-            active += usize::from(can_run || time != *before);
-            *before = time;
+            let is_runnable = fields.next()? == "R";
+            // Most kernels also report the CPU time in nanoseconds.
+            let schedstat = fs::read_to_string(directory.join("schedstat"));
+            let time = fields.skip(10).take(2).collect::<String>() + &schedstat.unwrap_or_default();
+            if is_runnable || time != *previous {
+                active += 1;
+            }
+            *previous = time;
         }
         (!threads.is_empty()).then_some(active)
     }
 }
 
-fn own_directory() -> Option<PathBuf> {
+fn current_thread_dir() -> Option<PathBuf> {
     let link = fs::read_link("/proc/thread-self").ok()?;
     Some(Path::new("/proc").join(link))
 }

@@ -1,11 +1,13 @@
-//! Notices when the network threads stand still: in a deadlock, an endless loop, or a system call that does not return.
+//! Detects when the network threads stall, whether in a deadlock, an infinite loop or a system call
+//! that never returns.
 //!
-//! Gossip and the admin address have other threads, so such a node would stay a healthy member that serves nobody.
-//! While it is *stalled*, its probes fail and its gossip is silent, and the other nodes take over as after a crash. When
-//! the threads move again, it returns as after a network partition.
+//! Gossip and the admin listener run on other threads, so without this check a stalled node would
+//! remain a healthy member while serving no one. Instead, it fails its health probes and stops
+//! gossiping, and the other nodes take over as if it had crashed. Once the threads make progress
+//! again, the node rejoins as it would after a network partition.
 //!
-//! The watchdog counts its own samples, not time. So it does not react to a pause of the whole process. The router
-//! notices that by the gap between two [beats](crate::router::Router::beat).
+//! The watchdog counts samples rather than elapsed time, so it does not fire when the whole process
+//! is paused. The router's pause detector handles that case.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,15 +21,16 @@ use super::thread_activity::ThreadActivity;
 use crate::runtime::tasks::Tasks;
 use crate::service::Liveness;
 
-/// Time between two samples.
+/// Sampling interval.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Number of samples in a row, 5 s, after which a blocked thread is a stall.
+/// Consecutive samples without progress (5 s) after which a blocked thread counts as stalled.
 const STALLED_AFTER: u32 = 10;
-/// Number of samples in a row, 30 s, after which a thread that runs or waits for a processor without progress is a stall.
-/// It may be in an endless loop. The time is longer because on an overloaded machine one round of tasks can take seconds.
+/// Consecutive samples without progress (30 s) after which a runnable thread counts as stalled,
+/// since it may be in an infinite loop. This limit is higher because a single round of tasks can
+/// take seconds on an overloaded machine.
 const LOOPING_AFTER: u32 = 60;
 
-/// Starts to watch the runtime `network`, from the present runtime.
+/// Spawns a task on the current runtime that monitors the `network` runtime.
 pub(crate) fn spawn(
     network: &Handle,
     activity: Arc<ThreadActivity>,
@@ -37,9 +40,9 @@ pub(crate) fn spawn(
     tasks: &Tasks,
 ) {
     let beats = Arc::new(AtomicU64::new(0));
-    let (metrics, seen) = (network.metrics(), Arc::clone(&beats));
+    let (metrics, sampled_beats) = (network.metrics(), Arc::clone(&beats));
     let sample = move || Sample {
-        beats: seen.load(Ordering::Relaxed),
+        beats: sampled_beats.load(Ordering::Relaxed),
         workers: (0..metrics.num_workers())
             .map(|worker| Worker {
                 busy: metrics.worker_total_busy_duration(worker),
@@ -55,14 +58,15 @@ pub(crate) fn spawn(
             match (liveness.set_stalled(is_stalled), is_stalled) {
                 (false, true) => {
                     counters.network_stalls.inc();
-                    tracing::error!(%node, "the network threads stand still: this node leaves its users to the others");
+                    tracing::error!(%node,
+                        "the network threads are stalled: other nodes will take over");
                 }
-                (true, false) => tracing::warn!(%node, "the network threads run again"),
+                (true, false) => tracing::warn!(%node, "the network threads have resumed"),
                 _ => {}
             }
         }
     });
-    let _inside = network.enter();
+    let _guard = network.enter();
     tasks.spawn_essential("heartbeat", async move {
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -71,31 +75,34 @@ pub(crate) fn spawn(
     });
 }
 
-/// The progress of a runtime so far.
+/// A snapshot of a runtime's progress counters.
 #[derive(Debug, Clone, Default)]
 struct Sample {
-    /// Number of times that a timer has woken a task. Shows that the runtime polls timers and sockets.
+    /// Number of times the heartbeat task has run. If this advances, the runtime is polling its
+    /// timers and sockets.
     beats: u64,
     workers: Vec<Worker>,
 }
 
-/// The progress of one thread. Tokio updates it when the thread sleeps or wakes, and after every 61 tasks.
+/// One worker thread's progress counters. Tokio updates them when the thread parks or unparks, and
+/// after every 61 tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Worker {
     busy: Duration,
-    /// Number of times that the thread fell asleep or woke up. Odd while it sleeps.
+    /// Number of times the thread has parked or unparked. Odd while it is parked.
     parks: u64,
 }
 
-/// Tells a runtime that stands still from one that is idle or overloaded.
+/// Distinguishes a stalled runtime from one that is merely idle or overloaded.
 #[derive(Debug)]
 struct Detector {
     last: Sample,
-    /// Number of samples in a row in which the runtime as a whole showed no progress.
+    /// Consecutive samples in which the runtime as a whole made no progress.
     silent: u32,
-    /// The same count for each thread that is awake. It is needed because one thread may hang in a link while the others go on.
+    /// For each worker, consecutive samples in which it was awake but made no progress. This
+    /// catches one thread hanging in a link's task while the others keep running.
     stuck: Vec<u32>,
-    /// Number of samples in a row in which the threads without progress did not even try to run.
+    /// Consecutive samples in which the threads that made no progress were not runnable either.
     blocked: u32,
     is_stalled: bool,
 }
@@ -111,42 +118,41 @@ impl Detector {
         }
     }
 
-    /// Takes the next sample, and returns whether the runtime is stalled. Calls `count_active`, which is
-    /// [`ThreadActivity::count_active`], only if progress is missing.
+    /// Records a sample, and returns whether the runtime is stalled. `count_active` stands for
+    /// [`ThreadActivity::count_active`], and is called only if some progress is missing.
     fn observe(&mut self, now: Sample, count_active: impl FnOnce() -> Option<usize>) -> bool {
-        let count = |samples: u32, is_still| {
-            if is_still {
+        let streak = |samples: u32, continues| {
+            if continues {
                 samples.saturating_add(1)
             } else {
                 0
             }
         };
-        let (mut busy, mut moving) = (Duration::ZERO, 0);
+        let (mut busy, mut progressing) = (Duration::ZERO, 0);
         let workers = self.last.workers.iter().zip(&now.workers);
         for (stuck, (before, now)) in self.stuck.iter_mut().zip(workers) {
-            *stuck = count(*stuck, before == now && now.parks.is_multiple_of(2));
+            *stuck = streak(*stuck, before == now && now.parks.is_multiple_of(2));
             busy += now.busy.saturating_sub(before.busy);
-            moving += usize::from(before != now);
+            if before != now {
+                progressing += 1;
+            }
         }
-        // The runtime is silent only if it is also idle: under overload the heartbeat may
-        // wait behind thousands of tasks that do run.
-        self.silent = count(
+        // A missed heartbeat counts only if the runtime is also mostly idle. Under overload, the
+        // heartbeat can be queued behind thousands of tasks that are making progress.
+        self.silent = streak(
             self.silent,
             now.beats == self.last.beats && busy < INTERVAL / 2,
         );
         self.last = now;
-        let still = self.stuck.iter().copied().fold(self.silent, u32::max);
-        // If no more threads are active than have made progress, then those without progress are blocked, not starved.
-        let is_blocked = still > 0 && count_active().is_some_and(|active| active <= moving);
-        self.blocked = count(self.blocked, is_blocked);
-        // Once the runtime counts as stalled, only progress ends that, even if the threads begin to use the processor again.
+        let longest_streak = self.stuck.iter().copied().fold(self.silent, u32::max);
+        // If the threads that made progress account for all active ones, the others are blocked
+        // rather than starved of CPU.
+        let is_blocked = longest_streak > 0 && count_active().is_some_and(|active| active <= progressing);
+        self.blocked = streak(self.blocked, is_blocked);
+        // Only progress clears a stall. It is not enough for the threads to start using CPU again.
         let is_certain = self.is_stalled || self.blocked >= STALLED_AFTER;
-        self.is_stalled = still
-            >= if is_certain {
-                STALLED_AFTER
-            } else {
-                LOOPING_AFTER
-            };
+        let threshold = if is_certain { STALLED_AFTER } else { LOOPING_AFTER };
+        self.is_stalled = longest_streak >= threshold;
         self.is_stalled
     }
 }
@@ -155,16 +161,16 @@ impl Detector {
 mod tests {
     use super::*;
 
-    /// Returns the number of the sample that shows a stall, if two threads advance by `step` each time, and the operating
-    /// system sees `active` of them run.
+    /// Simulates a two-thread runtime that advances by `step` per sample while the OS reports
+    /// `active` running threads. Returns the number of the first sample that detects a stall.
     fn stalled_at(active: Option<usize>, step: impl Fn(&mut Sample)) -> Option<u32> {
-        let asleep = Worker {
+        let parked = Worker {
             busy: Duration::ZERO,
             parks: 1,
         };
         let mut sample = Sample {
             beats: 0,
-            workers: vec![asleep; 2],
+            workers: vec![parked; 2],
         };
         let mut detector = Detector::new(sample.clone());
         (1..100).find(|_| {
@@ -173,7 +179,7 @@ mod tests {
         })
     }
 
-    /// The first thread runs the heartbeat. The second wakes up once, and stays in a task.
+    /// The first thread runs the heartbeat, while the second wakes up once and hangs in a task.
     fn one_hangs(sample: &mut Sample) {
         sample.beats += 1;
         sample.workers[0].parks += 2;
@@ -191,15 +197,15 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_is_blocked_in_a_task_or_on_the_sockets_is_a_stall() {
+    fn detects_a_thread_blocked_in_a_task_or_the_io_driver() {
         assert_eq!(stalled_at(Some(1), one_hangs), Some(STALLED_AFTER + 1));
-        // Other runtimes still wake a thread from time to time.
+        // Timers never fire, but other runtimes still wake a thread occasionally.
         let no_timers = |sample: &mut Sample| sample.workers[0].parks += 2;
         assert_eq!(stalled_at(Some(1), no_timers), Some(STALLED_AFTER));
     }
 
     #[test]
-    fn a_thread_that_may_only_be_slow_gets_more_time() {
+    fn allows_more_time_for_a_thread_that_may_just_be_slow() {
         for active in [Some(2), None] {
             assert_eq!(stalled_at(active, one_hangs), Some(LOOPING_AFTER + 1));
         }

@@ -1,4 +1,7 @@
-//! The time of a node: the system's, or that of a simulation.
+//! Time sources and CPU accounting.
+//!
+//! The node reads time through the [`Clock`] trait, so that simulations can substitute their own.
+//! `NodeClock` builds on it to measure CPU time and charge it to the user who caused the work.
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -13,31 +16,33 @@ use ringpost_messaging::limits::cpu::CpuCounter;
 use super::cpu_time;
 
 thread_local! {
-    /// The sum of this thread's finished measurements, which enclosing measurements exclude.
+    /// Total CPU time of this thread's completed measurements. An enclosing measurement subtracts
+    /// whatever was added while it ran.
     static MEASURED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// A source of time.
 pub trait Clock: Debug + Send + Sync {
-    /// Returns the monotonic time.
+    /// Returns the current monotonic time.
     fn now(&self) -> Instant;
 
     /// Returns the wall-clock time in milliseconds since the Unix epoch.
     fn unix_ms(&self) -> u64;
 
-    /// Returns the wall-clock time in microseconds since the Unix epoch, as exactly as this clock has it.
+    /// Returns the wall-clock time in microseconds since the Unix epoch. The default implementation
+    /// has only millisecond precision.
     fn unix_us(&self) -> u64 {
         self.unix_ms().saturating_mul(1000)
     }
 
-    /// Returns the CPU time of the calling thread, since any origin. By default work takes no time,
-    /// which keeps simulations deterministic.
+    /// Returns the calling thread's CPU time, measured from an arbitrary origin. The default
+    /// implementation always returns zero, which keeps simulations deterministic.
     fn thread_cpu_time(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// The clocks of the operating system.
+/// The operating system's clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemClock;
 
@@ -59,11 +64,11 @@ impl Clock for SystemClock {
     }
 
     fn thread_cpu_time(&self) -> Duration {
-        cpu_time::of_this_thread()
+        cpu_time::current_thread()
     }
 }
 
-/// A clock that knows when its node has started. Cheap to clone.
+/// A [`Clock`] combined with the node's start time. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeClock {
     source: Arc<dyn Clock>,
@@ -71,9 +76,9 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
-    const AT_START: Duration = Duration::from_secs(100 * 24 * 3600);
+    const START_OFFSET: Duration = Duration::from_secs(100 * 24 * 3600);
 
-    /// Creates the clock of a node that starts now.
+    /// Creates a clock for a node that is starting now.
     pub fn start(source: Arc<dyn Clock>) -> Self {
         let started = source.now();
         Self { source, started }
@@ -97,19 +102,21 @@ impl NodeClock {
         self.now().saturating_duration_since(then)
     }
 
-    /// Returns the time that the pure modules get: the time since the start of the node, plus 100
-    /// days. The offset exceeds the age of any message, so subtracting an age never goes below zero.
+    /// Returns the timestamp to pass to the pure state machines: the node's uptime plus 100 days.
+    /// The offset exceeds the age of any message, so subtracting an age cannot underflow.
     pub fn since_start(&self) -> Duration {
-        Self::AT_START + self.since(self.started)
+        Self::START_OFFSET + self.since(self.started)
     }
 
-    /// Returns the moment at which [`Self::since_start`] has this value.
+    /// Converts a [`Self::since_start`] timestamp to an [`Instant`].
     pub fn instant_at(&self, since_start: Duration) -> Instant {
-        self.started + since_start.saturating_sub(Self::AT_START)
+        self.started + since_start.saturating_sub(Self::START_OFFSET)
     }
 
-    /// Runs `work`, and adds its CPU time to `payer`. Time that a nested call measures is excluded,
-    /// so nothing is charged twice. Blocking and preemption are free.
+    /// Runs `work` and charges its CPU time to `account`.
+    ///
+    /// Time claimed by nested measurements is excluded, so nothing is charged twice. Time spent
+    /// blocked or preempted is not charged.
     pub fn charge<R>(&self, account: Option<&CpuCounter>, work: impl FnOnce() -> R) -> R {
         let Some(account) = account else {
             return work();
@@ -119,7 +126,7 @@ impl NodeClock {
         result
     }
 
-    /// Like [`Self::charge`], for each poll of a future. The time between polls is free.
+    /// Like [`Self::charge`], but for each poll of a future. Time between polls is not charged.
     pub async fn charge_polls<F: Future>(
         &self,
         account: &CpuCounter,
@@ -133,7 +140,8 @@ impl NodeClock {
         self.measure(work).0
     }
 
-    /// Starts a measurement, for a caller whose work needs to borrow the owner of this clock.
+    /// Starts a measurement that ends with [`Self::stop`]. Use this instead of [`Self::measure`]
+    /// when the work needs to borrow the clock's owner.
     pub fn start_stopwatch(&self) -> Stopwatch {
         Stopwatch {
             cpu_time: self.source.thread_cpu_time(),
@@ -141,15 +149,15 @@ impl NodeClock {
         }
     }
 
-    /// Returns the CPU time since `start` that no nested measurement has claimed.
+    /// Ends a measurement, and returns the CPU time since `start`, excluding nested measurements.
     pub fn stop(&self, start: Stopwatch) -> Duration {
         let total = self.source.thread_cpu_time().saturating_sub(start.cpu_time);
-        let own = total.saturating_sub(MEASURED.get().saturating_sub(start.measured));
-        MEASURED.set(MEASURED.get() + own);
-        own
+        let exclusive = total.saturating_sub(MEASURED.get().saturating_sub(start.measured));
+        MEASURED.set(MEASURED.get() + exclusive);
+        exclusive
     }
 
-    /// Runs `work`, and returns its CPU time without that of nested measurements.
+    /// Runs `work`, and returns its result and its CPU time, excluding nested measurements.
     pub fn measure<R>(&self, work: impl FnOnce() -> R) -> (R, Duration) {
         let start = self.start_stopwatch();
         let result = work();
@@ -157,7 +165,7 @@ impl NodeClock {
     }
 }
 
-/// The start of a measurement of CPU time. It must end on the same thread.
+/// A CPU time measurement in progress. It must be stopped on the thread that started it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stopwatch {
     cpu_time: Duration,

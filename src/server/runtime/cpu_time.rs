@@ -1,22 +1,24 @@
-//! A cheap clock for the CPU time of the current thread.
+//! A low-overhead clock for the current thread's CPU time.
 //!
-//! The kernel's clock takes a system call, which can cost as much as a small message (1.7 µs in one
-//! virtual machine, against 40 ns for the monotonic clock). So it is sampled, and readings in
-//! between are extrapolated with the monotonic clock.
+//! Reading the kernel's CPU clock requires a system call, which can cost as much as handling a
+//! small message (1.7 µs on one virtual machine, compared with 40 ns for the monotonic clock). This
+//! module therefore samples the kernel's clock, and extrapolates between samples using the
+//! monotonic clock.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// Maximum age of a sample. It bounds the error of a reading, however long the thread was paused.
+/// Maximum age of a sample. This bounds the error of a reading, however long the thread was
+/// descheduled.
 const SAMPLE_AGE_MAX: Duration = Duration::from_micros(200);
 
 thread_local! {
     static SAMPLE: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
-/// Returns the CPU time of the current thread. A reading may be up to [`SAMPLE_AGE_MAX`] too high,
-/// so the next one may be lower.
-pub(super) fn of_this_thread() -> Duration {
+/// Returns the current thread's CPU time. A reading can be too high by up to [`SAMPLE_AGE_MAX`], so
+/// consecutive readings are not guaranteed to increase.
+pub(super) fn current_thread() -> Duration {
     let now = Instant::now();
     if let Some((at, cpu_time)) = SAMPLE.get()
         && now - at <= SAMPLE_AGE_MAX
@@ -35,7 +37,7 @@ fn from_kernel() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// Other systems get the monotonic time, which includes pauses.
+/// Falls back to monotonic time, which also counts time when the thread is not running.
 #[cfg(not(unix))]
 fn from_kernel() -> Duration {
     static START: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
@@ -47,14 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn computing_counts_and_waiting_does_not() {
+    fn counts_computation_but_not_sleep() {
         const TIME: Duration = Duration::from_millis(50);
-        let start = of_this_thread();
+        let start = current_thread();
         std::thread::sleep(TIME);
-        assert!(of_this_thread().saturating_sub(start) < TIME / 10);
+        assert!(current_thread().saturating_sub(start) < TIME / 10);
         let until = from_kernel() + TIME;
         while from_kernel() < until {}
-        let counted = of_this_thread().saturating_sub(start);
+        let counted = current_thread().saturating_sub(start);
         assert!(counted.abs_diff(TIME) < TIME / 5, "{counted:?}");
     }
 }

@@ -1,7 +1,9 @@
-//! A queue between the log and its output, which may block, such as a pipe that nobody reads.
+//! A bounded log queue that keeps the node running when its log output blocks, for example on a
+//! pipe that is not being read.
 //!
-//! A separate thread writes the lines. We do not use `tracing-appender`: it bounds lines instead of bytes, does not
-//! count failed writes, and prints to standard output when it cannot flush, which blocks if that is the same pipe.
+//! A dedicated thread writes the queued lines. We do not use `tracing-appender`, because it bounds
+//! lines instead of bytes, does not count failed writes, and prints to stdout when it cannot flush,
+//! which blocks if stdout is the same pipe.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,23 +13,26 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::util::lock::locked_ignoring_poison;
 
-/// Most bytes that wait for the writer, beside those that it has taken. Further lines are dropped and counted.
+/// Maximum number of queued bytes, not counting the batch being written. Lines that do not fit are
+/// dropped and counted.
 const BYTES_MAX: usize = 512 * 1024;
-/// Time that all threads together may wait for the writer in each [`WAIT_PERIOD`]. A thread waits
-/// for its line only if the writer was idle, so the wait usually takes microseconds. The purpose
-/// is that a line is written before the effects of its event are seen, and before a crash.
+/// Total time that logging threads may spend waiting for the writer per [`WAIT_PERIOD`].
+///
+/// Waiting gets a line written before the effects of its event become visible, and before a crash.
+/// A thread waits only if the writer was idle, so this usually takes microseconds.
 const WAIT_BUDGET: Duration = Duration::from_millis(25);
 const WAIT_PERIOD: Duration = Duration::from_secs(5);
 
-/// Number of dropped lines. It is global because all nodes of a process share the log.
+/// Number of dropped lines. This is a global because all nodes in a process share one log.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// Returns the number of lines that this process has dropped, because the output was too slow or has failed.
+/// Returns the number of log lines that this process has dropped because the output was too slow or
+/// returned an error.
 pub fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-/// A bounded queue of lines. Each call of [`Write::write`] must have whole lines.
+/// A bounded queue of log lines. Each call to [`Write::write`] must pass complete lines.
 #[derive(Debug)]
 pub struct LogQueue {
     state: Mutex<State>,
@@ -38,18 +43,18 @@ pub struct LogQueue {
 #[derive(Debug)]
 struct State {
     lines: Vec<u8>,
-    /// Some lines are not written yet.
+    /// Whether any lines are queued or being written.
     is_busy: bool,
     period_start: Instant,
-    /// The used part of [`WAIT_BUDGET`] in this period.
+    /// How much of [`WAIT_BUDGET`] has been spent in the current period.
     waited: Duration,
 }
 
 impl LogQueue {
-    /// Starts the thread that writes to `output` until the process ends.
+    /// Creates a queue, and spawns a thread that writes it to `output` until the process exits.
     ///
     /// # Errors
-    /// The thread cannot be created.
+    /// Returns an error if the thread cannot be spawned.
     pub fn start(output: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self {
             state: Mutex::new(State {
@@ -61,14 +66,14 @@ impl LogQueue {
             has_lines: Condvar::new(),
             is_idle: Condvar::new(),
         });
-        let (writer, thread) = (Arc::clone(&queue), thread::Builder::new());
-        thread
+        let writer = Arc::clone(&queue);
+        thread::Builder::new()
             .name("ringpost-log".to_owned())
             .spawn(move || writer.write_to(output))?;
         Ok(queue)
     }
 
-    /// Queues a line with its line break, or drops it if the queue is full.
+    /// Queues a newline-terminated line, or drops it if the queue is full.
     pub fn push(&self, line: &[u8]) {
         let mut state = locked_ignoring_poison(&self.state);
         if state.lines.len() + line.len() > BYTES_MAX {
@@ -82,7 +87,8 @@ impl LogQueue {
         self.has_lines.notify_one();
         let now = Instant::now();
         if now.duration_since(state.period_start) >= WAIT_PERIOD {
-            (state.period_start, state.waited) = (now, Duration::ZERO);
+            state.period_start = now;
+            state.waited = Duration::ZERO;
         }
         let budget = WAIT_BUDGET.saturating_sub(state.waited);
         if !budget.is_zero() {
@@ -90,7 +96,7 @@ impl LogQueue {
         }
     }
 
-    /// Waits until all lines are written, at most for this time.
+    /// Blocks until all queued lines have been written, or until `timeout` elapses.
     pub fn flush_within(&self, timeout: Duration) {
         drop(self.wait_idle(locked_ignoring_poison(&self.state), timeout));
     }
@@ -109,24 +115,27 @@ impl LogQueue {
     fn write_to(&self, mut output: impl Write) -> ! {
         let mut reported = dropped_lines();
         loop {
-            let mut works = true;
-            // One write for each line, because a pipe keeps a short write in one piece even if several processes write to it.
+            let mut last_write_ok = true;
+            // Write each line separately. Short writes to a pipe are atomic, so lines stay intact
+            // even if several processes share the pipe.
             for line in self.take().split_inclusive(|byte| *byte == b'\n') {
-                works = output.write_all(line).is_ok();
-                DROPPED.fetch_add(u64::from(!works), Ordering::Relaxed);
+                last_write_ok = output.write_all(line).is_ok();
+                if !last_write_ok {
+                    DROPPED.fetch_add(1, Ordering::Relaxed);
+                }
             }
             let lines = dropped_lines() - reported;
-            if works && lines > 0 {
+            if last_write_ok && lines > 0 {
                 reported += lines;
                 tracing::warn!(
                     lines,
-                    "lines of the log were dropped, because it was not read in time"
+                    "log lines were dropped because the output was not read in time"
                 );
             }
         }
     }
 
-    /// Waits for lines, and takes all of them.
+    /// Blocks until there are queued lines, then takes all of them.
     fn take(&self) -> Vec<u8> {
         let mut state = locked_ignoring_poison(&self.state);
         if state.lines.is_empty() {
@@ -158,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_that_nobody_reads_are_dropped_and_counted_and_the_others_stay_in_order() {
+    fn drops_and_counts_overflow_and_keeps_the_rest_in_order() {
         const LINES: u64 = 4000;
         let (reader, writer) = io::pipe().unwrap();
         let queue = LogQueue::start(writer).unwrap();

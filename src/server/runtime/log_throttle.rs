@@ -1,27 +1,28 @@
-//! Limits log lines that others could trigger at any rate.
+//! Rate limiting for log lines that a remote party can trigger at will.
 
 use std::time::{Duration, Instant};
 
-/// Minimum time between two lines of one kind.
-const PAUSE: Duration = Duration::from_secs(10);
+/// Minimum interval between two lines from the same throttle.
+const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Tells when the next line of one kind may be logged.
+/// Limits one kind of log line to once per [`INTERVAL`].
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
-    last: Option<Instant>,
-    left_out: u64,
+    logged_at: Option<Instant>,
+    unlogged: u64,
 }
 
 impl LogThrottle {
-    /// Counts an event. If a line may be logged now, returns the number of events since the last line, with this one.
+    /// Records an event. If it should be logged, returns the number of events since the previous
+    /// log line, including this one.
     pub fn allow(&mut self) -> Option<u64> {
         let now = Instant::now();
-        self.left_out += 1;
-        let due = self.last.is_none_or(|last| now >= last + PAUSE);
-        due.then(|| {
-            self.last = Some(now);
-            std::mem::take(&mut self.left_out)
-        })
+        self.unlogged += 1;
+        if self.logged_at.is_some_and(|logged_at| now < logged_at + INTERVAL) {
+            return None;
+        }
+        self.logged_at = Some(now);
+        Some(std::mem::take(&mut self.unlogged))
     }
 }
 
@@ -30,11 +31,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_logged_at_once_and_the_next_ones_are_counted() {
+    fn logs_the_first_event_and_counts_suppressed_ones() {
         let mut throttle = LogThrottle::default();
         assert_eq!(throttle.allow(), Some(1));
         assert_eq!((throttle.allow(), throttle.allow()), (None, None));
-        throttle.last = Instant::now().checked_sub(PAUSE);
+        throttle.logged_at = Instant::now().checked_sub(INTERVAL);
         assert_eq!(throttle.allow(), Some(3));
     }
 }

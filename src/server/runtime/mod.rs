@@ -1,4 +1,5 @@
-//! What all tasks share: the clock, random numbers, stopping together, the handling of panics, and a log that does not block.
+//! Runtime support shared by all of a node's tasks: clocks, randomness, task lifecycle, panic
+//! handling and non-blocking logging.
 
 pub mod clock;
 mod cpu_time;

@@ -1,6 +1,7 @@
-//! Random numbers that spread work over time, or make an id unique. A simulation fixes them, so that a seed repeats its run.
+//! Seedable randomness for jitter and unique IDs. Simulations seed the generator to make their runs
+//! reproducible.
 //!
-//! Keys and other secrets must not come from here, but from [`rand::random`].
+//! Never use this module for keys or other secrets. Use [`rand::random`] instead.
 
 use std::cell::RefCell;
 
@@ -12,7 +13,7 @@ thread_local! {
     static GENERATOR: RefCell<StdRng> = RefCell::new(StdRng::from_seed(rand::random()));
 }
 
-/// Makes all further numbers of this thread follow from `seed`.
+/// Reseeds the calling thread's generator, making all of its subsequent output deterministic.
 pub fn seed_thread(seed: u64) {
     GENERATOR.set(StdRng::seed_from_u64(seed));
 }
@@ -22,7 +23,7 @@ pub(crate) fn bits() -> u64 {
     GENERATOR.with_borrow_mut(StdRng::random)
 }
 
-/// Returns a number in a range, which must not be empty.
+/// Returns a random value in `range`, which must not be empty.
 pub(crate) fn within<T: SampleUniform>(range: impl SampleRange<T>) -> T {
     GENERATOR.with_borrow_mut(|generator| generator.random_range(range))
 }

@@ -1,10 +1,11 @@
-//! Lets a task keep a small state across a restart without depending on the storage layer.
+//! Lets a task persist a small amount of state across restarts without depending on the storage
+//! layer.
 
-/// One file in the data directory. Its functions block, and log and count their own errors.
+/// A single file in the data directory. Both methods block, and log and count their own errors.
 pub(crate) trait Saved: Send + Sync {
-    /// Returns what was last saved.
+    /// Returns the most recently saved content, if any.
     fn load(&self) -> Option<Vec<u8>>;
 
-    /// Replaces what is saved.
+    /// Replaces the file's content.
     fn save(&self, content: &[u8]);
 }

@@ -1,8 +1,11 @@
-//! Decides what a panic means for a node.
+//! The node's panic policy.
 //!
-//! A panic in the task of one connection ends that connection. A panic in a task that the node needs, or under a lock,
-//! halts the node as a crash would: its sockets close, and the replicas on other nodes take over. The supervisor never
-//! ends the process, which may have other nodes or a program of its own. [`crate::Node::wait`] returns the reason.
+//! A panic in a connection's task ends only that connection. A panic in an essential task, or while
+//! a lock is held, halts the node as if it had crashed: its sockets close, and replicas on other
+//! nodes take over.
+//!
+//! The supervisor never exits the process, which may be hosting other nodes or an application. The
+//! failure is reported through [`crate::Node::wait`] instead.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -13,17 +16,17 @@ use ringpost_base::metrics::counters::Counters;
 use ringpost_base::util::lock::POISONED;
 use tokio_util::sync::CancellationToken;
 
-/// The payload of a panic.
+/// A panic payload, as returned by `catch_unwind`.
 pub(crate) type Payload = Box<dyn Any + Send>;
 
-/// Is told about the panics of one node's tasks, and halts the node if needed.
+/// Receives the panics of a node's tasks, and halts the node when necessary.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     node: NodeId,
     counters: Arc<Counters>,
-    /// The first failure.
+    /// The first failure. Later ones are ignored.
     failure: OnceLock<RunError>,
-    /// Cancelled after a failure. It ends all tasks and threads of the node.
+    /// Canceled on failure, which stops all of the node's tasks and threads.
     pub halt: CancellationToken,
 }
 
@@ -37,39 +40,40 @@ impl Supervisor {
         }
     }
 
-    /// Returns why the node was halted, if it was.
+    /// Returns the failure that halted the node, if any.
     pub fn failure(&self) -> Option<&RunError> {
         self.failure.get()
     }
 
-    /// Halts the node, because a task that it needs has panicked.
+    /// Halts the node because the essential task named `task` panicked.
     pub fn fail(&self, task: &'static str, panic: &Payload) {
-        let message = message_of(panic).to_owned();
+        let message = panic_message(panic).to_owned();
         let error = RunError::Panicked { task, message };
         if self.failure.set(error.clone()).is_ok() {
-            tracing::error!(node = %self.node, %error, "the node stops, so that other nodes take over");
+            tracing::error!(node = %self.node, %error,
+                "stopping the node so that other nodes take over");
             self.halt.cancel();
         }
     }
 
-    /// Handles a panic in the task of a connection or a request.
+    /// Handles a panic in a connection or request task.
     pub fn connection_panicked(&self, panic: &Payload) {
-        // The connection has met a poisoned lock, so the node's shared state is damaged.
-        if message_of(panic) == POISONED {
+        // A poisoned lock means that the node's shared state may be corrupt.
+        if panic_message(panic) == POISONED {
             return self.fail("connection", panic);
         }
         self.counters.connection_panics.inc();
     }
 }
 
-/// Returns the text of a panic.
-pub(crate) fn message_of(panic: &Payload) -> &str {
+/// Extracts the message from a panic payload.
+pub(crate) fn panic_message(panic: &Payload) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     let text = formatted.or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("a panic without a message")
 }
 
-/// Returns the result of a joined task. If that task has panicked, resumes the panic in this one.
+/// Resumes a joined task's panic in the calling task. Any other result is returned unchanged.
 pub(crate) fn propagate_panic<T>(
     joined: Result<T, tokio::task::JoinError>,
 ) -> Result<T, tokio::task::JoinError> {

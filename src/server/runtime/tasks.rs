@@ -1,4 +1,4 @@
-//! Tasks that are stopped together, and waited for.
+//! Spawns a node's tasks so that they can be stopped and awaited as a group.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -10,18 +10,18 @@ use tokio_util::task::TaskTracker;
 
 use super::supervisor::Supervisor;
 
-/// The tasks of a node.
+/// The set of tasks that belong to a node. Clones refer to the same set.
 #[derive(Debug, Clone)]
 pub(crate) struct Tasks {
-    /// All tasks, to wait for them.
+    /// Tracks every spawned task, so that shutdown can wait for them.
     pub all: TaskTracker,
     pub stop: CancellationToken,
-    /// Learns of panics.
+    /// Notified when a task panics.
     supervisor: Arc<Supervisor>,
 }
 
 impl Tasks {
-    /// Creates the tasks of a node. They stop when the supervisor halts it.
+    /// Creates an empty set whose tasks stop when `supervisor` halts the node.
     pub fn supervised(supervisor: &Arc<Supervisor>) -> Self {
         Self {
             all: TaskTracker::new(),
@@ -30,22 +30,25 @@ impl Tasks {
         }
     }
 
-    /// Runs the task of a connection or a request on the present runtime, until it ends or `stop` is cancelled.
+    /// Spawns a connection or request task on the current runtime. It runs until it completes or
+    /// `stop` is canceled.
     pub fn spawn<F: Future<Output: Send> + Send + 'static>(&self, task: F) {
-        // Each poll of a token takes its lock, so each task gets a token of its own.
+        // Polling a token takes its lock, so give each task its own to avoid contention.
         let stop = self.stop.child_token();
-        // Boxed, because the futures around a large one would keep and copy it several times.
+        // Box the future. Otherwise each wrapper below would store and copy it, and it can be
+        // large.
         let task = stop.run_until_cancelled_owned(Box::pin(task));
         let supervisor = Arc::clone(&self.supervisor);
         self.all
-            .spawn(AssertUnwindSafe(task).catch_unwind().map(move |ended| {
-                if let Err(panic) = ended {
+            .spawn(AssertUnwindSafe(task).catch_unwind().map(move |result| {
+                if let Err(panic) = result {
                     supervisor.connection_panicked(&panic);
                 }
             }));
     }
 
-    /// Like [`Self::spawn`], for a task that the node needs. Its panic halts the node, and the log has its `name`.
+    /// Like [`Self::spawn`], but for a task that the node cannot run without. If it panics, the
+    /// node halts and logs `name`.
     pub fn spawn_essential<F: Future<Output: Send> + Send + 'static>(
         &self,
         name: &'static str,
@@ -54,7 +57,8 @@ impl Tasks {
         self.spawn_essential_until(self.stop.clone(), name, task);
     }
 
-    /// Like [`Self::spawn_essential`], with another token than `stop`.
+    /// Like [`Self::spawn_essential`], but the task stops when `end` is canceled rather than
+    /// `stop`.
     pub fn spawn_essential_until<F: Future<Output: Send> + Send + 'static>(
         &self,
         end: CancellationToken,
@@ -65,15 +69,15 @@ impl Tasks {
         let task = Box::pin(task);
         let task = async move {
             tokio::select! {
-                // Check the token first, so that the task is not polled again after the end.
+                // Check the token first, so that the task is never polled after cancellation.
                 biased;
                 () = end.cancelled() => {}
                 _ = task => {}
             }
         };
         self.all
-            .spawn(AssertUnwindSafe(task).catch_unwind().map(move |ended| {
-                if let Err(panic) = ended {
+            .spawn(AssertUnwindSafe(task).catch_unwind().map(move |result| {
+                if let Err(panic) = result {
                     supervisor.fail(name, &panic);
                 }
             }));
@@ -86,7 +90,8 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
     }
 }
 
-/// Waits until a condition is met, or until `deadline`. It polls, so it is for the end of a node, not for requests.
+/// Waits until `is_met` returns `true` or `deadline` passes. This polls, so use it during shutdown
+/// and not on request paths.
 pub(crate) async fn wait_until(deadline: Instant, is_met: impl Fn() -> bool) {
     while !is_met() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -157,7 +157,7 @@ fn a_drain_that_runs_out_of_time_says_so() {
     }
     cluster.nodes[0].signal(Signal::Terminate);
     cluster.nodes[0].wait_exit(2 * PATIENCE);
-    cluster.nodes[0].log_with("--drain-timeout is over before other nodes have taken over");
+    cluster.nodes[0].log_with("--drain-timeout expired before all partitions");
 }
 
 /// Starts a cluster with stored messages, whose drains would take two minutes, and kills n2.
@@ -192,6 +192,6 @@ fn the_last_node_says_why_it_waits_and_ends_within_seconds_in_spite_of_sighup() 
     node.log_with("draining");
     node.signal(Signal::Hangup);
     assert!(node.wait_exit(2 * PATIENCE).success());
-    let log = node.log_with("the drain waits: no other node can take");
+    let log = node.log_with("drain is waiting: no other node can take");
     assert!(log.contains("stopped node=n1"), "{log}");
 }

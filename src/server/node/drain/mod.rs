@@ -1,4 +1,8 @@
-//! Drains a node: moves its sessions and its partitions to the other nodes before it stops.
+//! Graceful shutdown: moves a node's sessions and partitions to other nodes before it stops.
+//!
+//! [`Drain`] implements the individual steps, and [`Node::drain`](super::Node::drain) runs them in
+//! order. A *successor* is another member that can take over from this node. Without one there is
+//! nothing to wait for, so the drain ends early.
 
 mod schedule;
 
@@ -14,27 +18,29 @@ use self::schedule::{Peer, Schedule, has_successor};
 use crate::router::{Router, Session};
 use crate::runtime::tasks::wait_until;
 
-/// Time after which the log says what a drain waits for, and the time between further lines.
-const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
-const EXPLAIN_EVERY: Duration = Duration::from_secs(10);
+/// How long a drain waits before it first logs what it is waiting for.
+const FIRST_LOG_DELAY: Duration = Duration::from_secs(2);
+/// Interval between subsequent log lines.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A drain in progress, with what it remembers of the other members.
+/// The state of a drain in progress.
 #[derive(Debug)]
 pub(super) struct Drain {
     router: Arc<Router>,
-    /// The node is expected to come back with its copies. So it hands over only the
-    /// partitions of which no other node has a complete copy.
+    /// Whether the node is expected to return with its replicas. If so, it hands off only the
+    /// partitions for which no other node has a complete replica.
     pub restarts: bool,
-    /// The node stays a member and a voter, even if its disk has failed. Only a removal or the lack
-    /// of a data directory ends a membership.
+    /// Whether the node remains a member and a voter, even if its disk has failed. Membership ends
+    /// only if the node is being removed or has no data directory.
     pub stays_member: bool,
     live_at_start: Vec<NodeId>,
-    /// The last time at which another member was able to take over. Initially the start of the drain.
-    had_successor: Mutex<Instant>,
+    /// When another member was last able to take over. Initialized to the start of the drain.
+    successor_seen_at: Mutex<Instant>,
 }
 
 impl Drain {
-    /// Prepares a node for leaving the ring. From now on it accepts no sessions, and only the drain tells them to move.
+    /// Prepares the node to leave the ring. From this point it accepts no new sessions, and only
+    /// the drain redirects existing ones.
     pub fn begin(router: Arc<Router>) -> Self {
         let topology = router.topology();
         let live_at_start = topology.links().map(|link| link.node().clone()).collect();
@@ -47,37 +53,42 @@ impl Drain {
             restarts,
             stays_member,
             live_at_start,
-            had_successor: Mutex::new(Instant::now()),
+            successor_seen_at: Mutex::new(Instant::now()),
         }
     }
 
-    /// Moves all sessions to other nodes, spread over time to protect these nodes, and closes the sessions that do not move.
-    /// Returns when all sessions have ended and other nodes have all data, or at `deadline`. The node must have left the ring.
+    /// Redirects all sessions to other nodes, and closes those that do not move. The redirects are
+    /// spread over time to avoid overloading the other nodes.
+    ///
+    /// Returns once all sessions have ended and other nodes hold all of the data, or at `deadline`.
+    /// The node must already have left the ring.
     pub async fn move_sessions(&self, deadline: Instant) {
         let start = Instant::now();
-        let left = deadline.saturating_duration_since(start);
-        // Weak references allow sessions that end meanwhile to be freed.
+        let remaining = deadline.saturating_duration_since(start);
+        // Hold weak references, so that sessions that end in the meantime can be freed.
         let sessions: Vec<_> = self
             .sessions()
             .map(|session| Arc::downgrade(&session))
             .collect();
-        let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, left);
+        let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, remaining);
         let has_no_sessions = || self.router.stats().session_count() == 0;
         if !sessions.is_empty() && self.has_successor() {
-            tracing::info!(node = %self.router.me(), sessions = sessions.len(), within = ?schedule.spread,
-                "the drain moves the sessions to other nodes, at --rebalance-rate or as fast as --drain-timeout needs");
+            tracing::info!(node = %self.router.me(), sessions = sessions.len(),
+                within = ?schedule.spread,
+                "moving sessions to other nodes at --rebalance-rate, or faster if \
+                 --drain-timeout requires it");
         }
-        for (session, moment) in sessions.iter().zip(schedule.moments(sessions.len())) {
-            // Each client reconnects at its own moment. If no other node remains, there is no reason to spread them.
+        for (session, delay) in sessions.iter().zip(schedule.delays(sessions.len())) {
+            // Stagger the reconnects, unless there is no other node left to protect.
             if self.has_successor() {
-                wait_until(start + moment, has_no_sessions).await;
+                wait_until(start + delay, has_no_sessions).await;
             }
             if let Some(session) = session.upgrade()
                 && !self.router.move_session(&session)
             {
                 session
                     .outbox()
-                    .finish(CloseCode::Restart, "the node stops");
+                    .finish(CloseCode::Restart, "the node is stopping");
             }
         }
         self.wait_for_moves(start, schedule).await;
@@ -87,25 +98,25 @@ impl Drain {
             } else {
                 CloseCode::Restart
             };
-            session.outbox().finish(code, "the node stops");
+            session.outbox().finish(code, "the node is stopping");
         }
         let reason = || "sessions have not ended yet";
         self.wait(deadline, reason, has_no_sessions).await;
         let is_replicated = || self.may_stop() || self.router.under_replicated() == 0;
-        self.wait(deadline, || self.why_needed(), is_replicated)
+        self.wait(deadline, || self.handoff_blocker(), is_replicated)
             .await;
     }
 
-    /// Waits until all sessions have ended, or until the schedule that began at `start` closes those that are left.
+    /// Waits until all sessions have ended, or until `schedule` says to close the remaining ones.
     async fn wait_for_moves(&self, start: Instant, schedule: Schedule) {
-        // The clients have nowhere to go if all other nodes stop, too.
+        // If all other nodes are stopping as well, the clients have nowhere to move to.
         while let before @ 1.. = self.router.stats().session_count()
             && self.has_successor()
         {
             let close_at = start + schedule.close_after(start.elapsed());
-            let has_news = || self.router.stats().session_count() < before || !self.has_successor();
+            let has_changed = || self.router.stats().session_count() < before || !self.has_successor();
             let reason = || "clients have not moved yet";
-            self.wait(close_at, reason, has_news).await;
+            self.wait(close_at, reason, has_changed).await;
             if Instant::now() >= close_at {
                 return;
             }
@@ -119,26 +130,28 @@ impl Drain {
             .map(|(session, _)| session)
     }
 
-    /// Like [`wait_until`], and logs the reason if the wait is long.
+    /// Like [`wait_until`], but periodically logs `reason` during a long wait.
     async fn wait(
         &self,
         deadline: Instant,
         reason: impl Fn() -> &'static str,
         is_met: impl Fn() -> bool,
     ) {
-        let mut pause = EXPLAIN_AFTER;
+        let mut log_delay = FIRST_LOG_DELAY;
         loop {
-            wait_until(deadline.min(Instant::now() + pause), &is_met).await;
-            let left = deadline.saturating_duration_since(Instant::now());
-            if is_met() || left.is_zero() {
+            wait_until(deadline.min(Instant::now() + log_delay), &is_met).await;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if is_met() || remaining.is_zero() {
                 return;
             }
-            tracing::info!(node = %self.router.me(), seconds_left = left.as_secs(), "the drain waits: {}", reason());
-            pause = EXPLAIN_EVERY;
+            tracing::info!(node = %self.router.me(), seconds_left = remaining.as_secs(),
+                "drain is waiting: {}", reason());
+            log_delay = LOG_INTERVAL;
         }
     }
 
-    /// Returns whether another node can take this one's clients and messages, now or probably soon.
+    /// Returns whether another node can take over this node's clients and messages, or is likely to
+    /// be able to soon.
     fn has_successor(&self) -> bool {
         let topology = self.router.topology();
         let others = topology
@@ -149,32 +162,32 @@ impl Drain {
         let peer = |member: &Member| Peer {
             is_live: member.state != MemberState::Down,
             was_live: self.live_at_start.contains(&member.id),
-            // A member whose disk has failed cannot take over, just like one that drains.
+            // A member with a failed disk cannot take over either, so treat it as draining.
             is_draining: member.draining || member.rejects_copies(),
         };
         let peers: Vec<Peer> = others.map(peer).collect();
-        let mut had_successor = locked(&self.had_successor);
+        let mut successor_seen_at = locked(&self.successor_seen_at);
         if peers.iter().any(|peer| peer.can_take_over()) {
-            *had_successor = Instant::now();
+            *successor_seen_at = Instant::now();
         }
-        has_successor(&peers, had_successor.elapsed())
+        has_successor(&peers, successor_seen_at.elapsed())
     }
 
-    /// Returns whether the cluster goes on without this node. If not, all nodes are
-    /// stopping, and each expects the others to come back.
-    pub fn cluster_goes_on(&self) -> bool {
+    /// Returns whether the cluster keeps running without this node. If not, the whole cluster is
+    /// shutting down, and each node expects the others to return.
+    pub fn cluster_continues(&self) -> bool {
         let topology = self.router.topology();
         topology.view.members.iter().any(Member::takes_copies)
     }
 
-    /// Returns whether a drain has handed over everything, or nobody is left to take it.
+    /// Returns whether the handoff is complete, or no node is left to hand off to.
     fn may_stop(&self) -> bool {
-        // Without a quorum nothing can be handed over, and the disk keeps it all.
+        // A handoff requires a quorum. Without one, the data stays on disk until the restart.
         let is_futile = self.restarts && self.router.cluster.is_cut_off();
         is_futile || !self.router.is_needed() || !self.has_successor()
     }
 
-    fn why_needed(&self) -> &'static str {
+    fn handoff_blocker(&self) -> &'static str {
         if self.router.topology().view.ring.is_empty() {
             "no other node can take this node's messages, but one that is down may come back"
         } else {
@@ -182,14 +195,16 @@ impl Drain {
         }
     }
 
-    /// Waits until the partitions go on without this node, which must have announced that it leaves.
-    pub async fn wait_until_handed_over(&self, deadline: Instant) {
-        self.wait(deadline, || self.why_needed(), || self.may_stop())
+    /// Waits until no partition depends on this node. The node must already have announced that it
+    /// is leaving.
+    pub async fn wait_for_handoff(&self, deadline: Instant) {
+        self.wait(deadline, || self.handoff_blocker(), || self.may_stop())
             .await;
     }
 
-    /// Returns if the map gives this node a partition again before `deadline`; otherwise it never
-    /// returns. That can happen if an election or a proposal was under way when the drain began.
+    /// Completes if the partition map assigns this node a partition again before `deadline`, and
+    /// otherwise never completes. Such an assignment can result from an election or proposal that
+    /// was in flight when the drain started.
     pub async fn needed_again(&self, deadline: Instant) {
         wait_until(deadline, || !self.may_stop()).await;
         if Instant::now() >= deadline {
@@ -197,19 +212,21 @@ impl Drain {
         }
     }
 
-    /// Counts and logs what is lost or unavailable when this node stops now.
+    /// Counts and logs the data that will be lost or unavailable if the node stops now.
     pub fn report_left_behind(&self) {
         let has_disk = self.router.config.node.data_dir.is_some();
         if has_disk && !self.may_stop() {
             tracing::warn!(node = %self.router.me(),
-                "--drain-timeout is over before other nodes have taken over all partitions; some may wait until this node is back");
+                "--drain-timeout expired before all partitions were handed off; some may be \
+                 unavailable until this node returns");
         }
-        let left = self.router.stats().count_streams_with_data();
-        // With a data directory nothing is lost: the next process of this node reads them from the disk.
-        if left > 0 && !has_disk {
-            self.router.counters().left_behind.inc_by(left as u64);
+        let streams = self.router.stats().count_streams_with_data();
+        // With a data directory nothing is lost, because the node reloads the streams on restart.
+        if streams > 0 && !has_disk {
+            self.router.counters().left_behind.inc_by(streams as u64);
             tracing::warn!(node = %self.router.me(),
-                "stopped before {left} inboxes and rooms were handed over; messages and members that only this node had are lost");
+                "stopped before {streams} inboxes and rooms were handed off; messages and \
+                 members that only this node had are lost");
         }
     }
 }

@@ -8,13 +8,13 @@ use super::Drain;
 use crate::router::tests::{doubtful, is_leaving, session, view};
 use crate::router::{Router, Session};
 
-/// Returns a node off the ring, with a hundred sessions that belong to another node.
+/// Returns a node that has left the ring, with 100 sessions whose users another node owns.
 fn draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {
     let router = Arc::new(doubtful().0);
-    let known = view(&["n1", "n2"]);
-    let mut members = known.members.clone();
+    let current = view(&["n1", "n2"]);
+    let mut members = current.members.clone();
     members[0].draining = true;
-    let leaving = known.with_members(members);
+    let leaving = current.with_members(members);
     let drain = Drain::begin(Arc::clone(&router));
     router.apply_view(Arc::new(leaving));
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
@@ -29,7 +29,7 @@ async fn until(condition: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn sessions_with_an_unreachable_owner_are_closed_gradually_in_a_drain() {
+async fn closes_sessions_gradually_if_their_owner_is_unreachable() {
     let (router, drain, sessions) = draining();
     let topology = router.topology();
     let n2 = topology.link(&NodeId::new("n2").unwrap()).unwrap();
@@ -40,28 +40,28 @@ async fn sessions_with_an_unreachable_owner_are_closed_gradually_in_a_drain() {
             .filter(|session| session.outbox().is_closing());
         closed.count()
     };
-    let told = || {
+    let redirected = || {
         sessions
             .iter()
             .filter(|session| is_leaving(&router, session))
             .count()
     };
-    // The sessions are closed within a second.
+    // The schedule spreads these sessions over no more than a second.
     let drain = drain.move_sessions(Instant::now() + Duration::from_secs(20));
-    let back = async {
+    let recovery = async {
         until(|| closed() >= 10).await;
         n2.set_reachable(true);
         let before = closed();
-        until(|| closed() + told() == sessions.len()).await;
+        until(|| closed() + redirected() == sessions.len()).await;
         (before, closed())
     };
     tokio::select! {
         biased;
-        (before, after) = back => {
-            assert!(before < 50, "{before} sessions closed at once");
-            assert_eq!(after, before, "sessions closed that could move");
+        (before, after) = recovery => {
+            assert!(before < 50, "{before} sessions were closed in a burst");
+            assert_eq!(after, before, "closed sessions that could have moved");
         }
-        () = drain => panic!("{} sessions closed, {} told to move", closed(), told()),
+        () = drain => panic!("{} sessions closed, {} redirected", closed(), redirected()),
     }
     let mut codes = sessions
         .iter()
@@ -70,12 +70,12 @@ async fn sessions_with_an_unreachable_owner_are_closed_gradually_in_a_drain() {
 }
 
 #[tokio::test]
-async fn sessions_that_have_no_other_node_are_closed_at_once_in_a_drain() {
+async fn closes_sessions_immediately_if_no_other_node_remains() {
     let (router, drain, sessions) = draining();
-    let known = Arc::clone(&router.topology().view);
-    let mut members = known.members.clone();
+    let current = Arc::clone(&router.topology().view);
+    let mut members = current.members.clone();
     members[1].draining = true;
-    router.apply_view(Arc::new(known.with_members(members)));
+    router.apply_view(Arc::new(current.with_members(members)));
     let drain = drain.move_sessions(Instant::now() + Duration::from_secs(20));
     tokio::select! {
         biased;
