@@ -1,4 +1,5 @@
-//! A client connection, counted by the node's limits from its first byte to its last.
+//! Admission control: counts each client connection against the node's connection and handshake
+//! limits for as long as it is open.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -14,31 +15,34 @@ use ringpost_protocol::websocket::handshake::{HandshakeError, forwarded};
 
 use super::server::Server;
 
-/// A longer `User-Agent` is cut, because each session keeps its own. Those of browsers fit.
+/// Each session stores its `User-Agent`, so longer values are truncated. Browser user agents fit.
 const USER_AGENT_BYTES_MAX: usize = 160;
 
-/// An accepted connection. It is counted until this value is dropped.
+/// An accepted client connection, which counts against the limits until it is dropped.
 pub(super) struct Admitted {
     pub server: Arc<Server>,
-    /// The other end of the socket, or the address in a PROXY header.
+    /// The socket's peer address, or the source address from its PROXY header.
     pub remote: SocketAddr,
-    counted: Mutex<Counted>,
-    /// The `User-Agent` of the last request, until a session takes it.
+    attribution: Mutex<Attribution>,
+    /// The `User-Agent` of the latest request, until it is moved into a session.
     user_agent: Mutex<Option<Box<str>>>,
 }
 
-/// The address that a connection counts for. A proxy may use one connection for requests of many clients.
+/// The client that a connection is currently attributed to. This can change, because a proxy may
+/// send requests from many clients over one connection.
 #[derive(Clone, Copy)]
-struct Counted {
+struct Attribution {
     client: SocketAddr,
     verdict: AdmissionVerdict,
 }
 
 impl Admitted {
-    /// Accepts a connection. One that exceeds a limit may still be accepted, so that the client can be told why it is
-    /// refused. Returns `None` if the connection is dropped without an answer.
+    /// Admits a connection, or returns `None` if it should be dropped without a response. A
+    /// connection that exceeds a limit may still be admitted, so that the client can be sent an
+    /// error.
     ///
-    /// The value is boxed, because a future reserves space for it in each `async fn` that it is moved through.
+    /// The result is boxed because every `async fn` that it is moved through would otherwise
+    /// reserve space for it.
     pub fn new(server: &Arc<Server>, remote: SocketAddr) -> Option<Box<Self>> {
         let tls = server.tls.is_some();
         let verdict = server.admission(|admission, now| admission.open(remote.ip(), tls, now));
@@ -50,23 +54,23 @@ impl Admitted {
         Some(Box::new(Self {
             server: Arc::clone(server),
             remote,
-            counted: Mutex::new(Counted { client, verdict }),
+            attribution: Mutex::new(Attribution { client, verdict }),
             user_agent: Mutex::default(),
         }))
     }
 
-    /// Returns the client's address, as far as it is known by now.
+    /// Returns the client's address, based on the proxy headers seen so far.
     pub fn address(&self) -> SocketAddr {
-        locked(&self.counted).client
+        locked(&self.attribution).client
     }
 
-    /// Returns the address whose limits apply to the client, or `None` if it is exempt from them.
+    /// Returns the address to apply per-address limits to, or `None` if the client is exempt.
     pub fn limited_address(&self) -> Option<IpAddr> {
         let address = self.address().ip();
         locked(&self.server.admission).limited(address)
     }
 
-    /// Returns what operators see of the client, for its new session.
+    /// Returns the client details that operators see when they inspect its session.
     pub fn take_info(&self, protocol: &'static str) -> ClientInfo {
         ClientInfo {
             address: self.address(),
@@ -75,39 +79,40 @@ impl Admitted {
         }
     }
 
-    /// Reads the client's user agent, and its address from the headers of a trusted proxy.
+    /// Records the request's user agent, and the client address if a trusted proxy forwarded one.
     pub fn read_headers(&self, headers: &HeaderMap) {
         let agent = headers
             .get(USER_AGENT)
             .map(|value| String::from_utf8_lossy(value.as_bytes()));
         *locked(&self.user_agent) = agent.map(|agent| cut(&agent, USER_AGENT_BYTES_MAX));
         let proxies = &self.server.config.trusted_proxies;
-        self.count_for(forwarded::client(proxies, self.remote, headers), false);
+        self.attribute_to(forwarded::client(proxies, self.remote, headers), false);
     }
 
-    /// Counts the connection for `client` instead of the previous address. `tls` says that a TLS handshake would be needed
-    /// to tell the client of a refusal.
-    pub fn count_for(&self, client: SocketAddr, tls: bool) -> AdmissionVerdict {
-        let mut counted = locked(&self.counted);
-        if counted.client.ip() != client.ip() {
-            counted.verdict = self.server.admission(|admission, now| {
-                admission.close(counted.client.ip(), counted.verdict, now);
+    /// Moves the connection's count from its previous address to `client`. `tls` indicates that
+    /// sending the client a rejection would require a TLS handshake.
+    pub fn attribute_to(&self, client: SocketAddr, tls: bool) -> AdmissionVerdict {
+        let mut attribution = locked(&self.attribution);
+        if attribution.client.ip() != client.ip() {
+            attribution.verdict = self.server.admission(|admission, now| {
+                admission.close(attribution.client.ip(), attribution.verdict, now);
                 admission.open(client.ip(), tls, now)
             });
         }
-        counted.client = client;
-        counted.verdict
+        attribution.client = client;
+        attribution.verdict
     }
 
-    /// Counts a handshake or a request for `/locate`, or refuses it because of a limit.
+    /// Counts a handshake or `/locate` request, and returns an error if it exceeds a limit.
     pub fn count_handshake(&self) -> Result<(), HandshakeError> {
-        let Counted { client, verdict } = *locked(&self.counted);
+        let Attribution { client, verdict } = *locked(&self.attribution);
         if is_in(&self.server.config.trusted_proxies, client.ip()) {
-            self.server.warned_of_unnamed_clients.call_once(|| {
+            self.server.missing_forwarded_warning.call_once(|| {
                 let address = client.ip().to_canonical();
                 tracing::warn!(%address,
-                    "a client's address is in --trusted-proxies, so it has no limits for each address; if it came \
-                     through that proxy, let the proxy send X-Forwarded-For or a PROXY header");
+                    "a client's address is in --trusted-proxies, so per-address limits do not \
+                     apply; if this is a proxy, configure it to send X-Forwarded-For or a PROXY \
+                     header");
             });
         }
         let limit = match verdict {
@@ -128,19 +133,19 @@ impl Admitted {
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        let Counted { client, verdict } = *locked(&self.counted);
+        let Attribution { client, verdict } = *locked(&self.attribution);
         self.server
             .admission(|admission, now| admission.close(client.ip(), verdict, now));
     }
 }
 
 impl Server {
-    /// Calls `f` with the node's count of connections and handshakes, and the present time on that count's clock.
+    /// Calls `f` with the locked admission state and the current time on its clock.
     fn admission<R>(&self, f: impl FnOnce(&mut Admission, Duration) -> R) -> R {
         f(&mut locked(&self.admission), self.started.elapsed())
     }
 
-    /// Counts a refusal, logs some of them, and returns the answer.
+    /// Counts and logs (with throttling) a rejection due to `limit`, and returns the error to send.
     pub(super) fn reject(&self, remote: SocketAddr, limit: Limit) -> HandshakeError {
         let (counters, limits) = (self.router.counters(), &self.config.limits);
         let per_address = limits.connections_per_address_max;
@@ -149,7 +154,7 @@ impl Server {
                 &counters.connections_over_limit,
                 format!("--max-connections = {}", limits.connections_max),
                 503,
-                "this node has reached its connection limit: try another, or again later",
+                "this node has reached its connection limit: try another node, or retry later",
             ),
             Limit::Address => (
                 &counters.connections_over_address_limit,
@@ -165,11 +170,11 @@ impl Server {
             ),
         };
         counter.inc();
-        if let Some(rejected) = locked(&self.rejected_clients_log).allow() {
+        if let Some(count) = locked(&self.rejected_clients_log).allow() {
             let address = remote.ip().to_canonical();
-            tracing::warn!(%address, limit = setting, rejected,
-                "clients are refused because of a limit; if this is a proxy's address, add it to --trusted-proxies, \
-                 and let the proxy name its clients");
+            tracing::warn!(%address, limit = setting, refused = count,
+                "rejecting clients that exceed a limit; if this address is a proxy, add it to \
+                 --trusted-proxies and configure it to forward client addresses");
         }
         HandshakeError::new(status, message)
     }

@@ -1,4 +1,4 @@
-//! Finds out who a client is. All protocols and transports do that with [`Admitted::authenticate`].
+//! Client authentication. Every protocol and transport goes through [`Admitted::authenticate`].
 
 use hyper::HeaderMap;
 use ringpost_base::error::ErrorCode;
@@ -12,34 +12,38 @@ use ringpost_protocol::websocket::handshake::HandshakeError;
 use super::admitted::Admitted;
 use crate::session::KeySource as _;
 
-/// What a client has shown, wherever its protocol puts it. It does not implement [`std::fmt::Debug`], so that no log can
-/// show it.
+/// The credentials that a client presented, independent of how its protocol carries them.
+///
+/// This type deliberately does not implement [`std::fmt::Debug`], to keep it out of logs.
 pub(super) struct Credentials<'a> {
-    /// The user in the URL. It is believed if the node takes no tokens, and else has to be the authenticated user.
+    /// The user named in the URL. It is trusted as is when tokens are disabled, and must match the
+    /// authenticated user otherwise.
     pub user: Option<&'a UserId>,
-    /// The ticket of a redirect. If there is one, the token is ignored. It can be redeemed only once.
+    /// A single-use ticket from a redirect. Takes precedence over the token.
     pub ticket: Option<&'a str>,
     pub token: Option<&'a str>,
-    /// What the backend gets to see of a client without a token.
+    /// Headers to pass to the backend's login callback if the client has no token.
     pub headers: &'a LoginHeaders,
-    pub introduction: LoginDetails<'a>,
+    pub details: LoginDetails<'a>,
 }
 
-/// A client that may connect.
+/// The result of a successful authentication.
 pub(super) struct Authenticated {
     pub principal: Principal,
-    /// A JSON value from the backend that has logged the client in.
+    /// JSON data returned by the backend's login callback, if any.
     pub data: Option<Box<str>>,
 }
 
 impl From<Principal> for Authenticated {
     fn from(principal: Principal) -> Self {
-        let data = None;
-        Self { principal, data }
+        Self {
+            principal,
+            data: None,
+        }
     }
 }
 
-/// Why a client is not authenticated. The client gets the text.
+/// An authentication failure. Its message is sent to the client.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AuthError {
     #[error("no user: add ?user=NAME to the URL")]
@@ -50,16 +54,18 @@ pub(super) enum AuthError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Ticket(#[from] BadTicket),
-    #[error("`user` is not the user of the token")]
+    #[error("`user` does not match the token's user")]
     OtherUser,
-    #[error("not logged in: the backend refuses the client")]
+    #[error("not logged in: the backend rejected the client")]
     Rejected,
-    /// The client has no token, so it must not be told to get another one.
-    #[error("not logged in: the backend's claims count as a token, and {0}")]
+    /// The login callback returned invalid claims. This is distinct from `Token` because the client
+    /// has no token, and must not be told to refresh one.
+    #[error("not logged in: the backend's claims are validated like a token, and {0}")]
     Claims(TokenError),
-    #[error("the data of a connection must be JSON")]
+    #[error("the connection data must be JSON")]
     Data,
-    /// The node cannot check the credentials now. They may be good, so the client should try again.
+    /// The node cannot verify the credentials right now. They may be valid, so the client should
+    /// retry.
     #[error("{0}")]
     Unavailable(&'static str),
 }
@@ -79,7 +85,8 @@ impl From<AuthError> for HandshakeError {
         match error {
             AuthError::NoToken => Self::new(
                 401,
-                "no token: send it as Authorization: Bearer, as a subprotocol ringpost.bearer.TOKEN or in ?token=",
+                "no token: send it as Authorization: Bearer, as a subprotocol \
+                 ringpost.bearer.TOKEN or in ?token=",
             ),
             AuthError::OtherUser => Self::new(403, error.to_string()),
             _ if error.is_temporary() => Self::new(503, error.to_string()),
@@ -89,19 +96,20 @@ impl From<AuthError> for HandshakeError {
 }
 
 impl Admitted {
-    /// Returns the headers of a request that may log its client in.
+    /// Extracts the request headers that the login callback uses.
     pub fn login_headers(&self, request: &HeaderMap) -> LoginHeaders {
-        LoginHeaders::of(self.server.config.users.login_header_names(), request)
+        LoginHeaders::from_request(self.server.config.users.login_header_names(), request)
     }
 
-    /// Authenticates the client, and counts a final refusal. The caller has checked the origin and counted the handshake.
+    /// Authenticates the client, and counts any permanent failure. The caller must already have
+    /// checked the origin and counted the handshake.
     pub async fn authenticate(
         &self,
         credentials: Credentials<'_>,
     ) -> Result<Authenticated, AuthError> {
-        let named = credentials.user;
+        let expected_user = credentials.user;
         let identified = match self.identify(credentials).await {
-            Ok(client) if named.is_some_and(|user| *user != client.principal.user) => {
+            Ok(client) if expected_user.is_some_and(|user| *user != client.principal.user) => {
                 Err(AuthError::OtherUser)
             }
             identified => identified,
@@ -115,8 +123,8 @@ impl Admitted {
         identified
     }
 
-    /// Uses the ticket, or else the token, or else the headers for the backend. If the first that the client has is refused, no
-    /// other is tried.
+    /// Identifies the client by its ticket, token or login headers, in that order of precedence.
+    /// Only the first credential present is tried, with no fallback if it is rejected.
     async fn identify(&self, credentials: Credentials<'_>) -> Result<Authenticated, AuthError> {
         let router = &self.server.router;
         let Some(tokens) = &self.server.tokens else {
@@ -134,28 +142,28 @@ impl Admitted {
         let Some(token) = credentials.token else {
             return self.identify_without_token(&credentials).await;
         };
-        let wanted = &self.server.config.users;
+        let users = &self.server.config.users;
         let claims = tokens
-            .check_signature(token, wanted, router.unix_ms())
+            .check_signature(token, users, router.unix_ms())
             .await;
         if matches!(claims, Err(TokenError::KeysUnavailable)) {
             router.counters().tokens_deferred.inc();
         }
         let claims = claims?;
-        let token = claims.of_connection(wanted, router.unix_ms());
-        // Operators see the failure under the token's user. That needs a valid signature, or anybody could make up failures
-        // for any user.
+        let token = claims.of_connection(users, router.unix_ms());
+        // Report the failure to operators under the token's user. This happens only after the
+        // signature check, since anyone could otherwise forge failures for any user.
         if let Err(error) = &token
             && let Some(user) = claims.user()
         {
-            let seen = Observation {
+            let observation = Observation {
                 user: Some(&user),
                 ..Observation::default()
             };
-            let why = format!("a login has failed: {error}");
-            router.observer.rejected(&seen, ErrorCode::NotAllowed, &why);
+            let message = format!("login failed: {error}");
+            router.observer.rejected(&observation, ErrorCode::NotAllowed, &message);
         }
-        Ok(self.principal_of(token?)?.into())
+        Ok(self.principal_from_token(token?)?.into())
     }
 
     async fn identify_without_token(
@@ -163,41 +171,41 @@ impl Admitted {
         credentials: &Credentials<'_>,
     ) -> Result<Authenticated, AuthError> {
         let (server, users) = (&self.server, &self.server.config.users);
-        // A client without any login header is anonymous, if that is allowed. The backend need not be asked about it.
+        // If anonymous clients are allowed, one with no login headers skips the login callback.
         let is_anonymous = users.anonymous && credentials.headers.is_empty();
         let backend = server.sessions.backend.as_ref();
         let Some(backend) = backend.filter(|_| users.has_logins() && !is_anonymous) else {
             let user = self.anonymous_id().ok_or(AuthError::NoToken)?;
             return Ok(Principal::without_token(user).into());
         };
-        let question = credentials.introduction.question(credentials.headers);
-        let question = question.map_err(|_| AuthError::Data)?;
-        let answer = backend.log_in(self.limited_address(), &question).await;
-        let answer = answer.ok_or(AuthError::Unavailable(
-            "cannot log you in now: the backend does not answer",
+        let body = credentials.details.callback_body(credentials.headers).map_err(|_| AuthError::Data)?;
+        let response = backend.log_in(self.limited_address(), &body).await;
+        let response = response.ok_or(AuthError::Unavailable(
+            "cannot log you in now: the backend is not responding",
         ))?;
-        if !answer.allow {
+        if !response.allow {
             return Err(AuthError::Rejected);
         }
-        let token = ConnectionToken::of(&answer.claims, users, server.router.unix_ms());
-        let principal = token.and_then(|token| self.principal_of(token));
+        let token = ConnectionToken::from_claims(&response.claims, users, server.router.unix_ms());
+        let principal = token.and_then(|token| self.principal_from_token(token));
         let principal = Principal {
             is_of_backend: true,
             ..principal.map_err(AuthError::Claims)?
         };
         Ok(Authenticated {
             principal,
-            data: answer.data,
+            data: response.data,
         })
     }
 
-    /// Returns the user of valid claims. Claims without a user are those of an anonymous client, if the node takes any.
-    fn principal_of(&self, token: ConnectionToken) -> Result<Principal, TokenError> {
+    /// Converts validated claims into a principal. Claims without a user identify an anonymous
+    /// client, if those are allowed.
+    fn principal_from_token(&self, token: ConnectionToken) -> Result<Principal, TokenError> {
         let user = token.user.or_else(|| self.anonymous_id());
         ConnectionToken { user, ..token }.into_principal()
     }
 
-    /// Returns a new id for an anonymous client, or `None` if the node takes none.
+    /// Issues a new anonymous user ID, or returns `None` if anonymous clients are not allowed.
     fn anonymous_id(&self) -> Option<UserId> {
         let issue = || {
             self.server

@@ -1,4 +1,4 @@
-//! The checks of a request that all endpoints share.
+//! Request checks shared by all endpoints: readiness, login slots, origins and CORS.
 
 use hyper::header::ORIGIN;
 use hyper::http::request::Parts;
@@ -11,21 +11,21 @@ use super::admitted::Admitted;
 use super::response::{Body, preflight, rejected};
 use crate::router::Slot;
 
-/// The reason why a node that has not found its cluster serves no client.
+/// The error message for clients while the node is still joining its cluster.
 pub(super) const STARTING: &str =
-    "this node has not found its cluster yet: try another, or again in a second";
-const STOPPING: &str = "this node is about to stop: try another";
+    "this node has not found its cluster yet: try another node, or retry in a second";
+const STOPPING: &str = "this node is about to stop: try another node";
 const OVERLOADED: &str = "this node has more logins than it can handle: try again later";
-/// Response headers that a page of another origin may read.
+/// Response headers that cross-origin scripts are allowed to read.
 const EXPOSED_HEADERS: &str = "Retry-After, Ringpost-Close-Code";
-/// Longest `Origin` in the log, in characters.
+/// Maximum length of a logged `Origin`, in characters.
 const ORIGIN_CHARS_MAX: usize = 128;
 
 impl Admitted {
-    /// Refuses a new session while the node starts or stops, or has too many logins.
+    /// Rejects new sessions while the node is starting, draining or overloaded with logins.
     pub fn check_serving(&self) -> Result<(), HandshakeError> {
         let router = &self.server.router;
-        let why_not = match (router.cluster.is_draining(), router.cluster.has_joined()) {
+        let reason = match (router.cluster.is_draining(), router.cluster.has_joined()) {
             (true, _) => STOPPING,
             (_, false) => STARTING,
             _ if router.slots.is_overloaded() => {
@@ -34,25 +34,26 @@ impl Admitted {
             }
             _ => return Ok(()),
         };
-        Err(HandshakeError::new(503, why_not))
+        Err(HandshakeError::new(503, reason))
     }
 
-    /// Waits for a [`Slot`], which limits how many logins the node works on at a time. An error is the reason why the client
-    /// should try again, maybe at another node.
+    /// Waits for a [`Slot`], which limits the number of concurrent logins. On failure, returns a
+    /// message that asks the client to retry, possibly on another node.
     pub async fn take_slot(&self, user: &UserId) -> Result<Slot, &'static str> {
         let router = &self.server.router;
         let Some(slot) = router.slots.take_for_login(user).await else {
             router.counters().requests_shed.inc();
             return Err(OVERLOADED);
         };
-        // The node may have begun to drain during the wait. That drain has listed its sessions already, and would miss this one.
+        // A drain may have started during the wait. It has already collected its list of sessions,
+        // and would miss this one.
         if router.cluster.is_draining() {
             return Err(STOPPING);
         }
         Ok(slot)
     }
 
-    /// Refuses a request from a web page whose origin is not allowed. Returns the origin, if the request has one.
+    /// Rejects a request from a disallowed origin. Otherwise returns the request's origin, if any.
     pub fn check_origin(&self, headers: &HeaderMap) -> Result<Option<String>, HandshakeError> {
         let topology = self.server.router.topology();
         let urls = topology.view.members.iter().map(|member| &*member.url);
@@ -61,31 +62,31 @@ impl Admitted {
         if self.server.config.users.has_logins() && origin::is_cross_site_without_origin(headers) {
             checked = Err(HandshakeError::new(
                 403,
-                "a page of another origin must name its Origin",
+                "a cross-site request must include an Origin header",
             ));
         }
         checked.inspect_err(|reason| {
-            // Browsers do not tell the page's developer why the connection failed, so the log does.
+            // Browsers hide the reason for a failed connection from developers, so log it.
             if let Some(pages) = locked(&self.server.rejected_origins_log).allow() {
                 let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
                 let origin = Quoted::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
-                tracing::warn!(%origin, %reason, pages, "a page is refused");
+                tracing::warn!(%origin, %reason, pages, "rejected a cross-origin request");
             }
         })
     }
 
-    /// Answers a request that a page of another origin may send, and adds the CORS headers.
-    /// `answer` runs only if the origin is allowed.
+    /// Checks the request's origin, then awaits `respond` and adds CORS headers to its response.
+    /// `respond` is not polled if the origin is rejected.
     pub async fn with_cors(
         &self,
         head: &Parts,
-        answer: impl Future<Output = Response<Body>>,
+        respond: impl Future<Output = Response<Body>>,
     ) -> Response<Body> {
         let origin = match self.check_origin(&head.headers) {
             Ok(origin) => origin,
-            Err(foreign) => return rejected(foreign),
+            Err(error) => return rejected(error),
         };
-        let mut response = answer.await;
+        let mut response = respond.await;
         if let Some(origin) = origin {
             set_headers(
                 &mut response,
@@ -95,7 +96,8 @@ impl Admitted {
                     ("vary", "Origin"),
                 ],
             );
-            // A client without a token sends its cookies, since it cannot know whether they count.
+            // A client without a token always sends its cookies, because it cannot know whether the
+            // node uses them.
             let users = &self.server.config.users;
             if users.anonymous || users.has_logins() {
                 set_headers(
@@ -107,20 +109,20 @@ impl Admitted {
         response
     }
 
-    /// Tells a browser that a page may use these methods and this header, and the headers of a login.
+    /// Returns a CORS preflight response that allows `methods`, `header` and the login headers.
     pub fn preflight(&self, methods: &str, header: &str) -> Response<Body> {
-        let of_login = self.server.config.users.login_header_names();
-        let headers: Vec<_> = std::iter::once(header).chain(of_login).collect();
+        let login_headers = self.server.config.users.login_header_names();
+        let headers: Vec<_> = std::iter::once(header).chain(login_headers).collect();
         preflight(methods, &headers.join(", "))
     }
 
-    /// Counts a refused handshake, and logs it.
+    /// Counts and logs a rejected handshake.
     pub fn count_rejection(&self, rejection: &HandshakeError) {
         self.server.router.counters().handshakes_refused.inc();
-        tracing::debug!(status = rejection.status, reason = %rejection.message, "refused");
+        tracing::debug!(status = rejection.status, reason = %rejection.message, "rejected a handshake");
     }
 
-    /// Like [`Self::count_rejection`], and returns the response.
+    /// Like [`Self::count_rejection`], but also builds the error response.
     pub fn reject_handshake(&self, rejection: HandshakeError) -> Response<Body> {
         self.count_rejection(&rejection);
         rejected(rejection)

@@ -1,12 +1,19 @@
-//! The task of one client's connection: it reads, has the session carry out requests, writes, and keeps the heartbeat.
+//! The per-connection task, which reads requests, passes them to the session, writes the session's
+//! output and runs the heartbeat.
 //!
-//! An idle connection keeps no buffer, so it costs only its task, its socket and its entry in the router. A task is as large as
-//! the largest state of its future. That is why rare or large futures are boxed here.
+//! While the session is waiting for a handler or the backend, the task continues to write and ping,
+//! but stops reading.
 //!
-//! While the session waits for a handler or the backend, the task writes and pings, but reads nothing.
+//! # Memory
 //!
-//! The task charges its user for the CPU time of all that the client causes: reading, decoding, and
-//! handling or rejecting requests. A new kind of request is covered without further code.
+//! An idle connection holds no buffers, so it costs only its task, its socket and its router entry.
+//! A task is as large as the largest state of its future, which is why large or rarely used futures
+//! are boxed throughout this module.
+//!
+//! # CPU accounting
+//!
+//! The task charges its user for all CPU time that the client causes: reading, decoding, and
+//! handling or rejecting requests. New request types are therefore covered automatically.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -33,22 +40,25 @@ use crate::handler::Connection;
 use crate::router::{Session, SessionConfig, Slot};
 use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
 
-/// Time to write the end of a session. It waits behind earlier bytes, which the client may never read.
+/// Timeout for writing the session's close message. It is queued behind earlier output, which the
+/// client may never read.
 const CLOSE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to decompress a message. A hostile one can have very many blocks; a normal one of 64 KB takes 0.3 ms.
+/// Timeout for decompressing one message. A normal 64 KB message takes 0.3 ms, but a malicious one
+/// can contain a huge number of blocks.
 const INFLATE_TIMEOUT: Duration = Duration::from_millis(3);
 
-/// An authenticated client that is about to get its session.
+/// Everything needed to open a session for an authenticated client.
 pub(super) struct NewSession {
     pub config: SessionConfig,
     pub protocol: Box<dyn ClientProtocol>,
-    /// What operators see as the protocol.
+    /// The protocol name shown to operators.
     pub protocol_name: &'static str,
     pub slot: Slot,
 }
 
-/// Opens a session and serves it until its connection ends. The session gets a new task, because the task of the
-/// handshake would keep the size of its largest state.
+/// Opens a session, and spawns a task that serves it until the connection ends.
+///
+/// The handshake's task is not reused, because it would stay as large as its largest state.
 pub(super) fn spawn(
     client: Arc<Admitted>,
     NewSession {
@@ -69,7 +79,7 @@ pub(super) fn spawn(
         let server = &*client.server;
         let mut slot = Some(slot);
         if let Some(delay) = welcome_delay(&server.sessions, &session) {
-            // Other logins must not wait for this one meanwhile.
+            // Release the slot, so that this delay does not hold up other logins.
             slot = None;
             Box::pin(sleep(delay)).await;
         }
@@ -100,19 +110,20 @@ pub(super) fn spawn(
 struct ConnectionDriver<'a, T> {
     client: &'a Admitted,
     session: ClientSession<'a>,
-    /// What was read and waits, because the session may not cause more work yet.
+    /// Events that have been read but not yet processed, because the session is throttled.
     unread: VecDeque<Result<Event, Violation>>,
-    /// The client has sent its Close frame or violated the protocol, so nothing follows.
+    /// Whether the client has sent a Close frame or violated the protocol, which ends its input.
     has_client_closed: bool,
     io: ConnectionIo<'a, T>,
 }
 
-/// The part of a connection that writes and pings. It is separate so that it can go on while a waiting request borrows the
-/// [`ClientSession`].
+/// The half of a connection that writes and pings. It is a separate struct so that it stays usable
+/// while a pending request borrows the [`ClientSession`].
 struct ConnectionIo<'a, T> {
     server: &'a Server,
     session: &'a Arc<Session>,
-    /// Borrowed from the task's `async` block. If it were moved here, the task would keep space for both copies.
+    /// Borrowed from the task's `async` block. Moving it here would make the task reserve space for
+    /// it twice.
     transport: &'a mut T,
     protocol: &'a mut dyn ClientProtocol,
     writer: Writer<'a>,
@@ -120,27 +131,27 @@ struct ConnectionIo<'a, T> {
     timer: Pin<&'a mut Sleep>,
 }
 
-/// How far a connection has come. Each stage has its own deadline.
+/// A connection's lifecycle stage. Each stage has its own deadline.
 enum Stage {
-    /// The node has neither accepted nor refused the session, and nothing is read.
+    /// Waiting for the node to accept or reject the session. Nothing is read yet.
     Waiting {
         until: Instant,
     },
     Open(Heartbeat),
-    /// The end of the session is queued, and must be written in time.
+    /// The close message is queued, and must be written by `until`.
     Closing {
         until: Instant,
     },
 }
 
-/// Why the task has woken up.
+/// The reason that the task woke up.
 enum Wakeup {
-    /// The session was accepted or refused.
+    /// The session was accepted or rejected.
     Opened,
-    /// Something was read. It may have added to `unread`.
+    /// A read completed, and may have added events to `unread`.
     Read,
     Deadline,
-    /// The end of the session is written.
+    /// The close message has been written.
     Closed,
 }
 
@@ -168,7 +179,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             .await;
     }
 
-    /// Serves the session until its end is written. An error means that the connection is of no more use.
+    /// Serves the session until its close message has been written. After an error, the connection
+    /// is unusable.
     async fn serve(&mut self) -> io::Result<()> {
         let (clock, account) = (self.io.server.router.clock(), self.io.session.cpu());
         loop {
@@ -177,14 +189,14 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                     let mut open = Box::pin(self.open());
                     clock.charge_polls(account, open.as_mut()).await;
                 }
-                Wakeup::Read => clock.charge_polls(account, pin!(self.take_unread())).await,
+                Wakeup::Read => clock.charge_polls(account, pin!(self.process_unread())).await,
                 Wakeup::Deadline => self.on_deadline(Instant::now())?,
                 Wakeup::Closed => return Ok(()),
             }
         }
     }
 
-    /// Writes what there is to write, until something else has to be done.
+    /// Writes pending output until something else needs the task's attention.
     fn poll_wakeup(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Wakeup>> {
         let (io, limits) = (&mut self.io, &self.client.server.config.limits);
         let outbox = io.session.outbox().poll_state(cx);
@@ -200,8 +212,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             }
             _ => {}
         }
-        let has_handler = io.server.program.is_some();
-        if !io.writer.postpones(cx, &outbox, has_handler) && io.poll_write(cx)?.is_ready() {
+        let has_handler = io.server.handler.is_some();
+        if !io.writer.should_postpone(cx, &outbox, has_handler) && io.poll_write(cx)?.is_ready() {
             return Poll::Ready(Ok(Wakeup::Closed));
         }
         if self.may_read(outbox.bytes) {
@@ -216,7 +228,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             .map(|()| Ok(Wakeup::Deadline))
     }
 
-    /// Begins a session that was accepted or refused.
+    /// Starts the session once the node has accepted or rejected it.
     async fn open(&mut self) {
         let (server, session) = (self.io.server, self.io.session);
         self.session.open();
@@ -224,53 +236,56 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             .protocol
             .add_conversations(session.first_conversations());
         self.take_own_request().await;
-        // The handler is not told about a session that was refused.
-        if let Some(program) = &server.program
+        // The handler never sees a rejected session.
+        if let Some(handler) = &server.handler
             && !session.outbox().is_closing()
         {
             let (handle, remote) = (server.handle.clone(), self.client.address());
-            let hooks = program.bind(Connection::new(Arc::clone(session), handle, remote));
+            let hooks = handler.bind(Connection::new(Arc::clone(session), handle, remote));
             self.io.wait_for(self.session.attach(hooks).boxed()).await;
         }
     }
 
-    /// Returns whether the client may be read. `queued` are the bytes that waited for it before the write.
+    /// Returns whether to read from the client. `queued` is the size of the outbox before the
+    /// latest write, in bytes.
     fn may_read(&mut self, queued: usize) -> bool {
         if self.session.is_paused() || self.io.protocol.delays_requests() {
-            // While nothing is read, silence does not mean that the client is gone.
-            self.io.alive();
+            // We are not reading, so the client's silence must not count against it.
+            self.io.mark_alive();
             return false;
         }
-        // Checks the outbox again after the write: if it has drained, nothing would wake this task to read.
+        // Check the outbox again, because the write may have drained it, in which case nothing else
+        // would wake this task to resume reading.
         let outbox = self.io.session.outbox();
         let is_full = queued > BACKPRESSURE_BYTES && outbox.bytes() > BACKPRESSURE_BYTES;
-        let is_over = self.has_client_closed || self.io.writer.is_ending();
-        !(is_full || is_over || matches!(self.io.stage, Stage::Waiting { .. }))
+        let is_finished = self.has_client_closed || self.io.writer.is_ending();
+        !(is_full || is_finished || matches!(self.io.stage, Stage::Waiting { .. }))
     }
 
-    /// Reads into `unread`, unless a request waits already.
+    /// Reads events into `unread`, unless input is already waiting to be processed.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.unread.is_empty() && !self.io.protocol.has_own_request() {
             let (server, transport) = (self.io.server, &mut *self.io.transport);
             let receive = || transport.poll_receive(cx, &server.frames);
             let (received, cpu_time) = server.router.clock().measure(receive);
-            // The task also polls when it wakes for someone else's message. That is free.
+            // Only charge for reads that return something. The task also polls here when it wakes
+            // up to deliver another user's message.
             self.unread = ready!(received)?.into();
             self.session.charge_read(cpu_time);
-            self.io.alive();
+            self.io.mark_alive();
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Handles what was read, as far as the session's limits allow.
-    async fn take_unread(&mut self) {
+    /// Processes pending input until it runs out or the session is throttled.
+    async fn process_unread(&mut self) {
         self.session.begin_read();
         while !self.session.has_to_wait() {
             if self.io.protocol.has_own_request() {
                 Box::pin(self.take_own_request()).await;
             } else if let Some(event) = self.unread.pop_front() {
-                if let Some(message) = self.take_event(event) {
-                    self.take_message(&message).await;
+                if let Some(message) = self.process_event(event) {
+                    self.process_message(&message).await;
                 }
             } else {
                 break;
@@ -278,7 +293,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             self.session.yield_if_due().await;
         }
         if self.unread.is_empty() {
-            // Frees the buffer, because an idle session keeps none.
+            // Free the buffer, since idle sessions must not hold one.
             self.unread = VecDeque::new();
         }
         if let Some(waiting) = self.session.finish_joins() {
@@ -288,7 +303,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         self.session.yield_if_due().await;
     }
 
-    /// Has the session carry out the next request of the protocol itself, if there is one.
+    /// Passes the next protocol-generated request, if any, to the session.
     async fn take_own_request(&mut self) {
         if let Some(request) = self.io.protocol.take_own_request()
             && !self.io.session.outbox().is_closing()
@@ -298,15 +313,15 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         }
     }
 
-    /// Handles a control frame or a violation, or returns a message.
-    fn take_event(&mut self, event: Result<Event, Violation>) -> Option<RawMessage> {
+    /// Returns the message in a data event. Control frames and violations are handled here.
+    fn process_event(&mut self, event: Result<Event, Violation>) -> Option<RawMessage> {
         let session = self.io.session;
         match event {
             Ok(Event::Text(text)) => return Some(RawMessage::Text(text)),
             Ok(Event::Binary(bytes)) => return Some(RawMessage::Binary(bytes)),
             Ok(Event::Deflated(message)) => {
                 let inflated = self.inflate(&message);
-                return self.take_event(inflated);
+                return self.process_event(inflated);
             }
             Ok(Event::Ping(payload)) => _ = session.push(Outgoing::Pong(payload)),
             Ok(Event::Pong(_)) => {}
@@ -335,8 +350,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         message.inflate(self.io.server.frames.message_bytes_max, is_late)
     }
 
-    /// Has the session carry out the first request in a message. The rest of the message returns to `unread`.
-    async fn take_message(&mut self, message: &RawMessage) {
+    /// Passes the first request in `message` to the session, and puts the remainder back in
+    /// `unread`.
+    async fn process_message(&mut self, message: &RawMessage) {
         if let Some(waiting) =
             begin_request(&mut self.session, &mut self.io, message, &mut self.unread)
         {
@@ -344,16 +360,16 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         }
     }
 
-    /// Returns when to call [`Self::on_deadline`] next.
+    /// Returns when [`Self::on_deadline`] should next be called.
     fn deadline(&self) -> Instant {
-        let of_io = self.io.deadline();
+        let io_deadline = self.io.deadline();
         match (&self.io.stage, self.session.deadline()) {
-            (Stage::Open(_), Some(of_session)) => of_io.min(of_session),
-            _ => of_io,
+            (Stage::Open(_), Some(session_deadline)) => io_deadline.min(session_deadline),
+            _ => io_deadline,
         }
     }
 
-    /// Does what is due. An error means that the end of the session could not be written in time.
+    /// Handles an expired deadline. Fails if the close message could not be written in time.
     fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
         match self.io.stage {
             Stage::Waiting { .. } => {
@@ -371,8 +387,10 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     }
 }
 
-/// Decodes the first request in a message and gives it to the session; see [`ClientSession::handle`]. This is not an
-/// `async fn`, so that the task reserves no memory for a decoded request.
+/// Decodes the first request in `message` and passes it to [`ClientSession::handle`].
+///
+/// This is not an `async fn`, so that the task's future does not reserve space for a decoded
+/// request.
 fn begin_request<'s, T>(
     session: &'s mut ClientSession<'_>,
     io: &mut ConnectionIo<'_, T>,
@@ -395,22 +413,23 @@ fn begin_request<'s, T>(
 
 impl<T: Transport> ConnectionIo<'_, T> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Another thread may open the outbox at any moment. The protocol must learn the session's conversations before it
-        // encodes the welcome, so nothing is taken until this task has seen that.
+        // Another thread can open the outbox at any time, but the protocol needs the session's
+        // conversations before it encodes the welcome. Leave the outbox alone until this task has
+        // observed the opening.
         let may_take = !matches!(self.stage, Stage::Waiting { .. });
         let written = self
             .writer
             .poll_write(cx, self.protocol, self.transport.output(), may_take);
         if self.writer.take_sign_of_life() {
-            self.alive();
+            self.mark_alive();
         }
         written
     }
 
-    /// Tells the heartbeat not to give the client up.
-    fn alive(&mut self) {
+    /// Cancels the heartbeat timeout for the outstanding ping.
+    fn mark_alive(&mut self) {
         if let Stage::Open(heartbeat) = &mut self.stage {
-            heartbeat.alive();
+            heartbeat.mark_alive();
         }
     }
 
@@ -418,8 +437,8 @@ impl<T: Transport> ConnectionIo<'_, T> {
         match &self.stage {
             Stage::Waiting { until } | Stage::Closing { until } => *until,
             Stage::Open(heartbeat) => {
-                let of_protocol = self.protocol.deadline().map(Instant::from_std);
-                let others = self.writer.deadline().into_iter().chain(of_protocol);
+                let protocol_deadline = self.protocol.deadline().map(Instant::from_std);
+                let others = self.writer.deadline().into_iter().chain(protocol_deadline);
                 others.fold(heartbeat.deadline(), Instant::min)
             }
         }
@@ -432,7 +451,8 @@ impl<T: Transport> ConnectionIo<'_, T> {
         self.timer.as_mut().poll(cx)
     }
 
-    /// Pings the client if that is due, and closes a session whose client does not answer or does not read.
+    /// Sends a ping if one is due, and closes the session if the client has stopped responding or
+    /// reading.
     fn keep_alive(&mut self, now: Instant) {
         let Stage::Open(heartbeat) = &mut self.stage else {
             return;
@@ -446,7 +466,7 @@ impl<T: Transport> ConnectionIo<'_, T> {
             Some(HeartbeatAction::Ping) => _ = self.session.push(Outgoing::Ping),
             Some(HeartbeatAction::Missed) => {
                 self.server.router.counters().heartbeats_missed.inc();
-                let reason = "no answer to a ping within the heartbeat timeout";
+                let reason = "no response to a ping within the heartbeat timeout";
                 self.session
                     .outbox()
                     .finish(CloseCode::HeartbeatMissed, reason);
@@ -454,20 +474,22 @@ impl<T: Transport> ConnectionIo<'_, T> {
         }
     }
 
-    /// Waits for the session, and writes and pings meanwhile. Nothing is read, so silence does not mean that the client is
-    /// gone.
+    /// Drives `waiting` to completion while continuing to write and ping. Nothing is read in the
+    /// meantime, so the client's silence does not count against it.
     async fn wait_for(&mut self, mut waiting: BoxFuture<'_, ()>) {
-        // The results of these writes are ignored. After an error or the end of the session, the next write returns the same.
-        // They are not part of the request: the writer charges the user for replies by itself.
+        // Write results can be ignored here, because the next write reports an error or the end of
+        // the session again. The writes are exempt from the request's CPU accounting, since the
+        // writer charges for replies itself.
         let clock = self.server.router.clock();
         poll_fn(|cx| {
-            if self.server.program.is_some() {
+            if self.server.handler.is_some() {
                 // Write first, because the handler may block this thread.
                 let _ = clock.exempt(|| self.poll_write(cx));
             }
             let progress = waiting.poll_unpin(cx);
-            self.alive();
-            // If a client always has more to read, `poll_wakeup` never gets to the timer. Such a client is pinged from here.
+            self.mark_alive();
+            // If a client always has more input, `poll_wakeup` never reaches the timer, so the
+            // heartbeat has to run here as well.
             self.keep_alive(Instant::now());
             if progress.is_pending() {
                 let _ = clock.exempt(|| self.poll_write(cx));

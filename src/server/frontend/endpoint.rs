@@ -1,4 +1,4 @@
-//! The interface between the HTTP server and the client protocols: [`Endpoint`].
+//! [`Endpoint`], the interface between the HTTP server and the client protocols.
 
 use std::sync::Arc;
 
@@ -15,68 +15,64 @@ use super::driver::NewSession;
 use super::login::Login;
 use super::response::{Body, response};
 
-/// The HTTP paths of one client protocol. An endpoint checks a handshake, and chooses the
-/// [`ClientProtocol`](ringpost_protocol::client::ClientProtocol) of the session.
+/// The HTTP entry point of one client protocol. An endpoint validates the handshake and selects the
+/// session's [`ClientProtocol`](ringpost_protocol::client::ClientProtocol).
 #[async_trait::async_trait]
 pub(super) trait Endpoint: Sync {
-    /// Returns the paths of the client address that belong to this endpoint.
+    /// Returns the paths that this endpoint serves on the client port.
     fn paths(&self) -> &'static [&'static str];
 
-    /// Returns whether the endpoint exists on a node whose handler has a protocol of its own.
+    /// Returns whether this endpoint is available on a node with a raw handler.
     fn serves_raw_handlers(&self) -> bool {
         false
     }
 
-    /// Answers a request for one of the paths.
-    async fn answer(
+    /// Handles a request for one of this endpoint's paths.
+    async fn handle(
         &self,
         client: &Arc<Admitted>,
         path: &str,
         head: &Parts,
         body: Incoming,
-    ) -> Answer;
+    ) -> EndpointResponse;
 }
 
-/// A response, and what follows it.
-pub(super) struct Answer {
+/// An HTTP response, along with the next step if it upgrades the connection.
+pub(super) struct EndpointResponse {
     pub response: Response<Body>,
-    /// `None` unless the connection becomes a WebSocket.
+    /// `Some` if the connection becomes a WebSocket.
     pub upgraded: Option<Upgraded>,
 }
 
-/// A handshake that was answered with status 101.
+/// The outcome of a handshake that ended with status 101.
 pub(super) struct Upgraded {
     pub next: AfterUpgrade,
     pub deflate: Option<Deflate>,
 }
 
-/// What happens on a new WebSocket.
+/// What to do with a newly upgraded WebSocket.
 pub(super) enum AfterUpgrade {
-    /// The handshake has authenticated the client.
+    /// Open a session, because the handshake has already authenticated the client.
     Session(NewSession),
-    /// The client's first message has to authenticate it.
+    /// Authenticate the client from its first message.
     Login(Box<dyn Login>),
-    /// The client gets these frames and no session. The last one is a Close frame.
+    /// Send these frames, which end with a Close frame, without opening a session.
     Close(Bytes),
 }
 
-impl Answer {
-    /// Accepts a WebSocket, with compression if both sides want it.
+impl EndpointResponse {
+    /// Accepts a WebSocket upgrade, enabling compression if both sides support it.
     pub fn upgrade(client: &Admitted, head: &Parts, upgrade: &Upgrade, next: AfterUpgrade) -> Self {
         let may_compress = client.server.config.compression == Compression::Auto;
         let agreed = may_compress.then(|| handshake::agree_compression(&head.headers));
         let (deflate, extensions) = agreed.flatten().unzip();
         let mut headers = vec![("upgrade", "websocket"), ("connection", "Upgrade")];
-        headers.extend(
-            upgrade
-                .subprotocol
-                .map(|name| ("sec-websocket-protocol", name)),
-        );
-        headers.extend(
-            extensions
-                .as_deref()
-                .map(|names| ("sec-websocket-extensions", names)),
-        );
+        if let Some(name) = upgrade.subprotocol {
+            headers.push(("sec-websocket-protocol", name));
+        }
+        if let Some(names) = extensions.as_deref() {
+            headers.push(("sec-websocket-extensions", names));
+        }
         let mut response = response(101, &headers, Bytes::new());
         response
             .headers_mut()
@@ -88,9 +84,11 @@ impl Answer {
     }
 }
 
-impl From<Response<Body>> for Answer {
+impl From<Response<Body>> for EndpointResponse {
     fn from(response: Response<Body>) -> Self {
-        let upgraded = None;
-        Self { response, upgraded }
+        Self {
+            response,
+            upgraded: None,
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! When to ping a client, and when to consider it gone.
+//! Decides when to ping a client, and when to treat it as disconnected.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use tokio::time::Instant;
 
 use crate::runtime::random;
 
-/// The heartbeat of one connection. Any sign of life counts as the answer to a ping.
+/// One connection's heartbeat state. Any activity from the client counts as a response to a ping.
 #[derive(Debug)]
 pub(super) struct Heartbeat {
     ping_at: Instant,
-    /// The deadline for an answer to the first ping that has none.
-    answer_by: Option<Instant>,
+    /// The response deadline for the oldest outstanding ping.
+    respond_by: Option<Instant>,
 }
 
-/// What is due at a deadline of a [`Heartbeat`].
+/// The action to take when a [`Heartbeat`] deadline expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HeartbeatAction {
     /// Send a ping.
     Ping,
-    /// The client has not answered in time.
+    /// The client did not respond in time.
     Missed,
 }
 
@@ -29,36 +29,38 @@ impl Heartbeat {
     pub fn start(now: Instant, limits: &Limits) -> Self {
         Self {
             ping_at: now + interval(limits),
-            answer_by: None,
+            respond_by: None,
         }
     }
 
-    /// Records that the client is alive, or that its silence means nothing because it is not read.
-    pub fn alive(&mut self) {
-        self.answer_by = None;
+    /// Cancels the response deadline, either because the client is active or because the node is
+    /// not currently reading from it.
+    pub fn mark_alive(&mut self) {
+        self.respond_by = None;
     }
 
-    /// Returns when to call [`Self::on_deadline`] next.
+    /// Returns when [`Self::on_deadline`] should next be called.
     pub fn deadline(&self) -> Instant {
-        self.answer_by
+        self.respond_by
             .map_or(self.ping_at, |at| at.min(self.ping_at))
     }
 
-    /// Returns what is due at `now`.
+    /// Returns the action that is due at `now`, if any.
     pub fn on_deadline(&mut self, now: Instant, limits: &Limits) -> Option<HeartbeatAction> {
-        if self.answer_by.is_some_and(|at| now >= at) {
+        if self.respond_by.is_some_and(|at| now >= at) {
             return Some(HeartbeatAction::Missed);
         }
         if now < self.ping_at {
             return None;
         }
         self.ping_at = now + interval(limits);
-        self.answer_by.get_or_insert(now + limits.heartbeat_timeout);
+        self.respond_by.get_or_insert(now + limits.heartbeat_timeout);
         Some(HeartbeatAction::Ping)
     }
 }
 
-/// Varies the interval by a tenth, so that clients that connected together are not always pinged together.
+/// Returns the ping interval with ±10% jitter, so that clients that connected together are not
+/// always pinged together.
 fn interval(limits: &Limits) -> Duration {
     limits.heartbeat_interval.mul_f64(random::within(0.9..=1.1))
 }
@@ -71,14 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_client_without_a_sign_of_life_after_a_ping_is_given_up() {
+    fn times_out_only_if_the_client_is_silent_after_a_ping() {
         let limits = Config::new(NodeId::new("n1").unwrap()).limits;
         let start = Instant::now();
         let mut heartbeat = Heartbeat::start(start, &limits);
         assert_eq!(heartbeat.on_deadline(start, &limits), None);
         let next = |heartbeat: &mut Heartbeat| heartbeat.on_deadline(heartbeat.deadline(), &limits);
         assert_eq!(next(&mut heartbeat), Some(HeartbeatAction::Ping));
-        heartbeat.alive();
+        heartbeat.mark_alive();
         let pinged_at = heartbeat.deadline();
         assert_eq!(next(&mut heartbeat), Some(HeartbeatAction::Ping));
         assert_eq!(heartbeat.deadline(), pinged_at + limits.heartbeat_timeout);

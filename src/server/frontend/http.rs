@@ -1,4 +1,5 @@
-//! The HTTP part of a client connection: passes each request to its endpoint, until one becomes a WebSocket.
+//! The HTTP phase of a client connection: routes requests to endpoints until one of them upgrades
+//! the connection to a WebSocket.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -21,33 +22,34 @@ use ringpost_protocol::websocket::handshake::{HandshakeError, set_headers};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admitted::Admitted;
-use super::endpoint::{AfterUpgrade, Answer, Endpoint, Upgraded};
+use super::endpoint::{AfterUpgrade, EndpointResponse, Endpoint, Upgraded};
 use super::http_stream::SessionEnd;
 use super::response::{TEXT, rejected, response};
 use super::socket::{self, Stream, WebSocket};
 use super::unfinished::REJECTED_FRAMES;
 use super::{driver, login, native};
 
-/// The endpoints of all client protocols. A new protocol adds its own here.
+/// The endpoints of all client protocols. Register new protocols here.
 const ENDPOINTS: &[&dyn Endpoint] = &[&native::Native, &super::centrifugo::Centrifugo];
 
-/// Tells a client of any protocol which node to connect to.
+/// The path that clients of any protocol can query to find out which node to connect to.
 const LOCATE: &str = "/locate";
 
-/// A connection without a session ends after this many handshake timeouts. It limits clients that only send other
-/// requests, or do not read the answers.
+/// Maximum lifetime of a connection without a session, as a multiple of the handshake timeout. This
+/// bounds clients that only send other requests, or never read the responses.
 const HANDSHAKE_TIMEOUTS_MAX: u32 = 6;
 
-/// Most header fields of a request; one with more gets 431. A browser's handshake has about 15, and each proxy adds a few.
+/// Maximum number of request headers, above which the response is 431. A browser's handshake has
+/// about 15, and each proxy adds a few.
 const HEADERS_MAX: usize = 64;
 
-/// Time for a client to read the last replies in a streaming response.
+/// How long a client has to finish reading a streaming response after its session ends.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves one client connection. The head of its first request must arrive before `deadline`.
+/// Serves one client connection. The first request's headers must arrive before `deadline`.
 pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline: Instant) {
     let client = Arc::from(client);
-    // Boxed because the HTTP future is large, and this task should not keep its memory.
+    // The HTTP future is large, so box it to free its memory as soon as it completes.
     let http = Box::pin(serve_requests(&client, stream, deadline)).await;
     let Some((mut stream, already_read, Upgraded { next, deflate })) = http else {
         return;
@@ -69,32 +71,33 @@ pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline:
     }
 }
 
-/// Answers HTTP requests until one becomes a WebSocket. Returns the socket, the bytes that arrived after the
-/// handshake, and what to do with the WebSocket.
+/// Serves HTTP requests until one upgrades the connection. Returns the socket, any bytes received
+/// after the handshake, and the next step.
 async fn serve_requests<S: Stream>(
     client: &Arc<Admitted>,
     stream: S,
     deadline: Instant,
 ) -> Option<(S, Bytes, Upgraded)> {
     let accepted = Mutex::new(None);
-    let (is_answered, session_end) = (AtomicBool::new(false), Mutex::new(None));
+    let has_request = AtomicBool::new(false);
+    let session_end = Mutex::new(None);
     let limits = &client.server.config.limits;
     let start = Instant::now();
     let limit = limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX;
     let service = service_fn(|request: Request<Incoming>| {
-        is_answered.store(true, Ordering::Relaxed);
+        has_request.store(true, Ordering::Relaxed);
         let (accepted, session_end) = (&accepted, &session_end);
         async move {
             let (head, body) = request.into_parts();
-            let Answer {
+            let EndpointResponse {
                 mut response,
                 upgraded,
-            } = answer(client, &head, body).await;
+            } = route(client, &head, body).await;
             *locked(accepted) = upgraded;
             *locked(session_end) = response.extensions_mut().remove::<SessionEnd>();
             if start.elapsed() > limit / 2 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                // The time of this connection will soon be over, and that could cut off a later request. So the client is told
-                // to send the next one on another connection.
+                // The connection is nearing its lifetime limit, which could cut off a later
+                // request. Ask the client to use a new connection instead.
                 set_headers(&mut response, &[("connection", "close")]);
             }
             Ok::<_, Infallible>(response)
@@ -111,17 +114,17 @@ async fn serve_requests<S: Stream>(
     let ended = if let Ok(ended) = timeout(limit, &mut connection).await {
         ended
     } else {
-        // Only a streaming response may last longer, as long as its session does.
+        // Only a streaming response may outlive the limit, for as long as its session lasts.
         let SessionEnd(session) = locked(&session_end).take()?;
         tokio::select! {
             ended = &mut connection => ended,
-            // The client has some time to read the last replies.
+            // Give the client time to read the final replies.
             () = session.cancelled().then(|()| sleep(LAST_REPLIES_TIMEOUT)) => return None,
         }
     };
     let ended = ended.inspect_err(|error| {
-        // A connection that stays idle after an answer times out, too, but that is no refused handshake.
-        if error.is_parse() || error.is_timeout() && !is_answered.load(Ordering::Relaxed) {
+        // An idle keep-alive connection also times out, but that is not a rejected handshake.
+        if error.is_parse() || error.is_timeout() && !has_request.load(Ordering::Relaxed) {
             client.server.router.counters().handshakes_refused.inc();
         }
         tracing::debug!(%error, "a handshake failed");
@@ -132,54 +135,55 @@ async fn serve_requests<S: Stream>(
         socket::end(&mut stream, b"").await;
         return None;
     };
-    // Copied, because the buffer has 8 KiB and an idle session would keep them.
+    // Copy the bytes, or an idle session would keep hyper's 8 KiB buffer alive.
     Some((stream, Bytes::copy_from_slice(&parts.read_buf), accepted))
 }
 
-/// Answers one request.
-async fn answer(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Answer {
+/// Routes one request.
+async fn route(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> EndpointResponse {
     client.read_headers(&head.headers);
     let (server, path) = (&client.server, head.uri.path());
-    // A proxy that selects nodes by path need not remove the path of the node's own URL.
-    let own = server.config.advertise_url.as_deref();
-    let below_own = path.strip_prefix(own.map_or("", address::path_of));
-    let path = below_own
+    // Accept the path prefix of the node's advertised URL, so that a proxy that routes to nodes by
+    // path does not have to strip it.
+    let advertised = server.config.advertise_url.as_deref();
+    let relative = path.strip_prefix(advertised.map_or("", address::path_of));
+    let path = relative
         .filter(|rest| rest.starts_with('/'))
         .unwrap_or(path);
-    let mut offered = ENDPOINTS
+    let mut endpoints = ENDPOINTS
         .iter()
         .filter(|endpoint| endpoint.serves_raw_handlers() || !server.is_raw());
-    if let Some(endpoint) = offered.find(|endpoint| endpoint.paths().contains(&path)) {
-        return endpoint.answer(client, path, head, body).await;
+    if let Some(endpoint) = endpoints.find(|endpoint| endpoint.paths().contains(&path)) {
+        return endpoint.handle(client, path, head, body).await;
     }
-    let answered = match path {
+    let result = match path {
         LOCATE => {
             let located = async { native::locate(client, head).await.unwrap_or_else(rejected) };
             Ok(client.with_cors(head, located).await)
         }
         "/healthz" => match server.readiness.liveness().why_not_healthy() {
             None => Ok(response(200, &[TEXT], "ok\n")),
-            Some(why) => Err(HandshakeError::new(503, why)),
+            Some(reason) => Err(HandshakeError::new(503, reason)),
         },
         "/readyz" => match server.readiness.why_not_ready() {
             None => Ok(response(200, &[TEXT], "ready\n")),
-            Some(why) => Err(HandshakeError::new(503, why)),
+            Some(reason) => Err(HandshakeError::new(503, reason)),
         },
-        _ => Err(no_such_path()),
+        _ => Err(not_found()),
     };
-    answered.unwrap_or_else(rejected).into()
+    result.unwrap_or_else(rejected).into()
 }
 
-/// Returns the paths that clients use, of all protocols. A proxy has to pass them on.
+/// Returns the paths used by all client protocols, which a proxy must forward to the nodes.
 pub fn client_paths() -> Vec<&'static str> {
-    let of_endpoints = ENDPOINTS.iter().flat_map(|endpoint| endpoint.paths());
-    of_endpoints.copied().chain([LOCATE]).collect()
+    let endpoint_paths = ENDPOINTS.iter().flat_map(|endpoint| endpoint.paths());
+    endpoint_paths.copied().chain([LOCATE]).collect()
 }
 
-fn no_such_path() -> HandshakeError {
+fn not_found() -> HandshakeError {
     let message = format!(
-        "this address is for clients: it has {}, /healthz and /readyz; the API, the metrics and the dashboard \
-         are at the admin address (--admin-listen)",
+        "this port is for clients: it serves {}, /healthz and /readyz; the API, metrics and \
+         dashboard are on the admin port (--admin-listen)",
         client_paths().join(", ")
     );
     HandshakeError::new(404, message)

@@ -1,7 +1,7 @@
-//! A connection over plain HTTP, for networks that break WebSockets.
+//! A transport over plain HTTP, for networks that block WebSockets.
 //!
-//! What the node has for the client is one streaming response. The client's messages come in other requests, at any
-//! node, and reach the session as [`Commands`].
+//! The node sends its output in a single streaming response. The client sends its messages as
+//! separate requests to any node, and they are relayed to the session as [`Commands`].
 
 use std::io;
 use std::pin::Pin;
@@ -23,33 +23,37 @@ use super::response::Body;
 use super::transport::Transport;
 use crate::session::Commands;
 
-/// Size of the pipe to the response, in bytes.
+/// Capacity of the pipe that feeds the response body, in bytes.
 const PIPE_BYTES: usize = 16 * 1024;
-/// A session ends if its response takes no bytes for this time. Commands come in other requests, so they do not show that
-/// the client reads.
+/// The session ends if a write to the response makes no progress for this long. Commands arrive in
+/// separate requests, so they do not prove that the client is reading.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pipe into the body of the response.
+/// The write end of the pipe that feeds the response body.
 type Pipe = Pin<Box<TimeoutWriter<DuplexStream>>>;
 
-/// The session's side of a streaming response.
+/// The session's end of a streaming response.
 pub(super) struct HttpStream {
     pipe: Pipe,
-    /// The message that came with the request, until the session has read it.
+    /// The message from the initial request, until the session reads it.
     first: Option<Event>,
-    /// `None` after the end, so that further commands are refused.
+    /// Set to `None` when the session ends, which rejects further commands and cancels the
+    /// [`SessionEnd`] token.
     commands: Option<(Commands, DropGuard)>,
-    /// The commands are texts, which must be UTF-8.
+    /// Whether commands are text messages, which must be valid UTF-8.
     is_text: bool,
 }
 
-/// Marks a streaming response, as one of its HTTP extensions. Its connection may stay open until this token is cancelled.
+/// An HTTP extension that marks a streaming response. Its connection may stay open until the token
+/// is canceled.
 #[derive(Debug, Clone)]
 pub(super) struct SessionEnd(pub CancellationToken);
 
 impl HttpStream {
-    /// Returns a transport, and the response that has its output. `first` is the client's first message, a text or bytes;
-    /// its further commands are of the same kind.
+    /// Creates a transport and the response that streams its output.
+    ///
+    /// `first` is the client's first message. Its type, text or binary, also applies to all later
+    /// commands.
     pub fn open(first: Event, commands: Commands, media_type: &str) -> (Self, Response<Body>) {
         let (pipe, output) = duplex(PIPE_BYTES);
         let mut pipe = TimeoutWriter::new(pipe);
@@ -61,7 +65,7 @@ impl HttpStream {
         response.extensions_mut().insert(SessionEnd(ended.clone()));
         let headers = [
             ("content-type", media_type),
-            // nginx would hold the replies back.
+            // Disable nginx's response buffering.
             ("x-accel-buffering", "no"),
             ("connection", "close"),
             ("cache-control", "no-store"),
@@ -91,12 +95,14 @@ impl Transport for HttpStream {
     ) -> Poll<io::Result<Events>> {
         let ended = || io::Error::from(io::ErrorKind::UnexpectedEof);
         let (commands, _) = self.commands.as_mut().ok_or_else(ended)?;
-        // Nothing is written to the other end of the pipe. So it is readable only once the response is dropped.
+        // Nothing is ever written to the other end of the pipe, so it becomes readable only when
+        // the response is dropped.
         if Pin::new(&mut self.pipe)
             .poll_read(cx, &mut ReadBuf::new(&mut [0]))
             .is_ready()
         {
-            // The client has got status 204 for the commands that still wait, so the session must read them before it ends.
+            // Queued commands were already acknowledged with status 204, so stop accepting new ones
+            // but let the session drain the queue.
             commands.close();
         }
         let event = if let Some(first) = self.first.take() {
@@ -105,13 +111,12 @@ impl Transport for HttpStream {
             let command = ready!(commands.poll_next(cx)).ok_or_else(ended)?;
             Event::message(self.is_text, command, limits)
         };
-        let events = vec![event];
-        Poll::Ready(Ok(events))
+        Poll::Ready(Ok(vec![event]))
     }
 
     async fn end(&mut self, _: bool, _: &FrameLimits) {
         self.commands = None;
-        // An error means that the client has gone.
+        // An error only means that the client has already disconnected.
         let _ = self.pipe.shutdown().await;
     }
 }
@@ -145,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_that_were_taken_arrive_before_the_end() {
+    async fn delivers_accepted_commands_before_eof() {
         let ((router, _), relay) = (doubtful(), Arc::new(CommandRelay::new(1 << 20)));
         let commands = relay.register();
         let name = commands.name();
@@ -160,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_to_a_response_that_is_not_read_times_out() {
+    async fn write_times_out_if_the_response_is_not_read() {
         let (mut stream, _response) = open(Arc::new(CommandRelay::new(1 << 20)).register());
         let pipe = stream.output();
         assert_eq!(pipe.timeout(), Some(WRITE_TIMEOUT));

@@ -1,4 +1,5 @@
-//! Accepts the connections of clients, and takes each through its PROXY header and TLS to its first HTTP request.
+//! Accepts client connections, and handles the PROXY header and TLS handshake that precede the
+//! first HTTP request.
 
 use std::fmt::Display;
 use std::io::{Error, ErrorKind};
@@ -21,7 +22,7 @@ use crate::credentials::speaks_plain_http;
 use crate::net::accept::accept_all;
 
 const PLAIN_HTTP: &str = "this port speaks TLS: use wss:// or https://";
-const UNTRUSTED: &str = "a PROXY header is only taken from addresses in --trusted-proxies";
+const UNTRUSTED: &str = "a PROXY header is only accepted from addresses in --trusted-proxies";
 
 impl Server {
     /// Serves clients until the node stops.
@@ -37,7 +38,7 @@ impl Server {
         .await;
     }
 
-    /// Serves a connection that has neither a PROXY header nor TLS, in a new task.
+    /// Spawns a task to serve a connection that uses neither the PROXY protocol nor TLS.
     pub fn accept_plain(self: &Arc<Self>, stream: impl Stream, remote: SocketAddr) {
         if let Some(client) = Admitted::new(self, remote) {
             let deadline = Instant::now() + self.config.limits.handshake_timeout;
@@ -45,12 +46,12 @@ impl Server {
         }
     }
 
-    /// Counts a refused PROXY header, and logs some of them.
+    /// Counts and logs (with throttling) a rejected PROXY header.
     fn reject_proxy_header(&self, remote: SocketAddr, reason: &dyn Display) {
         self.router.counters().proxy_headers_refused.inc();
-        if let Some(rejected) = locked(&self.rejected_proxy_headers_log).allow() {
+        if let Some(count) = locked(&self.rejected_proxy_headers_log).allow() {
             let address = remote.ip().to_canonical();
-            tracing::warn!(%address, %reason, rejected, "a PROXY header is refused");
+            tracing::warn!(%address, %reason, refused = count, "rejected a PROXY header");
         }
     }
 }
@@ -69,7 +70,7 @@ impl Admitted {
                 Ok(Some(client)) => {
                     self.remote = client;
                     if let AdmissionVerdict::Dropped(limit) =
-                        self.count_for(client, server.tls.is_some())
+                        self.attribute_to(client, server.tls.is_some())
                     {
                         server.reject(client, limit);
                         return;
@@ -88,27 +89,30 @@ impl Admitted {
             return reject(stream, PLAIN_HTTP).await;
         }
         let error = match timeout_at(deadline, tls.accept(stream)).await {
-            // Boxed because a session keeps its socket in its task.
+            // Box the large TLS stream, because a session stores its socket inline in its task.
             Ok(Ok(stream)) => return http::serve(self, Box::new(stream), deadline).await,
             Ok(Err(error)) => error.to_string(),
-            Err(late) => late.to_string(),
+            Err(elapsed) => elapsed.to_string(),
         };
         tls_errors.inc();
         tracing::debug!(remote = %self.remote, error, "a TLS handshake failed");
     }
 }
 
-/// Answers 400 to a connection that is refused before its first request, and ends it.
-async fn reject(mut stream: TcpStream, sentence: &str) {
-    let answer = format!(
-        "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n{sentence}\n"
+/// Sends a 400 response and closes a connection that is rejected before its first request.
+async fn reject(mut stream: TcpStream, message: &str) {
+    let response = format!(
+        "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n{message}\n"
     );
-    socket::end(&mut stream, answer.as_bytes()).await;
+    socket::end(&mut stream, response.as_bytes()).await;
 }
 
-/// Limits the bytes that the kernel holds for a client and has not sent yet. Linux would hold megabytes, and report no
-/// progress until a third of them is gone. A slow client would look dead, and its pings would wait behind all of them.
-/// With this limit the node sees progress in steps of the client's receive window, 48 to 128 KiB on Linux.
+/// Limits how much unsent data the kernel buffers for a client.
+///
+/// By default, Linux buffers megabytes and reports no progress until a third of the buffer has
+/// drained. A slow client would then look dead, with its pings stuck behind all of that data. With
+/// this limit, the node sees progress in steps of the client's receive window, which is 48-128 KiB
+/// on Linux.
 #[cfg(target_os = "linux")]
 fn limit_unsent_bytes(stream: &TcpStream) {
     const UNSENT_BYTES_MAX: u32 = 32 * 1024;
@@ -120,45 +124,48 @@ fn limit_unsent_bytes(stream: &TcpStream) {
 #[cfg(not(target_os = "linux"))]
 fn limit_unsent_bytes(_: &TcpStream) {}
 
-// ---- the PROXY protocol, versions 1 and 2 --------------------------------------------------------
-// A proxy sends the client's address before the client's first byte.
+// ---- PROXY protocol, versions 1 and 2 -----------------------------------------------------------
+// The proxy sends the client's address in a header that precedes the client's own bytes.
 
-/// First bytes of both versions. Neither a TLS handshake nor a valid request starts with them.
+/// The leading bytes of version 1 and version 2 headers. Neither a TLS handshake nor a valid HTTP
+/// request starts with them.
 const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
-/// Longest header, in bytes. Version 1 has at most 107; version 2 needs 52 for addresses, and more for facts about TLS.
+/// Maximum header size, in bytes. Version 1 needs at most 107. Version 2 needs 52 for the
+/// addresses, plus any TLS metadata.
 const HEADER_BYTES_MAX: usize = 2048;
 
-/// Returns true if the connection starts with a PROXY header. Consumes nothing.
+/// Returns whether the connection starts with a PROXY header, without consuming any input.
 async fn has_proxy_header(stream: &TcpStream) -> bool {
-    let mut seen = [0; 6];
-    match stream.peek(&mut seen).await {
+    let mut peeked = [0; 6];
+    match stream.peek(&mut peeked).await {
         Ok(0) | Err(_) => false,
         Ok(bytes) => SIGNATURES
             .iter()
-            .any(|signature| signature.starts_with(&seen[..bytes])),
+            .any(|signature| signature.starts_with(&peeked[..bytes])),
     }
 }
 
-/// Reads a PROXY header and nothing after it. Returns `None` if the proxy connects for itself, as for a health check.
+/// Consumes exactly the PROXY header, and returns the client's address. Returns `None` if the proxy
+/// is connecting on its own behalf, as it does for health checks.
 async fn read_proxy_header(stream: &mut TcpStream) -> Result<Option<SocketAddr>, Error> {
-    let parsing = ParseConfig {
+    let parse_config = ParseConfig {
         include_tlvs: false,
         ..ParseConfig::default()
     };
     let mut header = vec![0; HEADER_BYTES_MAX];
     let mut read = 0;
     loop {
-        let seen = read + stream.peek(&mut header[read..]).await?;
-        if seen == read {
+        let peeked = read + stream.peek(&mut header[read..]).await?;
+        if peeked == read {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        let (end, client) = match ProxyHeader::parse(&header[..seen], parsing) {
+        let (end, client) = match ProxyHeader::parse(&header[..peeked], parse_config) {
             Ok((parsed, end)) => (
                 end,
                 Some(parsed.proxied_address().map(|addresses| addresses.source)),
             ),
-            // All bytes so far belong to the header.
-            Err(BadHeader::BufferTooShort) if seen < HEADER_BYTES_MAX => (seen, None),
+            // The header is incomplete, so everything seen so far is safe to consume.
+            Err(BadHeader::BufferTooShort) if peeked < HEADER_BYTES_MAX => (peeked, None),
             Err(error) => return Err(Error::new(ErrorKind::InvalidData, error)),
         };
         stream.read_exact(&mut header[read..end]).await?;

@@ -1,4 +1,5 @@
-//! The beginning of a connection whose first message, not its handshake, authenticates the client.
+//! Authentication for protocols that carry credentials in the first WebSocket message instead of
+//! the HTTP handshake.
 
 use std::sync::Arc;
 
@@ -13,33 +14,35 @@ use super::driver::{self, NewSession};
 use super::socket::{self, Stream, WebSocket};
 use super::unfinished::{EVICTED, REJECTED_FRAMES, UnfinishedRequest};
 
-/// A protocol's part in the login of one client.
+/// The protocol-specific part of one client's login.
 #[async_trait::async_trait]
 pub(super) trait Login: Send + Sync {
-    /// Authenticates the client by its first message. The session reads that message again, because requests may follow
-    /// in it. An error is the last bytes for the client.
+    /// Authenticates the client from its first message. On failure, returns the final bytes to send
+    /// before closing.
+    ///
+    /// The session later reads the same message again, because it may contain further requests.
     async fn accept(&self, client: &Admitted, first: Bytes) -> Result<NewSession, Bytes>;
 
-    /// Returns the limits of the first message, given those of all `others`.
+    /// Returns the limits for the first message, given the limits for all `others`.
     fn first_limits(&self, others: &FrameLimits) -> FrameLimits;
 
-    /// Returns the last bytes for a client from which there is no first message.
-    fn reject(&self, failure: NoFirstMessage) -> Bytes;
+    /// Returns the final bytes to send to a client whose first message could not be read.
+    fn reject(&self, failure: FirstMessageError) -> Bytes;
 }
 
-/// Why there is no first message.
+/// The reason that a client's first message could not be read.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum NoFirstMessage {
-    /// It has not arrived within the handshake timeout.
+pub(super) enum FirstMessageError {
+    /// The message did not arrive within the handshake timeout.
     TimedOut,
-    /// The client has sent too much else.
+    /// The client sent too much data without completing a message.
     Flooded,
-    /// The node closes the connection, with this code and reason.
+    /// The node is closing the connection with the given code and reason.
     Closed(CloseCode, &'static str),
 }
 
-/// Waits for the first message on a WebSocket, and opens a session. `received` are the bytes that arrived after the
-/// handshake.
+/// Waits for the first message on a WebSocket, authenticates the client and opens its session.
+/// `received` holds any bytes that arrived after the handshake.
 pub(super) async fn serve<S: Stream>(
     client: Arc<Admitted>,
     login: Box<dyn Login>,
@@ -49,12 +52,12 @@ pub(super) async fn serve<S: Stream>(
 ) {
     let mut received = Vec::from(received);
     let mut decoder = Decoder::of_client(deflate.is_some());
-    let limit = client.server.config.limits.handshake_timeout;
+    let handshake_timeout = client.server.config.limits.handshake_timeout;
     let limits = login.first_limits(&client.server.frames);
     let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
-    let accepted = match timeout(limit, first)
+    let accepted = match timeout(handshake_timeout, first)
         .await
-        .unwrap_or(Some(Err(NoFirstMessage::TimedOut)))
+        .unwrap_or(Some(Err(FirstMessageError::TimedOut)))
     {
         None => return,
         Some(Ok(first)) => login
@@ -63,14 +66,15 @@ pub(super) async fn serve<S: Stream>(
             .map(|session| (session, first)),
         Some(Err(failure)) => Err(login.reject(failure)),
     };
-    let last = match accepted {
+    let final_bytes = match accepted {
         Ok((session, first)) => {
-            // The bytes are decoded a second time, for the session. To keep the events of the first time would have let an
-            // unauthenticated client make the node hold thousands of them.
+            // Decode the bytes again for the session. Keeping the events from the first pass would
+            // let an unauthenticated client make the node buffer thousands of them.
             decoder = Decoder::of_client(deflate.is_some());
             let mut events =
                 decoder.decode_with_first(&limits, &client.server.frames, &mut received);
-            // The session gets the first message decompressed, because it would apply the smaller limit of other messages.
+            // Hand the session the decompressed first message. If the session decompressed it, the
+            // smaller limit for regular messages would apply.
             if let Some(event @ Event::Deflated(_)) =
                 events.iter_mut().flatten().find(|event| event.is_message())
             {
@@ -79,34 +83,36 @@ pub(super) async fn serve<S: Stream>(
             let socket = WebSocket::with_events(stream, decoder, events);
             return driver::spawn(client, session, socket, deflate);
         }
-        Err(last) => last,
+        Err(final_bytes) => final_bytes,
     };
     client.server.router.counters().handshakes_refused.inc();
-    // Closing may take seconds, and the memory of the first message is not counted any more.
+    // Closing can take seconds, and this buffer no longer counts against the budget.
     drop(received);
     if decoder.is_idle() {
-        socket::close_websocket(&mut stream, &last, &mut decoder, &REJECTED_FRAMES).await;
+        socket::close_websocket(&mut stream, &final_bytes, &mut decoder, &REJECTED_FRAMES).await;
     } else {
         drop(decoder);
-        socket::end(&mut stream, &last).await;
+        socket::end(&mut stream, &final_bytes).await;
     }
 }
 
-/// Reads to the end of the first message. All bytes are kept in `received`. `None`: the connection has ended before.
+/// Reads until the first message is complete, appending all bytes to `received`. Returns `None` if
+/// the connection ends first.
 async fn first_message<S: Stream>(
     client: &Admitted,
     limits: &FrameLimits,
     stream: &mut S,
     decoder: &mut Decoder,
     received: &mut Vec<u8>,
-) -> Option<Result<Bytes, NoFirstMessage>> {
+) -> Option<Result<Bytes, FirstMessageError>> {
     let mut events = decoder.decode(limits, &mut received.clone());
     let mut unfinished = UnfinishedRequest::new(client);
-    // Pings before the message count, too.
+    // The bound also covers any pings that precede the message.
     while received.len() <= limits.message_bytes_max + client.server.frames.message_bytes_max {
         for event in events {
             let event = match event {
-                // An unauthenticated client gets no extra time for a message of very many blocks, which no usual library makes.
+                // Unauthenticated clients get no extra time to inflate a message with a huge number
+                // of blocks. No common library produces one.
                 Ok(Event::Deflated(message)) => message.inflate(limits.message_bytes_max, || true),
                 event => event,
             };
@@ -115,7 +121,7 @@ async fn first_message<S: Stream>(
                 Ok(Event::Ping(_) | Event::Pong(_) | Event::Deflated(_)) => {}
                 Ok(Event::Close(_)) => return None,
                 Err(violation) => {
-                    return Some(Err(NoFirstMessage::Closed(
+                    return Some(Err(FirstMessageError::Closed(
                         violation.code,
                         violation.reason,
                     )));
@@ -124,14 +130,14 @@ async fn first_message<S: Stream>(
         }
         // The decoder holds a second copy of these bytes.
         let held = 2 * received.capacity();
-        let mut stored = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
+        let mut reader = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
         match unfinished
-            .wait(held, socket::read(&mut stored, decoder, limits))
+            .wait(held, socket::read(&mut reader, decoder, limits))
             .await
         {
             Some(read) => events = read.ok()?,
-            None => return Some(Err(NoFirstMessage::Closed(CloseCode::TryLater, EVICTED))),
+            None => return Some(Err(FirstMessageError::Closed(CloseCode::TryLater, EVICTED))),
         }
     }
-    Some(Err(NoFirstMessage::Flooded))
+    Some(Err(FirstMessageError::Flooded))
 }

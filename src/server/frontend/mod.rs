@@ -1,18 +1,23 @@
-//! The client side of a node: everything between a client's socket and its [`session`](crate::session).
+//! The client-facing side of a node: everything between a client's socket and its
+//! [`session`](crate::session).
 //!
-//! | | |
-//! | --- | --- |
-//! | `server` | what all connections of a node share |
-//! | `listener`, `admitted` | a new connection: its limits, its PROXY header, TLS |
-//! | `http`, `endpoint`, `checks`, `response` | HTTP requests, each passed to the endpoint of a protocol |
-//! | `native` | the endpoint of Ringpost's own protocol; each other protocol has a folder |
-//! | `authenticate` | who a client is, for all protocols |
-//! | `login`, `unfinished` | clients whose credentials are in their first message, and the memory that they may use until then |
-//! | `driver`, `heartbeat`, `writer` | the task of a connection with a session |
-//! | `transport`, `socket`, `http_stream` | what carries a session: a WebSocket, or a streaming response, which lasts as long as the session |
+//! A connection passes through these modules in order:
 //!
-//! A new protocol is a folder with an [`Endpoint`](endpoint::Endpoint) and a
-//! [`ClientProtocol`](ringpost_protocol::client::ClientProtocol), and an entry in `ENDPOINTS` in `http.rs`.
+//! - `listener` accepts it and handles its PROXY header and TLS, and `admitted` applies the
+//!   connection limits.
+//! - `http` routes its requests to a protocol's `endpoint`, with help from `checks` and `response`.
+//!   Ringpost's own protocol is in `native`, and Centrifugo's is in `centrifugo`.
+//! - `authenticate` identifies the client. If the credentials are in the first message, `login`
+//!   reads that message, and `unfinished` bounds the memory used until then.
+//! - `driver` runs the session's task, using `heartbeat` and `writer`. It talks to the client
+//!   through a `transport`, which is either a WebSocket (`socket`) or a streaming HTTP response
+//!   (`http_stream`).
+//!
+//! State shared by all connections is in `server`.
+//!
+//! To add a protocol, create a module that implements [`Endpoint`](endpoint::Endpoint) and
+//! [`ClientProtocol`](ringpost_protocol::client::ClientProtocol), and register it in `ENDPOINTS` in
+//! `http.rs`.
 
 mod admitted;
 mod authenticate;
@@ -35,4 +40,4 @@ mod writer;
 
 pub use self::http::client_paths;
 pub(crate) use self::server::Server;
-pub(crate) use self::unfinished::budget as unfinished_budget;
+pub(crate) use self::unfinished::pre_auth_budget;

@@ -1,5 +1,5 @@
-//! The endpoint of Ringpost's own clients. It authenticates a client in the handshake, and then opens a session or redirects
-//! the client to its user's owner.
+//! The endpoint for Ringpost's own protocol. It authenticates the client during the handshake, then
+//! either opens a session or redirects the client to its user's owner.
 
 use std::sync::Arc;
 
@@ -25,13 +25,14 @@ use super::admitted::Admitted;
 use super::authenticate::Credentials;
 use super::checks::STARTING;
 use super::driver::NewSession;
-use super::endpoint::{AfterUpgrade, Answer, Endpoint};
+use super::endpoint::{AfterUpgrade, EndpointResponse, Endpoint};
 use super::response::{HttpResult, JSON, response};
 use crate::router::{Recovery, SessionConfig, Slot};
 
 const NO_TICKET: &str = "the user's node has not been reached yet: connect to any node";
 
-/// The endpoint `/ws`, which speaks [`JsonProtocol`], or [`RawProtocol`] if the node's handler has a protocol of its own.
+/// The `/ws` endpoint, which speaks [`JsonProtocol`], or [`RawProtocol`] if the node has a raw
+/// handler.
 pub(super) struct Native;
 
 #[async_trait::async_trait]
@@ -44,7 +45,7 @@ impl Endpoint for Native {
         true
     }
 
-    async fn answer(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> Answer {
+    async fn handle(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> EndpointResponse {
         websocket(client, head)
             .await
             .unwrap_or_else(|rejected| client.reject_handshake(rejected).into())
@@ -54,25 +55,27 @@ impl Endpoint for Native {
 /// The node that should serve a client.
 enum Destination {
     Here(SessionConfig, Slot),
-    /// The user's owner, with the URL for the client.
+    /// The user's owner, and the URL to redirect the client to.
     Elsewhere {
         node: NodeId,
         url: String,
     },
 }
 
-/// Answers a WebSocket handshake.
-async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeError> {
+/// Handles a WebSocket handshake.
+async fn websocket(client: &Admitted, head: &Parts) -> Result<EndpointResponse, HandshakeError> {
     let upgrade = handshake::check_upgrade(head, &[SUBPROTOCOL_JSON])?;
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
     let mode = redirect::mode(query.redirect, &head.headers);
     let destination = match client.check_origin(&head.headers) {
-        // A page with a forbidden origin gets a WebSocket with the reason only if it asks for that with `redirect`.
-        Err(foreign) if query.redirect.is_none() => return Err(foreign),
-        Err(foreign) => Err(foreign),
+        // Upgrade a disallowed origin in order to report the error only if the client opted in with
+        // the `redirect` parameter.
+        Err(bad_origin) if query.redirect.is_none() => return Err(bad_origin),
+        Err(bad_origin) => Err(bad_origin),
         Ok(_) => destination(client, head, &query, mode).await,
     };
-    // A browser does not show a page the HTTP status of a handshake. So it gets a WebSocket, and the refusal as a message.
+    // Browsers do not expose a failed handshake's HTTP status to scripts, so complete the upgrade
+    // and send the rejection as a message.
     let rejects_in_frames = mode == RedirectMode::Frame
         || mode == RedirectMode::Never && redirect::is_browser(&head.headers);
     let next = match destination {
@@ -104,12 +107,12 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeE
         }
         Ok(Destination::Elsewhere { node, url }) => {
             let location = redirect::location(&url, client.server.config.redirect_location);
-            // The client continues at another node and does not need this connection.
+            // The client is moving to another node, so this connection will not be reused.
             let headers = [JSON, ("location", &*location), ("connection", "close")];
             let body = redirect::redirect_body(&node, &url);
             return Ok(response(307, &headers, body).into());
         }
-        // Another node may serve the client. A proxy tries the next one by itself if it sees the status.
+        // Always send a 503 as an HTTP status, so that a proxy can fail over to another node.
         Err(rejected) if rejected.status == 503 || !rejects_in_frames => return Err(rejected),
         Err(rejected) => {
             client.count_rejection(&rejected);
@@ -124,10 +127,10 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeE
             AfterUpgrade::Close([error, close.frame()].concat().into())
         }
     };
-    Ok(Answer::upgrade(client, head, &upgrade, next))
+    Ok(EndpointResponse::upgrade(client, head, &upgrade, next))
 }
 
-/// Checks the limits and the user, and returns the node that should serve the client.
+/// Applies the limits, authenticates the client and decides which node should serve it.
 async fn destination(
     client: &Admitted,
     head: &Parts,
@@ -137,20 +140,21 @@ async fn destination(
     client.count_handshake()?;
     let may_redirect = !query.hop && mode != RedirectMode::Never;
     if !may_redirect {
-        // Checked before the ticket is redeemed, so that the client can use the ticket for another attempt.
+        // Check this before redeeming the ticket, so that the client can reuse it for a retry.
         client.check_serving()?;
     }
     let principal = authenticate(client, &head.headers, query).await?;
     let router = &client.server.router;
     let (topology, redirects) = (router.topology(), &router.sessions.redirects);
     let owner = topology.destination(principal.user.as_str());
-    // If the client has used the owner's URL, a load balancer has sent it here. A redirect to the same URL could
-    // reach any node. `may_lead_to` covers this when all members share a URL, but not while the URL changes.
-    let urls = owner.zip(handshake::host(&head.headers));
-    // An anonymous client has no inbox, so no node is better for it than another.
+    // If the client already used the owner's URL, then a load balancer routed it here, and a
+    // redirect to that URL could reach any node. `may_lead_to` detects members that share a URL,
+    // but not while the URL is being changed.
+    let owner_and_host = owner.zip(handshake::host(&head.headers));
+    // An anonymous client has no inbox, so any node can serve it equally well.
     let may_move = mode != RedirectMode::Never
         && !principal.user.is_anonymous()
-        && !urls.is_some_and(|(owner, host)| address::is_reached_by(&owner.url, host));
+        && !owner_and_host.is_some_and(|(owner, host)| address::is_reached_by(&owner.url, host));
     let raw_query = head.uri.query().unwrap_or_default();
     if may_redirect
         && may_move
@@ -164,13 +168,13 @@ async fn destination(
         let node = owner.id.clone();
         return Ok(Destination::Elsewhere { node, url });
     }
-    // The wait for a slot must not keep an old topology in memory.
+    // Do not keep a stale topology alive while waiting for a slot.
     drop(topology);
     client.check_serving()?;
     let slot = client
         .take_slot(&principal.user)
         .await
-        .map_err(|why| HandshakeError::new(503, why))?;
+        .map_err(|reason| HandshakeError::new(503, reason))?;
     let config = SessionConfig {
         principal,
         onward: Query::onward_later(raw_query).into_boxed_str(),
@@ -185,20 +189,21 @@ async fn destination(
     Ok(Destination::Here(config, slot))
 }
 
-/// Authenticates the client by its request.
+/// Authenticates the client from its request headers and query string.
 async fn authenticate(
     client: &Admitted,
     headers: &HeaderMap,
     query: &Query,
 ) -> Result<Principal, HandshakeError> {
     let token = match handshake::token(headers, query.token.as_ref()) {
-        Err(several) if query.ticket.is_none() && client.server.tokens.is_some() => {
+        Err(error) if query.ticket.is_none() && client.server.tokens.is_some() => {
             client.server.router.counters().unauthorized.inc();
-            return Err(HandshakeError::new(401, several));
+            return Err(HandshakeError::new(401, error));
         }
         token => token.unwrap_or_default(),
     };
-    // Without keys no token is valid, and `Authorization` may be meant for the backend.
+    // With no keys configured, no token can be valid, so an `Authorization` header may be intended
+    // for the backend's login callback.
     let users = &client.server.config.users;
     let is_for_backend = !users.is_on()
         && headers.contains_key(AUTHORIZATION)
@@ -210,12 +215,12 @@ async fn authenticate(
         ticket: query.ticket.as_ref().map(Hidden::reveal),
         token: token.filter(|_| !is_for_backend),
         headers: &client.login_headers(headers),
-        introduction: LoginDetails::default(),
+        details: LoginDetails::default(),
     };
     Ok(client.authenticate(credentials).await?.principal)
 }
 
-/// Tells a client which node owns its user, and how to get there.
+/// Handles `/locate`, which returns the user's owner and the URL to connect to.
 pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     client.count_handshake()?;
     match head.method.as_str() {
@@ -226,13 +231,13 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     let (router, config) = (&client.server.router, &client.server.config);
     let rate = Rate::new(config.limits.locate_rate, config.limits.locate_rate);
     let now = client.server.started.elapsed();
-    if !rate.take(&mut locked(&client.server.locates), now) {
+    if !rate.take(&mut locked(&client.server.locate_bucket), now) {
         router.counters().locates_over_rate.inc();
         return Err(HandshakeError::new(429, "too many lookups"));
     }
     let raw_query = head.uri.query().unwrap_or_default();
     let mut query = Query::parse(raw_query)?;
-    // A ticket can be redeemed once, and only for a session.
+    // Tickets are single-use, and can be redeemed only to open a session.
     query.ticket = None;
     let principal = authenticate(client, &head.headers, &query).await?;
     let user = &principal.user;
@@ -242,12 +247,13 @@ pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
     let Some(owner) = owner.filter(|_| router.cluster.has_joined()) else {
         return Err(HandshakeError::new(503, STARTING));
     };
-    // The URL needs a ticket. Without a URL, the client stays at the node that it connects to.
+    // A URL has to carry a ticket. If none is returned, the client stays on whichever node it
+    // connects to.
     let has_url = principal.fits_into_ticket()
         && !user.is_anonymous()
         && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
-    let entrance = redirects.entrance_to(owner, view).filter(|_| has_url);
-    let url = entrance.map(|member| {
+    let target = redirects.entrance_to(owner, view).filter(|_| has_url);
+    let url = target.map(|member| {
         let url = redirects.onward_url(&topology, &principal, member, &Query::onward(raw_query), 0);
         url.ok_or_else(|| HandshakeError::new(503, NO_TICKET))
     });

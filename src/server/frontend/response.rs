@@ -1,4 +1,4 @@
-//! The HTTP responses of the client address.
+//! Helpers for building HTTP responses on the client port.
 
 use std::convert::Infallible;
 
@@ -9,20 +9,21 @@ use hyper::{Response, StatusCode};
 use ringpost_base::upgrade::CLOSE_CODE_HEADER;
 use ringpost_protocol::websocket::handshake::{self, HandshakeError, set_headers};
 
-/// The header of a response in plain text.
+/// The `Content-Type` header for plain text.
 pub(super) const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
-/// The header of a response in JSON.
+/// The `Content-Type` header for JSON.
 pub(super) const JSON: (&str, &str) = ("content-type", "application/json");
 
-/// The body of a response: complete, or sent in pieces.
+/// A response body, either buffered or streamed.
 pub(super) type Body = Either<Full<Bytes>, UnsyncBoxBody<Bytes, Infallible>>;
-/// The response to a request, or why it is refused.
+/// A response, or the reason for rejecting the request.
 pub(super) type HttpResult = Result<Response<Body>, HandshakeError>;
 
-/// Returns the response to a refused request.
+/// Builds the error response for a rejected request.
 pub(super) fn rejected(rejection: HandshakeError) -> Response<Body> {
-    // After a bad handshake the connection is not read any further.
-    let (status, close) = (rejection.status, [TEXT, ("connection", "close")]);
+    // Close the connection, since nothing more is read after a failed handshake.
+    let close = [TEXT, ("connection", "close")];
+    let status = rejection.status;
     let headers = [&close, handshake::headers_of(status)].concat();
     let final_code = rejection.final_close_code();
     let mut response = response(status, &headers, rejection.message + "\n");
@@ -33,7 +34,7 @@ pub(super) fn rejected(rejection: HandshakeError) -> Response<Body> {
     response
 }
 
-/// Tells a browser which requests a page of another origin may send.
+/// Builds a CORS preflight response that allows the given methods and headers.
 pub(super) fn preflight(methods: &str, headers: &str) -> Response<Body> {
     let headers = [
         ("access-control-allow-methods", methods),
@@ -43,7 +44,7 @@ pub(super) fn preflight(methods: &str, headers: &str) -> Response<Body> {
     response(204, &headers, Bytes::new())
 }
 
-/// Returns a response that no cache may store.
+/// Builds a response with `Cache-Control: no-store`.
 pub(super) fn response(
     status: u16,
     headers: &[(&'static str, &str)],

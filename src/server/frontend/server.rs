@@ -1,4 +1,4 @@
-//! What all client connections of a node share.
+//! The state behind a node's client port.
 
 use std::sync::{Arc, Mutex, Once};
 
@@ -11,7 +11,7 @@ use ringpost_protocol::websocket::handshake::origin::AllowedOrigin;
 use tokio::time::Instant;
 
 use crate::credentials::{ServerTls, TokenKeys};
-use crate::handler::{Handle, Program};
+use crate::handler::{Handle, NodeHandler};
 use crate::net::pre_auth::SharedPreAuthBudget;
 use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
@@ -19,50 +19,50 @@ use crate::runtime::tasks::Tasks;
 use crate::service::Readiness;
 use crate::session::{CommandRelay, SessionContext};
 
-/// State shared by all client connections of a node.
+/// State shared by all of a node's client connections.
 pub(crate) struct Server {
     pub router: Arc<Router>,
     pub readiness: Arc<Readiness>,
     pub config: Arc<Config>,
-    /// The handler of the program that embeds the node, if there is one.
-    pub program: Option<Program>,
-    /// What that handler gets to call the node.
+    /// The embedding application's handler, if any.
+    pub handler: Option<NodeHandler>,
+    /// The handle that is exposed to the handler.
     pub handle: Handle,
-    /// The limits of a client's messages.
+    /// Limits on incoming client messages.
     pub frames: FrameLimits,
-    /// `None` if the node accepts any user name without a token.
+    /// `None` if tokens are disabled, in which case clients can claim any user ID.
     pub tokens: Option<Arc<TokenKeys>>,
     pub anonymous_ids: AnonymousIds,
     pub sessions: SessionContext,
-    /// Takes the commands of clients without a WebSocket.
+    /// Relays commands from clients that use an HTTP transport instead of a WebSocket.
     pub relay: Arc<CommandRelay>,
     pub allowed_origins: Vec<AllowedOrigin>,
     pub compressor: Compressor,
-    /// How much of the rate for `/locate` is used, by all clients together.
-    pub locates: Mutex<Bucket>,
-    /// Counts connections and handshakes for each address.
+    /// The node-wide rate limiter for `/locate`.
+    pub locate_bucket: Mutex<Bucket>,
+    /// Tracks connections and handshakes per address.
     pub admission: Mutex<Admission>,
-    /// Memory for unfinished requests of clients that are not authenticated yet.
-    pub strangers: SharedPreAuthBudget,
-    /// Limits how often refused origins are logged.
+    /// The memory budget for partially received requests from unauthenticated clients.
+    pub pre_auth: SharedPreAuthBudget,
+    /// Throttles warnings about rejected origins.
     pub rejected_origins_log: Mutex<LogThrottle>,
-    /// Limits how often clients refused for a limit are logged.
+    /// Throttles warnings about clients that exceed a limit.
     pub rejected_clients_log: Mutex<LogThrottle>,
-    /// Limits how often refused PROXY headers are logged.
+    /// Throttles warnings about rejected PROXY headers.
     pub rejected_proxy_headers_log: Mutex<LogThrottle>,
-    /// Logs once that a trusted proxy does not name its clients.
-    pub warned_of_unnamed_clients: Once,
-    /// `None` if clients speak plain HTTP.
+    /// Guards the one-time warning that a trusted proxy is not forwarding client addresses.
+    pub missing_forwarded_warning: Once,
+    /// `None` if the client port uses plain HTTP.
     pub tls: Option<ServerTls>,
-    /// Start of the clock that admission and rate limits use.
+    /// The origin of the clock used for admission and rate limiting.
     pub started: Instant,
-    /// Open connections and sessions.
+    /// The task set that connections and sessions are spawned on.
     pub tasks: Tasks,
 }
 
 impl Server {
-    /// Returns whether the program's handler has a protocol of its own.
+    /// Returns whether the node has a raw handler, which replaces Ringpost's client protocols.
     pub(super) fn is_raw(&self) -> bool {
-        matches!(self.program, Some(Program::Frames(_)))
+        matches!(self.handler, Some(NodeHandler::Raw(_)))
     }
 }

@@ -1,6 +1,7 @@
-//! The sockets of clients: reading without a buffer for each socket, and ending a connection so that its last bytes arrive.
+//! The WebSocket transport, and helpers for closing a socket without losing its final bytes.
 //!
-//! All connections of a thread read into one buffer, and the decoder copies only messages and incomplete frames.
+//! Sockets have no read buffers of their own. All connections on a thread read into one shared
+//! buffer, from which the decoder copies only messages and incomplete frames.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -16,36 +17,36 @@ use tokio::time::timeout;
 
 use super::transport::Transport;
 
-/// Most bytes that one read returns.
+/// Maximum number of bytes per read.
 const READ_BYTES: usize = 64 * 1024;
-/// Time for the client to read the last bytes and to end the connection.
+/// How long the client has to read the final bytes and close its side of the connection.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
 thread_local! {
-    /// The read buffer of all connections of a thread.
+    /// The read buffer shared by all connections on this thread.
     static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into());
 }
 
-/// A client's socket: TCP, or TLS over TCP.
+/// A client's byte stream: plain TCP or TLS.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
 
-/// A WebSocket after its handshake.
+/// An established WebSocket connection.
 pub(super) struct WebSocket<S> {
     stream: S,
     already_read: AlreadyRead,
     decoder: Decoder,
 }
 
-/// What has arrived before the session began.
+/// Input that arrived before the session started.
 enum AlreadyRead {
     Bytes(Bytes),
     Events(Events),
 }
 
 impl<S> WebSocket<S> {
-    /// Takes over a socket. With `deflate` the client may compress its messages.
+    /// Wraps an upgraded socket. If `deflate` is set, the client may send compressed messages.
     pub fn new(stream: S, already_read: Bytes, deflate: Option<Deflate>) -> Self {
         Self {
             stream,
@@ -54,7 +55,7 @@ impl<S> WebSocket<S> {
         }
     }
 
-    /// Takes over a socket of which `decoder` has decoded these events.
+    /// Wraps an upgraded socket from which `decoder` has already decoded `events`.
     pub fn with_events(stream: S, decoder: Decoder, events: Events) -> Self {
         Self {
             stream,
@@ -96,24 +97,24 @@ impl<S: Stream> Transport for WebSocket<S> {
     }
 }
 
-/// Reads available bytes and passes them to `take`, which must copy what it needs, because the next connection uses
-/// the same buffer. The end of the connection is an error.
+/// Reads into the shared buffer and passes the bytes to `consume`, which must copy anything it
+/// wants to keep. EOF is reported as an error.
 fn poll_read<T>(
     socket: &mut (impl AsyncRead + Unpin),
     cx: &mut Context<'_>,
-    take: impl FnOnce(&mut [u8]) -> T,
+    consume: impl FnOnce(&mut [u8]) -> T,
 ) -> Poll<io::Result<T>> {
     BUFFER.with_borrow_mut(|buffer| {
         let mut read = ReadBuf::new(buffer);
         ready!(Pin::new(socket).poll_read(cx, &mut read))?;
         Poll::Ready(match read.filled_mut() {
             [] => Err(io::ErrorKind::UnexpectedEof.into()),
-            read => Ok(take(read)),
+            read => Ok(consume(read)),
         })
     })
 }
 
-/// Waits for frames, and decodes them.
+/// Waits for input and decodes it into events.
 pub(super) async fn read(
     socket: &mut (impl AsyncRead + Unpin),
     decoder: &mut Decoder,
@@ -122,8 +123,8 @@ pub(super) async fn read(
     poll_fn(|cx| poll_read(socket, cx, |read| decoder.decode(limits, read))).await
 }
 
-/// Sends the last frames, and waits for the client's Close frame before it ends the connection. Some proxies drop what is
-/// under way to the client as soon as this side ends the connection.
+/// Sends the final frames, then waits for the client's Close frame before shutting down the socket.
+/// Some proxies discard data still in flight to the client as soon as the server closes.
 pub(super) async fn close_websocket(
     socket: &mut impl Stream,
     last: &[u8],
@@ -145,19 +146,21 @@ pub(super) async fn close_websocket(
     end(socket, b"").await;
 }
 
-/// Sends the last bytes, and waits until the client has ended the connection. Closing a socket with unread input resets the
-/// connection, and the client might never see the last bytes. So the input is read and discarded.
+/// Sends the final bytes, then discards input until the client closes the connection.
+///
+/// Closing a socket that has unread input resets the connection, and the client might then never
+/// see the final bytes.
 pub(super) async fn end(socket: &mut impl Stream, last: &[u8]) {
     let closing = async {
         socket.write_all(last).await?;
         socket.shutdown().await?;
         loop {
             poll_fn(|cx| poll_read(socket, cx, |_| ())).await?;
-            // Other tasks get their turn, however much the client sends.
+            // Yield, so that a client that keeps sending cannot starve other tasks.
             tokio::task::yield_now().await;
         }
     };
-    // After the timeout the socket is closed anyway.
+    // The socket is closed regardless of the outcome.
     let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, closing).await;
 }
 
@@ -172,7 +175,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_connection_stays_open_until_the_client_has_answered_the_close() {
+    async fn waits_for_the_clients_close_frame() {
         let (mut socket, mut client) = duplex(1024);
         let limits = FrameLimits {
             message_bytes_max: 1024,

@@ -1,4 +1,4 @@
-//! What carries a session: a WebSocket, or a streaming response.
+//! The interface that lets a session run over either a WebSocket or a streaming HTTP response.
 
 use std::io;
 use std::task::{Context, Poll};
@@ -6,24 +6,29 @@ use std::task::{Context, Poll};
 use ringpost_protocol::websocket::frame::{Events, FrameLimits};
 use tokio::io::AsyncWrite;
 
-/// The two directions of a client's connection. The bytes that are written are those of its protocol, with their framing.
+/// A bidirectional connection to a client.
+///
+/// Input is decoded into events. Output is written as is, so the client protocol is responsible for
+/// its framing.
 pub(super) trait Transport: Send + 'static {
-    /// Takes the bytes for the client.
+    /// The sink for bytes sent to the client.
     type Output: AsyncWrite + Unpin;
 
-    /// Returns the direction to the client.
+    /// Returns the write half of the connection.
     fn output(&mut self) -> &mut Self::Output;
 
-    /// Returns the complete messages and control frames that have arrived; perhaps none.
-    /// The end of the connection is an error.
+    /// Polls for complete messages and control frames. The result may be empty, and EOF is reported
+    /// as an error.
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
         limits: &FrameLimits,
     ) -> Poll<io::Result<Events>>;
 
-    /// Ends the connection after the last bytes are written, within a few seconds. `has_client_closed` is true if the
-    /// client has said that it sends no more, or cannot be understood any more.
+    /// Closes the connection after the final bytes have been written, taking at most a few seconds.
+    ///
+    /// `has_client_closed` indicates that no further input is expected, because the client either
+    /// initiated the close or violated the protocol.
     fn end(
         &mut self,
         has_client_closed: bool,

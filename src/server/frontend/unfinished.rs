@@ -1,7 +1,8 @@
-//! Memory for unfinished requests of clients that are not authenticated yet.
+//! Bounds the memory used by partially received requests from unauthenticated clients.
 //!
-//! In some protocols the token or the session is inside the first message or the body, so the node has to read
-//! that first. Small ones are free. Larger ones share a budget while the node waits for their rest.
+//! Some protocols put the token or session name inside the first message or the request body, so
+//! the node has to buffer it before it knows who the client is. Small requests are not counted.
+//! Larger ones draw on a shared budget while the node waits for the rest of them.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -13,39 +14,40 @@ use tokio::time::timeout;
 use super::admitted::Admitted;
 use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
-/// Bytes that each connection may hold outside the budget. Usual tokens and commands are smaller.
+/// Bytes that each connection may buffer outside of the budget. Typical tokens and commands fit.
 const FREE_BYTES: usize = 4096;
-/// What a client is told if its request is dropped to make room in the budget for newer ones.
-pub(super) const EVICTED: &str = "too many large requests are unfinished: try again";
-/// Limits for the frames of a client that was refused. The node only looks for its Close frame.
+/// The error message for a request that is evicted to make room for newer ones.
+pub(super) const EVICTED: &str = "too many large requests are in progress: try again";
+/// Frame limits for a rejected client, from which the node expects only a Close frame.
 pub(super) const REJECTED_FRAMES: FrameLimits = FrameLimits {
     message_bytes_max: FREE_BYTES,
     fragments_max: 16,
 };
 
-/// Returns the budget of a node: 8 MiB, and 2 MiB for one address, or more if messages may exceed 64 KiB.
-pub(crate) fn budget(message_bytes_max: usize) -> SharedPreAuthBudget {
+/// Creates a node's budget: 8 MiB in total and 2 MiB per address, scaled up if the message size
+/// limit exceeds 64 KiB.
+pub(crate) fn pre_auth_budget(message_bytes_max: usize) -> SharedPreAuthBudget {
     let unit = message_bytes_max.max(64 * 1024);
     SharedPreAuthBudget::new(unit.saturating_mul(128), unit.saturating_mul(32))
 }
 
-/// The memory of one request, counted until this value is dropped.
+/// Counts one request's memory against the budget until it is dropped.
 pub(super) struct UnfinishedRequest<'a> {
     client: &'a Admitted,
     reservation: Option<Reservation>,
 }
 
 impl<'a> UnfinishedRequest<'a> {
-    /// Begins to count the memory of one of this client's requests.
+    /// Starts tracking a request from `client`.
     pub fn new(client: &'a Admitted) -> Self {
-        let reservation = None;
         Self {
             client,
-            reservation,
+            reservation: None,
         }
     }
 
-    /// Waits for `next` while the request holds `bytes`. Returns `None` if it is dropped to make room for newer requests.
+    /// Awaits `next` while counting `bytes` against the budget. Returns `None` if the request is
+    /// evicted to make room for newer ones.
     pub async fn wait<T>(&mut self, bytes: usize, next: impl Future<Output = T>) -> Option<T> {
         if bytes <= FREE_BYTES {
             return Some(next.await);
@@ -53,7 +55,7 @@ impl<'a> UnfinishedRequest<'a> {
         let (client, server) = (self.client, &self.client.server);
         let reservation = self
             .reservation
-            .get_or_insert_with(|| server.strangers.reserve(client.limited_address()));
+            .get_or_insert_with(|| server.pre_auth.reserve(client.limited_address()));
         reservation.resize(bytes);
         let next = reservation.evicted.run_until_cancelled(next).await;
         if next.is_none() {
@@ -63,7 +65,7 @@ impl<'a> UnfinishedRequest<'a> {
     }
 }
 
-/// Reads a body of at most `bytes_max` bytes.
+/// Reads a request body of at most `bytes_max` bytes, within the handshake timeout.
 pub(super) async fn read_body(
     client: &Admitted,
     mut body: Incoming,
@@ -77,7 +79,7 @@ pub(super) async fn read_body(
                 break;
             };
             let frame =
-                frame.map_err(|_| HandshakeError::new(400, "the request has broken off"))?;
+                frame.map_err(|_| HandshakeError::new(400, "the request body was cut off"))?;
             let data = frame.into_data().unwrap_or_default();
             if read.len() + data.len() > bytes_max {
                 return Err(HandshakeError::new(

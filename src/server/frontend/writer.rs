@@ -1,4 +1,5 @@
-//! Writes a session's outbox to its client: takes a batch, has the protocol encode it, compresses it, and writes it.
+//! Writes a session's outbox to its client. Each batch is taken from the outbox, encoded by the
+//! client protocol, optionally compressed, and sent with vectored writes.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -15,39 +16,41 @@ use tokio::time::Instant;
 use crate::router::{OutboxState, PACED_BYTES, Router, Session, Taken};
 use crate::session::BACKPRESSURE_BYTES;
 
-/// Maximum number of buffers in one write.
+/// Maximum number of buffers per vectored write.
 const WRITE_BUFFERS: usize = 64;
-/// An outbox with several entries or more than this many bytes counts as busy: more is likely to follow at once, so a write
-/// waits for it. See [`Writer::postpones`].
+/// An outbox counts as busy if it holds several entries or more than this many bytes. More output
+/// is then likely to follow, so the write is postponed. See [`Writer::should_postpone`].
 const BUSY_BYTES: usize = 1024;
-/// Maximum number of times that a write is postponed. A higher number gained nothing.
+/// Maximum number of times that one write is postponed. Higher values showed no benefit.
 const POSTPONED_MAX: u8 = 4;
 
-/// The direction from a session's outbox to its client. It keeps no buffer while it has nothing to write.
+/// Moves data from a session's outbox to its client. Holds no buffers while idle.
 pub(super) struct Writer<'a> {
     router: &'a Router,
     compressor: &'a Compressor,
     session: &'a Session,
     deflate: Option<Deflate>,
-    /// Bytes that are encoded and not yet written.
+    /// Encoded bytes that have not been written yet.
     buffers: VecDeque<Bytes>,
-    /// What these still count against the bounds of the outbox, in bytes.
+    /// How many bytes the unwritten data still counts against the outbox's limits.
     counted: usize,
-    /// How often the next write has been postponed.
+    /// Number of times that the pending write has been postponed.
     postponed: u8,
-    /// The end of the session is in `buffers` or written.
+    /// Whether the close message is in `buffers` or has been written.
     is_ending: bool,
-    /// Set while the client takes no bytes: the time from which it counts as not reading at all.
+    /// Set while writes are blocked, to the time at which the client is considered to have stopped
+    /// reading.
     stalled_at: Option<Instant>,
-    /// A write has shown that the client is alive.
+    /// Whether write progress has shown that the client is alive.
     has_sign_of_life: bool,
-    /// The user has caused most of the current batch, and so pays for writing it. Users do not pay
-    /// for messages from others, or a flood could silence its recipient.
-    is_requested: bool,
+    /// Whether the user caused most of the current batch, and is therefore charged for writing it.
+    /// Users are not charged for other people's messages, since a flood could otherwise throttle
+    /// its recipient.
+    is_charged: bool,
 }
 
 impl<'a> Writer<'a> {
-    /// Creates the writer of a session. With `deflate` it compresses large messages.
+    /// Creates a writer for `session`. If `deflate` is set, large messages are compressed.
     pub fn new(
         router: &'a Router,
         compressor: &'a Compressor,
@@ -65,26 +68,27 @@ impl<'a> Writer<'a> {
             is_ending: false,
             stalled_at: None,
             has_sign_of_life: false,
-            is_requested: false,
+            is_charged: false,
         }
     }
 
-    /// Returns whether the end of the session is being written, or has been.
+    /// Returns whether the close message is being written or has been written.
     pub fn is_ending(&self) -> bool {
         self.is_ending
     }
 
-    /// Returns whether a write has shown since the last call that the client is alive.
+    /// Returns whether write progress has shown the client to be alive since the previous call.
     pub fn take_sign_of_life(&mut self) -> bool {
         std::mem::take(&mut self.has_sign_of_life)
     }
 
-    /// Returns when to call [`Self::on_deadline`] next.
+    /// Returns when [`Self::on_deadline`] should next be called.
     pub fn deadline(&self) -> Option<Instant> {
         self.stalled_at
     }
 
-    /// Closes the session if its client has read nothing for a heartbeat timeout, and its outbox has overflowed.
+    /// Closes the session if its outbox has overflowed and the client has read nothing for a full
+    /// heartbeat timeout.
     pub fn on_deadline(&mut self, now: Instant) {
         if self.stalled_at.is_some_and(|at| now >= at) {
             self.stalled_at = Some(now + self.router.config.node.limits.heartbeat_timeout);
@@ -92,9 +96,11 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Returns whether to write later. Each write is a system call, so it waits for what other tasks are about to queue.
-    /// If so, the task is woken again.
-    pub fn postpones(
+    /// Returns whether to postpone the write, and if so, schedules a wakeup.
+    ///
+    /// Every write is a system call, so it pays to wait for output that other tasks are about to
+    /// queue.
+    pub fn should_postpone(
         &mut self,
         cx: &mut Context<'_>,
         outbox: &OutboxState,
@@ -102,14 +108,15 @@ impl<'a> Writer<'a> {
     ) -> bool {
         let may_wait = self.buffers.is_empty() && outbox.entries > 0;
         let is_busy = may_wait && (outbox.entries > 1 || outbox.bytes > BUSY_BYTES);
-        // A handler may block this thread. Then only a task that another thread can take is sure to run soon.
+        // A handler may block this thread, and then only a task that another worker can steal is
+        // guaranteed to run soon.
         let may_yield = !has_handler && outbox.bytes < BACKPRESSURE_BYTES / 2;
         if is_busy && self.postponed == 0 {
-            // First run the tasks that are ready.
+            // The first time, let the tasks that are already scheduled run.
             self.postponed = 1;
             cx.waker().wake_by_ref();
         } else if is_busy && may_yield && self.postponed < POSTPONED_MAX {
-            // Then also read from all sockets.
+            // After that, yield so that the runtime also polls its sockets.
             self.postponed += 1;
             let _ = pin!(tokio::task::yield_now()).poll(cx);
         } else {
@@ -118,7 +125,9 @@ impl<'a> Writer<'a> {
         self.postponed > 0
     }
 
-    /// Writes what it has taken, and with `may_take` what the outbox has. Ready only when the end of the session is written, or on an error.
+    /// Writes the buffered data and, if `may_take` is set, everything in the outbox.
+    ///
+    /// Returns `Ready` only on an error, or once the close message has been written.
     pub fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -131,20 +140,20 @@ impl<'a> Writer<'a> {
             let written = if !self.buffers.is_empty() {
                 ready!(self.charge(|writer| writer.poll_write_buffers(cx, output)))?
             } else if has_compressed {
-                // Compressing takes long, so other tasks run before the next batch is compressed.
+                // Compression is expensive, so let other tasks run between batches.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             } else if self.is_ending {
                 return Pin::new(output).poll_flush(cx);
             } else if may_take && let Poll::Ready(taken) = self.session.outbox().poll_take(cx) {
-                self.is_requested = taken.is_mostly_caused_by(self.session.user());
+                self.is_charged = taken.is_mostly_caused_by(self.session.user());
                 has_compressed = self.charge(|writer| writer.encode(taken, protocol));
                 if !self.buffers.is_empty() {
                     continue;
                 }
                 0
             } else {
-                // Frees the buffer, because an idle session keeps none.
+                // Free the buffer, since idle sessions must not hold one.
                 self.buffers = VecDeque::new();
                 ready!(Pin::new(output).poll_flush(cx))?;
                 return Poll::Pending;
@@ -153,13 +162,13 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Runs `work` on the current batch, and charges the user if that has requested it.
+    /// Runs `work` on the current batch, and charges the CPU time to the user if they caused it.
     fn charge<R>(&mut self, work: impl FnOnce(&mut Self) -> R) -> R {
-        let account = self.is_requested.then_some(self.session.cpu());
+        let account = self.is_charged.then_some(self.session.cpu());
         self.router.clock().charge(account, || work(self))
     }
 
-    /// Encodes a batch into `buffers`. Returns whether it has compressed any of it.
+    /// Encodes a batch into `buffers`. Returns whether any of it was compressed.
     fn encode(&mut self, taken: Taken, protocol: &mut dyn ClientProtocol) -> bool {
         self.counted += taken.bytes;
         self.is_ending = taken.is_last;
@@ -182,7 +191,7 @@ impl<'a> Writer<'a> {
         has_compressed
     }
 
-    /// Compresses the large frames in `buffers` from the index `first` on. Returns whether there were any.
+    /// Compresses the large frames in `buffers[first..]`. Returns whether there were any.
     fn compress(&mut self, first: usize, deflate: Deflate) -> bool {
         let mut buffers = self.buffers.range(first..);
         if !buffers.any(|frames| frame::each(frames).any(|frame| deflate.allows(frame))) {
@@ -192,14 +201,15 @@ impl<'a> Writer<'a> {
             let is_shared = !frames.is_unique();
             for frame in frame::each(&frames).map(|frame| frames.slice_ref(frame)) {
                 let compress = || self.compressor.compress(&frame, is_shared);
-                let smaller = deflate.allows(&frame).then(compress).flatten();
-                self.buffers.push_back(smaller.unwrap_or(frame));
+                let compressed = deflate.allows(&frame).then(compress).flatten();
+                self.buffers.push_back(compressed.unwrap_or(frame));
             }
         }
         true
     }
 
-    /// Writes some of `buffers`, and removes that. Returns the number of bytes, at least 1.
+    /// Performs one write from the front of `buffers`, and removes the written bytes. Returns their
+    /// count, which is never zero.
     fn poll_write_buffers(
         &mut self,
         cx: &mut Context<'_>,
@@ -220,22 +230,22 @@ impl<'a> Writer<'a> {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
         self.has_sign_of_life |= self.stalled_at.take().is_some();
-        let mut left = written;
+        let mut remaining = written;
         while let Some(front) = self.buffers.front_mut() {
-            if left < front.len() {
-                front.advance(left);
+            if remaining < front.len() {
+                front.advance(remaining);
                 break;
             }
-            left -= front.len();
+            remaining -= front.len();
             self.buffers.pop_front();
         }
         Poll::Ready(Ok(written))
     }
 
-    /// Gives the space of written bytes back to the outbox, and has the router refill it.
+    /// Credits written bytes back to the outbox, and resumes paused delivery once there is room.
     fn release(&mut self, written: usize, is_held_back: bool) {
-        // The outbox has counted an estimate, not the encoded size. So at least one byte stays counted until the whole batch is
-        // written, and then the rest is released.
+        // The outbox counts an estimate rather than the encoded size. Keep at least one byte
+        // counted until the whole batch has been written, then release the remainder.
         let released = match (is_held_back, self.buffers.is_empty()) {
             (true, _) => 0,
             (false, true) => self.counted,
@@ -246,8 +256,8 @@ impl<'a> Writer<'a> {
         if queued <= PACED_BYTES / 2 && self.session.take_delivery_paused() {
             self.router.resume_delivery(self.session);
         }
-        // With a full outbox, a ping waits behind other bytes, and the node would not read its answer. But this write shows that
-        // the client is alive.
+        // While the outbox is full, pings are stuck behind other data and the node does not read
+        // pongs. Treat write progress as proof of liveness instead.
         self.has_sign_of_life |= queued > BACKPRESSURE_BYTES;
     }
 }
@@ -270,7 +280,7 @@ mod tests {
     use super::*;
     use crate::router::tests::{CPU_PER_READING, doubtful, session};
 
-    /// A protocol that can hold its bytes back.
+    /// A protocol that can withhold its encoded output.
     #[derive(Default)]
     struct HoldingProtocol {
         holds_back: bool,
@@ -295,7 +305,7 @@ mod tests {
         }
     }
 
-    /// Runs a test with the writer of an open session whose outbox is empty.
+    /// Runs `test` with a writer for an open session whose outbox is empty.
     fn with_writer(deflate: Option<Deflate>, test: impl FnOnce(&mut Writer<'_>)) {
         let ((router, _), compressor) = (doubtful(), Compressor::default());
         let session = session(&router, &UserId::new("alice").unwrap());
@@ -327,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_pays_for_writing_replies_and_own_messages_but_not_for_what_others_send() {
+    fn charges_for_replies_and_own_messages_only() {
         with_writer(None, |writer| {
             let session = writer.session;
             CPU_PER_READING.set(Duration::from_millis(1));
@@ -338,14 +348,14 @@ mod tests {
                 write(writer, &mut JsonProtocol, &mut Vec::new());
                 session.cpu().take_us()
             };
-            let message_of = |sender| {
+            let message_from = |sender| {
                 let from = UserId::new(sender).unwrap();
                 let mut batch = TransientMessages::new(from, Recipient::Everyone, 0);
                 batch.push_with("m", Meta::default(), &"1".repeat(5000));
                 Outgoing::Transient(Shared::new(batch))
             };
-            let flood = || message_of("mallory");
-            assert!(cost(vec![message_of("alice")]) > 0);
+            let flood = || message_from("mallory");
+            assert!(cost(vec![message_from("alice")]) > 0);
             assert!(cost(vec![reply(10).into()]) > 0);
             assert_eq!(cost(vec![flood()]), 0);
             assert_eq!(cost(vec![flood(), reply(10).into()]), 0);
@@ -353,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_count_until_they_are_written_whatever_their_size_becomes() {
+    fn bytes_count_until_written_regardless_of_encoded_size() {
         let offer = [(
             "sec-websocket-extensions".parse().unwrap(),
             "permessage-deflate".parse().unwrap(),
@@ -374,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_count_while_the_protocol_holds_them_back() {
+    fn bytes_count_while_the_protocol_withholds_them() {
         with_writer(None, |writer| {
             let (session, mut protocol) = (writer.session, HoldingProtocol::default());
             for holds_back in [true, false] {

@@ -1,4 +1,5 @@
-//! Checks the commands of a client, and translates them into requests. Nothing here depends on the client's subscriptions.
+//! Validates client commands and translates them into requests. Nothing here depends on the
+//! client's subscription state.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,38 +18,44 @@ use ringpost_protocol::client::{
 
 use super::errors::{CommandError, bad_request, not_allowed};
 use super::format::Format;
-use super::pending::{Method, Token};
+use super::pending::{Method, CommandKey};
 use super::proto::{Command, PublishRequest, RpcRequest, SubscribeRequest};
 
-/// The request for a command, and what has to be remembered for its reply.
+/// A command's request, paired with the context needed to translate its reply.
 pub(super) type Translated = Result<(Request<'static>, Method), CommandError>;
 
-/// Makes the ids of the messages that one connection publishes. A user must never use an id for two messages, because the
-/// node would drop the second as a repeat.
+/// Generates IDs for the messages that one connection publishes.
+///
+/// A user must never reuse an ID for a different message, because the node would discard the second
+/// message as a duplicate.
 #[derive(Debug)]
 pub(super) struct MessageIds {
-    /// Tells the connections of a user apart.
+    /// Distinguishes this connection from the user's other connections.
     random: u64,
-    /// The number of `publish` commands without an id so far.
+    /// Number of commands without an ID so far.
     unnumbered: u64,
 }
 
 impl MessageIds {
-    /// Creates the ids of a connection from a `random` number.
+    /// Creates a generator from a per-connection `random` number.
     pub fn new(random: u64) -> Self {
-        let unnumbered = 0;
-        Self { random, unnumbered }
+        Self {
+            random,
+            unnumbered: 0,
+        }
     }
 
-    /// Returns the id of the message in a command, such as `m7.3q2-7wAAAAA`. Recipients see it in the tag `id`.
+    /// Returns the message ID for a command, such as `m7.3q2-7wAAAAA`. Recipients see it in the
+    /// `id` tag.
     ///
-    /// Without a WebSocket, a browser may send a command twice. The message then gets the same id, and is stored once.
+    /// Over the HTTP transports, a browser may send a command twice. Both copies map to the same
+    /// ID, so the message is stored only once.
     fn for_command(&mut self, command_id: u32) -> String {
         let mut id = String::with_capacity(REQUEST_ID_BYTES_MAX);
         id.extend(["m", itoa::Buffer::new().format(command_id), "."]);
-        // This adds 11 characters, so a copy of the id still fits into a `RequestId` without an allocation.
+        // This adds 11 characters, so the ID still fits in a `RequestId` without allocating.
         URL_SAFE_NO_PAD.encode_string(self.random.to_le_bytes(), &mut id);
-        // Clients number only the commands whose replies they want.
+        // Clients use ID 0 for every command that needs no reply, so add a counter.
         if command_id == 0 {
             self.unnumbered += 1;
             id.extend([".", itoa::Buffer::new().format(self.unnumbered)]);
@@ -57,25 +64,23 @@ impl MessageIds {
     }
 }
 
-/// Returns the channel that a command wants to use, which must be in a known namespace. A client may leave any channel.
-pub(super) fn channel_to_use(command: &Command) -> Option<&str> {
-    let presence = command
-        .presence
-        .as_ref()
-        .or(command.presence_stats.as_ref());
-    command
-        .publish
-        .as_ref()
-        .map(|publish| &*publish.channel)
-        .or(command
-            .subscribe
-            .as_ref()
-            .map(|subscribe| &*subscribe.channel))
-        .or(command.history.as_ref().map(|history| &*history.channel))
-        .or(presence.map(|presence| &*presence.channel))
+/// Returns the channel whose namespace must be known for `command` to be valid. `unsubscribe` is
+/// excluded, because a client may leave any channel.
+pub(super) fn target_channel(command: &Command) -> Option<&str> {
+    if let Some(publish) = &command.publish {
+        Some(&*publish.channel)
+    } else if let Some(subscribe) = &command.subscribe {
+        Some(&*subscribe.channel)
+    } else if let Some(history) = &command.history {
+        Some(&*history.channel)
+    } else {
+        let presence = command.presence.as_ref().or(command.presence_stats.as_ref())?;
+        Some(&*presence.channel)
+    }
 }
 
-/// Returns the room that a channel stands for, or `None` for the inbox of `user`. The inboxes of others are refused.
+/// Resolves a channel to a room, or to `None` if it is the inbox of `user`. Other users' inboxes
+/// are rejected.
 pub(super) fn room_or_own_inbox(
     channel: &str,
     user: &UserId,
@@ -83,52 +88,53 @@ pub(super) fn room_or_own_inbox(
     match stream_of(channel)? {
         StreamKey::Room(room) => Ok(Some(room)),
         StreamKey::Inbox(owner) if owner == *user => Ok(None),
-        StreamKey::Inbox(_) => Err(not_allowed("it is the inbox of another user")),
+        StreamKey::Inbox(_) => Err(not_allowed("the channel is another user's inbox")),
     }
 }
 
-/// Refuses a `subscribe` that asks for a feature which the node lacks.
+/// Rejects a `subscribe` that requests an unsupported feature.
 pub(super) fn check_subscribe_options(command: &SubscribeRequest) -> Result<(), CommandError> {
     let is_stream = (command.r#type, command.phase, command.limit) == (0, 0, 0)
         && !command.asc
         && command.cursor.is_empty();
     if !is_stream {
-        return Err(only_streams());
+        return Err(unsupported_channel_type());
     }
     if command.tf.is_some() {
-        return Err(bad_request("there are no filters by tags"));
+        return Err(bad_request("tag filters are not supported"));
     }
-    // A server may decline deltas, and then sends whole messages.
+    // The protocol allows a server to decline delta compression and send full messages.
     if !["", "fossil"].contains(&command.delta.as_str()) {
-        return Err(bad_request("unknown kind of delta"));
+        return Err(bad_request("unknown delta type"));
     }
     Ok(())
 }
 
-/// Checks the data of a `subscribe`, if it has any.
+/// Validates the optional `data` field of a `subscribe`.
 pub(super) fn subscribe_data(data: &[u8]) -> Result<Option<Arc<str>>, CommandError> {
     if data.len() > JOIN_DATA_BYTES_MAX {
-        let message = format!("`data` must have at most {JOIN_DATA_BYTES_MAX} bytes");
+        let message = format!("`data` must be at most {JOIN_DATA_BYTES_MAX} bytes");
         return Err(Rejection::new(ErrorCode::TooLarge, message).into());
     }
-    (!data.is_empty())
-        .then(|| json_body(data).map(Arc::from))
-        .transpose()
+    if data.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Arc::from(json_body(data)?)))
 }
 
-/// Translates `publish`. The id of its request is also that of the message.
+/// Translates `publish`. The request ID doubles as the message ID.
 pub(super) fn publish(
-    token: Token,
+    key: CommandKey,
     command: PublishRequest,
     format: Format,
     ids: &mut MessageIds,
 ) -> Translated {
     if command.r#type != 0 || command.removed || !command.key.is_empty() {
-        return Err(only_streams());
+        return Err(unsupported_channel_type());
     }
     let body = published_body(command.data, format)?;
     let send = SendRequest {
-        id: ids.for_command(token.command_id()).into(),
+        id: ids.for_command(key.command_id()).into(),
         to: Recipient::Stream(stream_of(&command.channel)?),
         body,
         qos: Qos::AtLeastOnce,
@@ -142,26 +148,25 @@ pub(super) fn publish(
     Ok((Request::Send(send), Method::Publish))
 }
 
-/// Translates `rpc`. The node has four methods of its own; all others are calls of the handler or the backend.
-pub(super) fn rpc(token: Token, command: RpcRequest, ids: &mut MessageIds) -> Translated {
-    // Clients may call a method without data.
+/// Translates `rpc`. The four built-in `ringpost.*` methods become regular requests, and any other
+/// method becomes a call to the handler or the backend.
+pub(super) fn rpc(key: CommandKey, command: RpcRequest, ids: &mut MessageIds) -> Translated {
+    // The data is optional.
     let body = match &*command.data {
         [] => "null".into(),
         data => json_body(data)?,
     };
-    let (id, fields) = (
-        token.request_id(),
-        if body == "null" { "{}" } else { &body },
-    );
+    let id = key.request_id();
+    let fields = if body == "null" { "{}" } else { &body };
     Ok(match command.method.as_str() {
         "ringpost.rooms" => (parse_rooms(id, fields)?, Method::Other),
         "ringpost.read" => (parse_read(id, fields)?, Method::Change),
         "ringpost.react" => (
-            parse_react(ids.for_command(token.command_id()).into(), fields)?,
+            parse_react(ids.for_command(key.command_id()).into(), fields)?,
             Method::Change,
         ),
         "ringpost.prefs" => (
-            parse_prefs(ids.for_command(token.command_id()).into(), fields)?,
+            parse_prefs(ids.for_command(key.command_id()).into(), fields)?,
             Method::Change,
         ),
         _ => {
@@ -172,26 +177,31 @@ pub(super) fn rpc(token: Token, command: RpcRequest, ids: &mut MessageIds) -> Tr
 }
 
 /// Translates `presence`, which lists the clients in a channel.
-pub(super) fn presence(token: Token, channel: &str) -> Translated {
-    let (id, stream, lists) = (token.request_id(), stream_of(channel)?, true);
-    Ok((Request::Clients { id, stream, lists }, Method::Other))
+pub(super) fn presence(key: CommandKey, channel: &str) -> Translated {
+    let request = Request::Clients {
+        id: key.request_id(),
+        stream: stream_of(channel)?,
+        lists: true,
+    };
+    Ok((request, Method::Other))
 }
 
 /// Translates `presence_stats`, which counts the clients in a channel.
-pub(super) fn presence_stats(token: Token, channel: &str) -> Translated {
-    let (id, stream, lists) = (token.request_id(), stream_of(channel)?, false);
-    Ok((
-        Request::Clients { id, stream, lists },
-        Method::PresenceStats,
-    ))
+pub(super) fn presence_stats(key: CommandKey, channel: &str) -> Translated {
+    let request = Request::Clients {
+        id: key.request_id(),
+        stream: stream_of(channel)?,
+        lists: false,
+    };
+    Ok((request, Method::PresenceStats))
 }
 
-/// Refuses the fields of Centrifugo's other kinds of channels: maps and shared polls.
-pub(super) fn only_streams() -> CommandError {
-    Rejection::new(ErrorCode::Unsupported, "there are only streams of messages").into()
+/// Returns the error for fields that apply only to Centrifugo's map and shared poll channels.
+pub(super) fn unsupported_channel_type() -> CommandError {
+    Rejection::new(ErrorCode::Unsupported, "only stream channels are supported").into()
 }
 
-/// Checks that the data of a command is one JSON value within the limits of a body.
+/// Validates that `data` is a single JSON value within the limits for a message body.
 fn json_body(data: &[u8]) -> Result<Cow<'static, str>, CommandError> {
     let text = std::str::from_utf8(data).map_err(|_| BodyError::NotJson);
     match text.and_then(check_body) {
@@ -201,8 +211,8 @@ fn json_body(data: &[u8]) -> Result<Cow<'static, str>, CommandError> {
     }
 }
 
-/// Like [`json_body`], for the data of a `publish`. In a JSON command the data was parsed with the command, so it is not
-/// parsed or copied again.
+/// Like [`json_body`], but for `publish`. In the JSON formats, the data was already parsed along
+/// with the command, so this avoids parsing or copying it again.
 fn published_body(data: Bytes, format: Format) -> Result<Cow<'static, str>, CommandError> {
     if !format.is_json() || data.is_empty() {
         return json_body(&data);

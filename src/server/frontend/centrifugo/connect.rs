@@ -1,4 +1,4 @@
-//! The `connect` command, which is the first one of a client and authenticates it.
+//! Handles `connect`, the first command on every connection, which authenticates the client.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::client::{Client, NewClient};
 use super::format::Format;
 use super::greeting::Greeting;
 use super::inbox::Inbox;
-use super::library::Library;
+use super::sdk::Sdk;
 use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, rejected, token_expired,
 };
@@ -29,37 +29,39 @@ use super::subscriptions::Subscriptions;
 use crate::frontend::admitted::Admitted;
 use crate::frontend::authenticate::{AuthError, Authenticated, Credentials};
 use crate::frontend::driver::NewSession;
-use crate::frontend::login::{Login, NoFirstMessage};
+use crate::frontend::login::{Login, FirstMessageError};
 use crate::frontend::unfinished::{EVICTED, UnfinishedRequest};
 use crate::router::{Recovery, SessionConfig};
 
-/// What the HTTP request has told of a client that has not sent `connect` yet.
+/// Details from the HTTP request, kept until the client sends `connect`.
 pub(super) struct Handshake {
     format: Format,
-    /// The user in the URL. Believed only if the node takes no tokens.
+    /// The user named in the URL, which is trusted only when tokens are disabled.
     user: Option<UserId>,
-    /// The name under which a client without a WebSocket sends its commands to the session. Empty on a WebSocket.
+    /// The name that a client on an HTTP transport uses to address commands to its session. Empty
+    /// for WebSockets.
     session_name: String,
     headers: LoginHeaders,
 }
 
-/// Why the claims `channels`, `subs` and `info` cannot be honoured. The client gets the text, which quotes nothing of the token.
+/// A problem with the token's `channels`, `subs` or `info` claim. The message is sent to the
+/// client, and never quotes the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ClaimError {
     #[error("the token's channels must be a list of strings")]
     Malformed,
-    #[error("the token's channels or subs have a name that no channel can have")]
+    #[error("the token's channels or subs contain an invalid channel name")]
     Name,
-    #[error("the token's channels or subs name the inbox of another user")]
+    #[error("the token's channels or subs include another user's inbox")]
     OtherInbox,
-    #[error("the token names more than {0} channels (--max-rooms-per-session)")]
+    #[error("the token lists more than {0} channels (--max-rooms-per-session)")]
     TooMany(usize),
     #[error(transparent)]
     Option(OptionError),
 }
 
 impl ClaimError {
-    /// Returns the code with which the connection ends.
+    /// Returns the disconnect code for this error.
     pub fn code(self) -> u16 {
         match self {
             Self::Malformed | Self::Name | Self::OtherInbox | Self::Option(_) => INVALID_TOKEN,
@@ -79,8 +81,9 @@ impl Login for Handshake {
         if bytes_without_subs(&connect) + first.len() > server.frames.message_bytes_max {
             return Err(self.close(CloseCode::TooBig.number(), "message too large"));
         }
-        // While the login waits, the node holds the message as it was read, as it was parsed, and in the question to the
-        // backend. The client is not authenticated yet, so that counts against the budget for such clients.
+        // During the login, the node holds the message in raw form, in parsed form and in the login
+        // callback request. The client is not authenticated yet, so all of that counts against the
+        // pre-auth budget.
         let held = 4 * bytes + connect.subs.len() * size_of::<SubscribeRequest>();
         let mut headers = self.headers.clone();
         headers.emulate(&server.config.users.login_client_headers, &connect.headers);
@@ -89,7 +92,7 @@ impl Login for Handshake {
             ticket: None,
             token: Some(&*connect.token).filter(|token| !token.is_empty()),
             headers: &headers,
-            introduction: LoginDetails {
+            details: LoginDetails {
                 data: &connect.data,
                 name: &connect.name,
                 version: &connect.version,
@@ -109,8 +112,9 @@ impl Login for Handshake {
             authenticated.map_err(|error| self.rejection(id, &error))?;
         let resume = match inbox_position(&connect, &principal.user) {
             None => Resume::Unread,
-            // The position is not one of ours, so the client comes from Centrifugo. During a migration the backends send to
-            // both servers, and the client has had these messages from the other one.
+            // Ringpost did not issue this position, so the client is migrating from Centrifugo.
+            // Backends publish to both servers during a migration, which means that the client has
+            // already received the earlier messages.
             Some(Resume::Unknown) => Resume::Now,
             Some(resume) => resume,
         };
@@ -126,7 +130,7 @@ impl Login for Handshake {
             is_raw: false,
             sees_clients: true,
             needs_subscriptions: true,
-            // These clients do not follow redirects.
+            // Centrifugo clients cannot follow redirects.
             may_move: false,
             room_positions,
             recovery: Recovery::AllOrNothing,
@@ -144,17 +148,17 @@ impl Login for Handshake {
         connect_limits(others)
     }
 
-    fn reject(&self, failure: NoFirstMessage) -> Bytes {
+    fn reject(&self, failure: FirstMessageError) -> Bytes {
         match failure {
-            NoFirstMessage::TimedOut => self.close(STALE, "no connect command in time"),
-            NoFirstMessage::Flooded => self.close(BAD_REQUEST, "no connect command"),
-            NoFirstMessage::Closed(code, reason) => self.close(code.number(), reason),
+            FirstMessageError::TimedOut => self.close(STALE, "no connect command in time"),
+            FirstMessageError::Flooded => self.close(BAD_REQUEST, "no connect command"),
+            FirstMessageError::Closed(code, reason) => self.close(code.number(), reason),
         }
     }
 }
 
 impl Handshake {
-    /// Takes what an HTTP request has said. `session_name` is empty on a WebSocket.
+    /// Creates a handshake from the HTTP request's details. `session_name` is empty for WebSockets.
     pub fn new(
         format: Format,
         user: Option<UserId>,
@@ -169,14 +173,14 @@ impl Handshake {
         }
     }
 
-    /// Returns the last bytes for a client whose `connect` command `id` has not authenticated it.
+    /// Encodes the final bytes for a client whose `connect` command `id` failed authentication.
     fn rejection(&self, id: u32, error: &AuthError) -> Bytes {
         let reason = error.to_string();
         let (reply, code) = match error {
             AuthError::Token(TokenError::Expired) => {
                 (token_expired(id, "token expired"), CONNECTION_EXPIRED)
             }
-            // The issuer's clock is ahead. The client comes back with another token.
+            // The issuer's clock is ahead of ours. Make the client retry with a new token.
             AuthError::Token(TokenError::NotYet) => {
                 (token_expired(id, &reason), CONNECTION_EXPIRED)
             }
@@ -192,8 +196,10 @@ impl Handshake {
             .into()
     }
 
-    /// Prepares the client that the `connect` command `id` has authenticated. Also returns its positions in rooms that may be
-    /// conversations. `login_data` is JSON from the backend that has logged the client in.
+    /// Builds the initial state for a client authenticated by the `connect` command `id`. Also
+    /// returns the client's positions in rooms that may be conversations.
+    ///
+    /// `login_data` is the JSON returned by the backend's login callback, if any.
     pub fn new_client(
         &self,
         id: u32,
@@ -202,10 +208,10 @@ impl Handshake {
         login_data: Option<&str>,
         config: &Config,
     ) -> Result<(NewClient, Vec<(RoomName, Resume)>), ClaimError> {
-        let (user, library) = (&principal.user, Library::named(&connect.name));
+        let (user, sdk) = (&principal.user, Sdk::from_name(&connect.name));
         let rooms = token_rooms(principal, config.room.per_session_max)?;
         let positions = conversation_positions(connect, user, &rooms, config.room.per_user_max);
-        let stale_rooms = if library.forgets_unlisted_channels {
+        let stale_rooms = if sdk.forgets_unlisted_channels {
             StaleRooms::default()
         } else {
             StaleRooms::new(positions.iter().map(|(room, _)| room))
@@ -218,7 +224,7 @@ impl Handshake {
         });
         let client = NewClient {
             format: self.format,
-            library,
+            sdk,
             user: user.clone(),
             connect_id: id,
             token_rooms: joins.collect(),
@@ -229,14 +235,15 @@ impl Handshake {
         Ok((client, positions))
     }
 
-    /// Logs a refusal, and returns its last bytes.
+    /// Logs a rejection, and encodes the message that closes the connection.
     fn close(&self, code: u16, reason: &str) -> Bytes {
-        tracing::debug!(code, reason, "refused");
+        tracing::debug!(code, reason, "rejected a connection");
         self.format.close(Some(code), reason)
     }
 }
 
-/// Returns the limits of the message with the `connect` command. Only its `subs` may exceed those of all `others`.
+/// Returns the limits for the message that contains `connect`. The extra allowance over `others` is
+/// reserved for its `subs` field.
 pub(super) fn connect_limits(others: &FrameLimits) -> FrameLimits {
     FrameLimits {
         message_bytes_max: others.message_bytes_max + POSITIONS_BYTES_MAX,
@@ -244,14 +251,17 @@ pub(super) fn connect_limits(others: &FrameLimits) -> FrameLimits {
     }
 }
 
-/// Returns the id and the request of a `connect` command, unless the command also has another method. The session reads the
-/// command again, and would carry out that method although the command has had larger limits, or has come in a URL.
+/// Extracts the ID and request from a `connect` command. Returns `None` if the command also sets
+/// another method.
+///
+/// The session rereads this command, and would otherwise execute the other method even though it
+/// was subject to larger limits or arrived in a URL.
 pub(super) fn only_connect(mut command: Command) -> Option<(u32, Box<ConnectRequest>)> {
     let (id, connect) = (std::mem::take(&mut command.id), command.connect.take()?);
     (command == Command::default()).then_some((id, connect))
 }
 
-/// Returns the size of the texts in a `connect` command, other than `subs`, in bytes.
+/// Returns the total size in bytes of a `connect` command's strings, excluding `subs`.
 fn bytes_without_subs(connect: &ConnectRequest) -> usize {
     let headers = connect
         .headers
@@ -262,8 +272,9 @@ fn bytes_without_subs(connect: &ConnectRequest) -> usize {
     texts + headers.sum::<usize>()
 }
 
-/// Returns the rooms in the claims `channels` and `subs`. They may also name the user's own inbox, which it has anyway.
-/// Fails if any claim for this protocol cannot be honoured.
+/// Returns the rooms listed in the `channels` and `subs` claims, or an error if any Centrifugo
+/// claim is invalid. The user's own inbox may be listed too, and is skipped because the client is
+/// always subscribed to it.
 pub(super) fn token_rooms(
     principal: &Principal,
     rooms_max: usize,
@@ -291,8 +302,8 @@ pub(super) fn token_rooms(
     Ok(rooms)
 }
 
-/// Returns the positions of a client in rooms that its token does not name. These may be conversations, of which a user
-/// has at most `max`, and an anonymous one none.
+/// Returns the client's positions in rooms that are not listed in its token, and may therefore be
+/// conversations. A user has at most `max` conversations, and an anonymous user has none.
 pub(super) fn conversation_positions(
     connect: &ConnectRequest,
     user: &UserId,
@@ -303,7 +314,7 @@ pub(super) fn conversation_positions(
         return Vec::new();
     }
     let token_rooms: HashSet<_> = token_rooms.iter().collect();
-    let all = connect
+    let positions = connect
         .subs
         .iter()
         .filter_map(|(channel, subscription)| match stream_of(channel) {
@@ -312,10 +323,10 @@ pub(super) fn conversation_positions(
             }
             _ => None,
         });
-    all.take(max).collect()
+    positions.take(max).collect()
 }
 
-/// Returns where a client continues in the inbox of its user, if it has a position.
+/// Returns the position from which the client wants to resume its inbox, if it sent one.
 fn inbox_position(connect: &ConnectRequest, user: &UserId) -> Option<Resume> {
     recovers_from(connect.subs.get(&channel_of(&StreamKey::from(user)))?)
 }

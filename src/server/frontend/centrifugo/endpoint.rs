@@ -1,4 +1,5 @@
-//! The HTTP paths of the protocol: a WebSocket, and for networks that break WebSockets, two kinds of streaming response.
+//! The Centrifugo HTTP endpoint. It offers a WebSocket transport and two fallbacks for networks
+//! that block WebSockets: server-sent events and HTTP streaming.
 
 use std::sync::Arc;
 
@@ -17,9 +18,9 @@ use super::format::Format;
 use super::proto::EmulationRequest;
 use crate::frontend::admitted::Admitted;
 use crate::frontend::driver;
-use crate::frontend::endpoint::{AfterUpgrade, Answer, Endpoint};
+use crate::frontend::endpoint::{AfterUpgrade, EndpointResponse, Endpoint};
 use crate::frontend::http_stream::HttpStream;
-use crate::frontend::login::{Login as _, NoFirstMessage};
+use crate::frontend::login::{Login as _, FirstMessageError};
 use crate::frontend::response::{HttpResult, response};
 use crate::frontend::unfinished::read_body;
 use crate::session::RelayError;
@@ -27,17 +28,18 @@ use crate::session::RelayError;
 const WEBSOCKET: &str = "/connection/websocket";
 const SSE: &str = "/connection/sse";
 const HTTP_STREAM: &str = "/connection/http_stream";
-/// Takes the commands of clients without a WebSocket.
+/// The path to which clients on the fallback transports post their commands.
 const EMULATION: &str = "/emulation";
 
-/// The subprotocols that clients may offer. Without one they speak JSON, unless the URL says otherwise.
+/// The supported WebSocket subprotocols. A client that offers neither speaks JSON, unless its URL
+/// selects protobuf.
 const SUBPROTOCOLS: [&str; 2] = ["centrifuge-json", "centrifuge-protobuf"];
-/// Media type of requests in protobuf. All others are JSON.
+/// The media type of protobuf requests. Any other type is treated as JSON.
 const PROTOBUF: &str = "application/octet-stream";
-/// The parameter with the first command, for clients that cannot send a body.
+/// The query parameter that carries the first command, for clients that cannot send a body.
 const FIRST_COMMAND: &str = "cf_connect";
 
-/// The endpoint for Centrifugo's client libraries.
+/// The endpoint for Centrifugo SDKs.
 pub(in crate::frontend) struct Centrifugo;
 
 #[async_trait::async_trait]
@@ -46,38 +48,38 @@ impl Endpoint for Centrifugo {
         &[WEBSOCKET, SSE, HTTP_STREAM, EMULATION]
     }
 
-    async fn answer(
+    async fn handle(
         &self,
         client: &Arc<Admitted>,
         path: &str,
         head: &Parts,
         body: Incoming,
-    ) -> Answer {
+    ) -> EndpointResponse {
         if path == WEBSOCKET {
             return websocket(client, head)
                 .unwrap_or_else(|rejected| client.reject_handshake(rejected).into());
         }
-        let answer = async {
-            let answered = plain_http(client, path, head, body).await;
-            answered.unwrap_or_else(|rejected| client.reject_handshake(rejected))
+        let respond = async {
+            let result = plain_http(client, path, head, body).await;
+            result.unwrap_or_else(|rejected| client.reject_handshake(rejected))
         };
-        client.with_cors(head, answer).await.into()
+        client.with_cors(head, respond).await.into()
     }
 }
 
-/// Accepts a WebSocket. Its client is authenticated afterwards.
-fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeError> {
+/// Accepts a WebSocket upgrade. The client authenticates later, with its `connect` command.
+fn websocket(client: &Admitted, head: &Parts) -> Result<EndpointResponse, HandshakeError> {
     let upgrade = handshake::check_upgrade(head, &SUBPROTOCOLS)?;
     let raw_query = head.uri.query().unwrap_or_default();
     let query = Query::parse(raw_query)?;
     client.check_origin(&head.headers)?;
     client.count_handshake()?;
     client.check_serving()?;
-    let in_url = ["cf_protocol=protobuf", "format=protobuf"];
+    let protobuf_parameters = ["cf_protocol=protobuf", "format=protobuf"];
     let is_protobuf = upgrade.subprotocol == Some(SUBPROTOCOLS[1])
         || raw_query
             .split('&')
-            .any(|parameter| in_url.contains(&parameter));
+            .any(|parameter| protobuf_parameters.contains(&parameter));
     let format = if is_protobuf {
         Format::ProtobufWebSocket
     } else {
@@ -85,7 +87,7 @@ fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeError> 
     };
     let headers = client.login_headers(&head.headers);
     let handshake = Handshake::new(format, query.user, String::new(), headers);
-    Ok(Answer::upgrade(
+    Ok(EndpointResponse::upgrade(
         client,
         head,
         &upgrade,
@@ -93,7 +95,7 @@ fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, HandshakeError> 
     ))
 }
 
-/// Answers a client whose network breaks WebSockets.
+/// Handles a request for one of the fallback transports.
 async fn plain_http(
     client: &Arc<Admitted>,
     path: &str,
@@ -104,13 +106,13 @@ async fn plain_http(
         "OPTIONS" => Ok(client.preflight("GET, POST", "Content-Type")),
         "GET" if path != SSE => Err(HandshakeError::new(405, "only POST is allowed here")),
         "POST" if path == EMULATION => {
-            // A request counts as a handshake of its address only if it turns out to name no session, so the commands of a
-            // session have no limit but the session's.
-            let passed = pass_command(client, head, body).await;
-            if passed.as_ref().is_err_and(|rejected| rejected.status < 500) {
+            // Count the request against its address's handshake limit only if it does not match a
+            // session. Valid commands are subject only to their session's limits.
+            let relayed = relay_command(client, head, body).await;
+            if relayed.as_ref().is_err_and(|rejected| rejected.status < 500) {
                 client.count_handshake()?;
             }
-            passed.map(|()| response(204, &[], ""))
+            relayed.map(|()| response(204, &[], ""))
         }
         "GET" | "POST" => {
             client.count_handshake()?;
@@ -124,7 +126,8 @@ async fn plain_http(
     }
 }
 
-/// Opens a session over a streaming response, which carries all replies and pushes, and ends with the session.
+/// Opens a session whose replies and pushes are sent in a streaming response. The response ends
+/// when the session does.
 async fn open_stream(
     client: &Arc<Admitted>,
     path: &str,
@@ -152,7 +155,7 @@ async fn open_stream(
             .await
             .map(|session| (session, message)),
         Err(violation) => {
-            Err(handshake.reject(NoFirstMessage::Closed(violation.code, violation.reason)))
+            Err(handshake.reject(FirstMessageError::Closed(violation.code, violation.reason)))
         }
     };
     match accepted {
@@ -161,18 +164,19 @@ async fn open_stream(
             driver::spawn(Arc::clone(client), session, stream, None);
             Ok(response)
         }
-        Err(last) => {
+        Err(final_bytes) => {
             server.router.counters().handshakes_refused.inc();
             Ok(response(
                 200,
                 &[("content-type", media_type), ("connection", "close")],
-                last,
+                final_bytes,
             ))
         }
     }
 }
 
-/// Returns the command in the URL. Any page can make a browser send this request, so it may open a session and nothing else.
+/// Extracts the `connect` command from the URL. Any website can make a browser send this request,
+/// so no other command is allowed.
 fn connect_in_url(raw_query: &str) -> Result<Bytes, HandshakeError> {
     let first = Query::parameter(raw_query, FIRST_COMMAND)?.unwrap_or_default();
     let mut rest = first.clone();
@@ -185,29 +189,29 @@ fn connect_in_url(raw_query: &str) -> Result<Bytes, HandshakeError> {
     }
 }
 
-/// Passes a client's command on to its session.
-async fn pass_command(
+/// Relays a posted command to the client's session, which may be on another node.
+async fn relay_command(
     client: &Admitted,
     head: &Parts,
     body: Incoming,
 ) -> Result<(), HandshakeError> {
-    // JSON text in JSON text takes up to twice the space.
+    // Escaping JSON inside a JSON string can double its size.
     let posted = read_body(client, body, 2 * client.server.frames.message_bytes_max).await?;
     let request = parse_emulation(is_protobuf(head), &posted);
-    let bad = || HandshakeError::new(400, "this is no request with session, node and data");
+    let bad_request = || HandshakeError::new(400, "the request must contain session, node and data");
     let EmulationRequest {
         node,
         session,
         data,
-    } = request.ok_or_else(bad)?;
-    let node = NodeId::new(&node).map_err(|_| bad())?;
+    } = request.ok_or_else(bad_request)?;
+    let node = NodeId::new(&node).map_err(|_| bad_request())?;
     let server = &client.server;
-    let passed = server
+    let relayed = server
         .relay
         .pass(&server.router, &node, &session, data)
         .await;
-    passed.map_err(|error| {
-        // After 404 the client connects again.
+    relayed.map_err(|error| {
+        // A 404 makes the client reconnect.
         let status = if error == RelayError::NoSession {
             404
         } else {
@@ -222,7 +226,7 @@ fn parse_emulation(is_protobuf: bool, posted: &[u8]) -> Option<EmulationRequest>
         return EmulationRequest::decode(posted).ok();
     }
     let mut request: EmulationRequest = serde_json::from_slice(posted).ok()?;
-    // Client libraries send the command as a string.
+    // The SDKs send the command as a JSON string, so unescape it.
     let text = serde_json::from_slice(&request.data).map(String::into_bytes);
     request.data = text.map_or(request.data, Bytes::from);
     Some(request)

@@ -1,4 +1,4 @@
-//! Why a command is refused before it becomes a request.
+//! Errors that reject a command before it is translated into a request.
 
 use std::borrow::Cow;
 
@@ -8,19 +8,20 @@ use ringpost_protocol::client::centrifugo::{UNKNOWN_CHANNEL, UNRECOVERABLE_POSIT
 use super::messages::{ALREADY_SUBSCRIBED, failed};
 use super::proto;
 
-/// An error that only this protocol has, so no [`ErrorCode`] stands for it. To repeat the command does not help.
+/// A Centrifugo-specific error that has no corresponding [`ErrorCode`]. None of these is retryable.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ProtocolError {
-    /// The client is subscribed to the channel already, or is about to be.
+    /// The client is already subscribed to the channel, or has a subscription pending.
     AlreadySubscribed,
-    /// The access rules do not list the namespace of the channel.
+    /// The channel's namespace is not defined in the access rules.
     UnknownChannel,
-    /// No node gave out the client's position, or messages after it are gone.
+    /// The client's position was not issued by this cluster, or some of the messages after it are
+    /// no longer stored.
     UnrecoverablePosition,
 }
 
 impl ProtocolError {
-    /// Returns the reply to the command `id`.
+    /// Builds the error reply for the command `id`.
     pub fn reply(self, id: u32) -> proto::Reply {
         let (code, message) = match self {
             Self::AlreadySubscribed => (ALREADY_SUBSCRIBED, "already subscribed"),
@@ -31,10 +32,10 @@ impl ProtocolError {
     }
 }
 
-/// Why a command does not become a request.
+/// The reason that a command could not be translated.
 #[derive(Debug)]
 pub(super) enum CommandError {
-    /// An error that all of the node's protocols have.
+    /// An error common to all client protocols.
     Common(Rejection),
     Protocol(ProtocolError),
 }
@@ -51,12 +52,12 @@ impl From<ProtocolError> for CommandError {
     }
 }
 
-/// Refuses a command that is not well formed.
+/// Returns the error for a malformed command.
 pub(super) fn bad_request(message: impl Into<Cow<'static, str>>) -> CommandError {
     Rejection::new(ErrorCode::BadRequest, message).into()
 }
 
-/// Refuses a command that no right could allow.
+/// Returns the error for a command that is forbidden regardless of the client's permissions.
 pub(super) fn not_allowed(message: &'static str) -> CommandError {
     Rejection::new(ErrorCode::NotAllowed, message).into()
 }

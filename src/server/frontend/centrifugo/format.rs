@@ -1,4 +1,5 @@
-//! The bytes of commands and replies: JSON or protobuf, on a WebSocket or in a streaming response.
+//! Wire formats for commands and replies: JSON or protobuf, over a WebSocket or a streaming
+//! response.
 
 use bytes::{Buf as _, Bytes};
 use memchr::memchr2;
@@ -12,35 +13,36 @@ use serde_json::value::RawValue;
 use super::messages::disconnected;
 use super::proto::{Command, Reply};
 
-/// Space for the reply to `publish`, in bytes. Other replies are rare, and their buffer may grow.
+/// Bytes to reserve for a reply, sized for `publish`. Other replies are rare enough that
+/// reallocating is fine.
 const REPLY_BYTES: usize = 48;
-/// Space for a usual publication without its data, in bytes.
+/// Bytes to reserve for a typical publication, excluding its data.
 const PUBLICATION_BYTES: usize = 256;
 
-/// The encoding and the framing of a connection.
+/// A connection's encoding and framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
-    /// Text messages. Those of the client may have several JSON objects.
+    /// WebSocket text messages. A message from the client may contain several JSON objects.
     JsonWebSocket,
-    /// Binary messages with protobuf messages, each after its length.
+    /// WebSocket binary messages that contain length-delimited protobuf messages.
     ProtobufWebSocket,
-    /// A response with one JSON object in each line.
+    /// A streaming response of newline-delimited JSON.
     JsonLines,
-    /// A response with protobuf messages, each after its length.
+    /// A streaming response of length-delimited protobuf messages.
     ProtobufStream,
-    /// Server-sent events, each with one JSON object.
+    /// Server-sent events, with one JSON object per event.
     EventStream,
 }
 
-/// Bytes that are not a valid command. `id` is the id that they have, or 0 if none can be read.
+/// A command that could not be parsed. `id` is its ID, or 0 if that could not be parsed either.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct NotACommand {
+pub(super) struct InvalidCommand {
     pub id: u32,
 }
 
 impl Format {
-    /// Returns the name that operators see.
+    /// Returns the protocol name shown to operators.
     pub fn protocol_name(self) -> &'static str {
         match self {
             Self::JsonWebSocket => "centrifuge-json",
@@ -51,7 +53,8 @@ impl Format {
         }
     }
 
-    /// Returns the key under which a [`Shared`](ringpost_protocol::client::Shared) value caches its encoding in this format.
+    /// Returns the cache key for this format's encoding of a
+    /// [`Shared`](ringpost_protocol::client::Shared) value.
     pub fn name(self) -> &'static str {
         match self {
             Self::JsonWebSocket => "centrifugo json",
@@ -62,14 +65,14 @@ impl Format {
         }
     }
 
-    /// Returns whether commands and replies are JSON, not protobuf.
+    /// Returns `true` for the JSON formats and `false` for protobuf.
     pub fn is_json(self) -> bool {
         !matches!(self, Self::ProtobufWebSocket | Self::ProtobufStream)
     }
 
-    /// Takes the next command from a message, with the white space after it. Returns `None`, and leaves nothing of the
-    /// message, if there is none.
-    pub fn next_command(self, message: &mut Bytes) -> Option<Result<Command, NotACommand>> {
+    /// Removes the next command and any trailing whitespace from the front of `message`. If no
+    /// command remains, returns `None` and leaves `message` empty.
+    pub fn next_command(self, message: &mut Bytes) -> Option<Result<Command, InvalidCommand>> {
         let mut rest = std::mem::take(message);
         if rest.is_empty() {
             return None;
@@ -77,17 +80,18 @@ impl Format {
         if !self.is_json() {
             let command = Command::decode_length_delimited(&mut rest);
             let command = command.inspect(|_| *message = rest);
-            return Some(command.map_err(|_| NotACommand::default()));
+            return Some(command.map_err(|_| InvalidCommand::default()));
         }
         let (command, end) = match first_value(&rest)? {
             (Ok(command), end) => (Ok(command), end),
-            // The client still gets an answer to this command, and the next ones are read.
+            // If this is at least valid JSON, salvage its ID for the error reply, and continue with
+            // the commands after it.
             (Err(_), _) => match first_value::<&RawValue>(&rest)? {
                 (Ok(json), end) => (
                     Err(serde_json::from_str(json.get()).unwrap_or_default()),
                     end,
                 ),
-                (Err(_), _) => return Some(Err(NotACommand::default())),
+                (Err(_), _) => return Some(Err(InvalidCommand::default())),
             },
         };
         rest.advance(rest.len() - rest[end..].trim_ascii_start().len());
@@ -95,7 +99,7 @@ impl Format {
         Some(command)
     }
 
-    /// Returns the bytes of some replies, one after the other.
+    /// Encodes `replies` into a single buffer.
     pub fn encode(self, replies: impl IntoIterator<Item = Reply>) -> Bytes {
         let mut out = Vec::new();
         for reply in replies {
@@ -123,7 +127,8 @@ impl Format {
         out.into()
     }
 
-    /// Returns the last bytes of a connection, which tell why it ends.
+    /// Encodes the message that ends a connection: a Close frame on a WebSocket, or a `disconnect`
+    /// push otherwise.
     pub fn close(self, code: Option<u16>, reason: &str) -> Bytes {
         match self {
             Self::JsonWebSocket | Self::ProtobufWebSocket => frame::close(code, reason),
@@ -135,7 +140,8 @@ impl Format {
     }
 }
 
-/// Reads the first JSON value in a text, if there is more than white space. Also returns where the value ends.
+/// Parses the first JSON value in `json`, and returns it with its end offset. Returns `None` if
+/// there is only whitespace.
 fn first_value<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<(serde_json::Result<T>, usize)> {
     let mut values = serde_json::Deserializer::from_slice(json).into_iter();
     Some((values.next()?, values.byte_offset()))
@@ -150,8 +156,8 @@ fn append_protobuf(out: &mut Vec<u8>, reply: &Reply) {
 fn append_json(out: &mut Vec<u8>, reply: &Reply) {
     let mut at = out.len();
     objects::write(out, reply);
-    // Clients take a line break for the end of a reply, and the body of a message may have some. In JSON a line break can
-    // only be white space, so a space means the same.
+    // Clients treat a line break as the end of a reply, but message bodies may contain them. In
+    // valid JSON, a raw line break is always whitespace, so it can be replaced with a space.
     while let Some(next) = memchr2(b'\r', b'\n', &out[at..]) {
         at += next;
         out[at] = b' ';

@@ -1,7 +1,8 @@
-//! The reply to `connect`, while it is put together.
+//! Builds the reply to `connect`.
 //!
-//! It lists the server-side subscriptions that a client has from the start. So it is complete only when the node has accepted
-//! the session, and has joined the rooms of the token and the user's conversations.
+//! The reply lists the client's initial server-side subscriptions. It can therefore be sent only
+//! after the node has accepted the session and joined both the token's rooms and the user's
+//! conversations.
 
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_messaging::auth::login::SubscriptionOptions;
@@ -9,22 +10,22 @@ use ringpost_protocol::client::centrifugo::channel_of;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{JoinRoom, Welcome};
 
-use super::messages::{VERSION, answer, data, subscribed, time_to_live};
+use super::messages::{VERSION, reply_with, data, subscribed, time_to_live};
 use super::proto::{self, ConnectResult, SubscribeResult};
 
-/// The unfinished reply to a `connect` command.
+/// A `connect` reply under construction.
 #[derive(Debug)]
 pub(super) struct Greeting {
     result: ConnectResult,
-    /// What the token's claim `subs` says about each of its channels.
+    /// Per-channel options from the token's `subs` claim.
     options: Vec<(Box<str>, SubscriptionOptions)>,
     waits_for_rooms: bool,
     waits_for_conversations: bool,
 }
 
 impl Greeting {
-    /// Begins a reply. A client without a WebSocket sends its commands to `session_name`. `login_data` is JSON from the
-    /// backend that has logged the client in.
+    /// Starts a reply. `session_name` is the name that a client on an HTTP transport addresses its
+    /// commands to. `login_data` is the JSON returned by the backend's login callback, if any.
     pub fn new(
         session_name: String,
         login_data: Option<&str>,
@@ -44,33 +45,35 @@ impl Greeting {
         }
     }
 
-    /// Makes the reply wait for the join of a room.
+    /// Records that the reply must wait until `room` is joined.
     pub fn wait_for(&mut self, room: &JoinRoom) {
         self.waits_for_rooms = true;
         self.waits_for_conversations |= room.is_conversation;
     }
 
-    /// Returns whether the reply needs [`Self::add_rooms`].
+    /// Returns whether the reply must wait for [`Self::add_rooms`].
     pub fn waits_for_rooms(&self) -> bool {
         self.waits_for_rooms
     }
 
-    /// Returns whether any of these rooms is a conversation.
+    /// Returns whether any of the awaited rooms is a conversation.
     pub fn waits_for_conversations(&self) -> bool {
         self.waits_for_conversations
     }
 
-    /// Adds what the node says when it accepts the session, and where the client starts in its inbox, if that is known.
+    /// Fills in the session details from `welcome`, and the client's starting position in its inbox
+    /// if that is known.
     pub fn add_session(&mut self, welcome: &Welcome, inbox_start: Option<Start>, now_ms: u64) {
         let result = &mut self.result;
         result.client = welcome.session.to_string();
         result.node = welcome.node.to_string();
         (result.expires, result.ttl) = time_to_live(welcome.expires_at, now_ms);
-        // The client gives up on a ping that is later than this, and the interval varies by a tenth.
+        // The client disconnects if a ping takes longer than this, so allow for the 10% jitter.
         let ping_seconds = (welcome.heartbeat_ms / 10 * 11).div_ceil(1000);
         result.ping = ping_seconds.try_into().unwrap_or(u32::MAX);
         if !welcome.user.is_anonymous() {
-            // Listed even without a position, because a library drops the transient messages of an unlisted channel.
+            // List the inbox even if it has no position, because the SDKs drop transient messages
+            // for channels that are not listed.
             let inbox = channel_of(&StreamKey::from(&welcome.user));
             result
                 .subs
@@ -78,7 +81,7 @@ impl Greeting {
         }
     }
 
-    /// Adds the rooms that are joined, each with the data that the token has for it.
+    /// Adds the joined rooms, along with any per-channel data from the token.
     pub fn add_rooms(&mut self, rooms: Vec<(RoomName, SubscribeResult)>) {
         let subs = &mut self.result.subs;
         subs.extend(
@@ -93,8 +96,8 @@ impl Greeting {
         }
     }
 
-    /// Returns the reply to the command `id`.
+    /// Finishes the reply to the command `id`.
     pub fn into_reply(self, id: u32) -> proto::Reply {
-        answer(id, |reply| reply.connect = Some(Box::new(self.result)))
+        reply_with(id, |reply| reply.connect = Some(Box::new(self.result)))
     }
 }

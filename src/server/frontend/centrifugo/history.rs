@@ -1,5 +1,7 @@
-//! The command `history`. The node reads history in pages, and one reply may hold several of them: a program that gets fewer
-//! messages than it has asked for assumes that there are no more.
+//! The `history` command.
+//!
+//! The node reads history one page at a time, but an application that receives fewer messages than
+//! it requested assumes that there are no more. A single reply may therefore combine several pages.
 
 use std::borrow::Cow;
 
@@ -9,35 +11,36 @@ use ringpost_protocol::client::centrifugo::{HistoryError, HistoryReader};
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};
 
 use super::errors::{CommandError, ProtocolError, bad_request};
-use super::messages::{answer, publication, rejected};
+use super::messages::{reply_with, publication, rejected};
 use super::proto::{self, HistoryRequest};
 
-/// No further page is read for a reply that has this many bytes of messages. Common WebSocket libraries take no message
-/// above 1 MiB.
+/// Stop reading pages once a reply holds this many bytes of messages. Common WebSocket libraries
+/// reject messages larger than 1 MiB.
 const REPLY_BYTES_MAX: usize = 512 * 1024;
-/// While the other `history` commands of a client hold this many bytes, one that needs a further page fails temporarily.
+/// A command that needs another page fails with a temporary error if the client's other `history`
+/// commands are already holding this many bytes.
 const CLIENT_BYTES_MAX: usize = 4 * REPLY_BYTES_MAX;
 
-/// What a `history` command has read so far.
+/// The progress of one `history` command.
 #[derive(Debug)]
 pub(super) struct HistoryRead {
-    /// `None` for the inbox of the client's user.
+    /// `None` when reading the user's own inbox.
     room: Option<RoomName>,
     reader: HistoryReader,
 }
 
 impl HistoryRead {
-    /// Checks a command for a room, or for the user's inbox.
+    /// Validates a command that reads `room`, or the user's inbox if `room` is `None`.
     pub fn new(room: Option<RoomName>, command: &HistoryRequest) -> Result<Self, CommandError> {
         let since = command
             .since
             .as_ref()
             .map(|since| (&*since.epoch, since.offset));
-        // A negative limit asks for all messages.
+        // A negative limit means no limit.
         let limit = u32::try_from(command.limit).unwrap_or(u32::MAX);
         match HistoryReader::new(since, command.reverse, limit.min(PAGE_MESSAGES_MAX)) {
             Ok(reader) => Ok(Self { room, reader }),
-            Err(HistoryError::BeforeStart) => Err(bad_request("no message is before the offset 0")),
+            Err(HistoryError::BeforeStart) => Err(bad_request("there are no messages before offset 0")),
             Err(HistoryError::Unrecoverable) => Err(ProtocolError::UnrecoverablePosition.into()),
         }
     }
@@ -51,26 +54,27 @@ impl HistoryRead {
         }
     }
 
-    /// Returns the size of the messages so far, in bytes.
+    /// Returns the total size of the messages read so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.reader.bytes()
     }
 
-    /// Adds a page. Returns the reply to the command `id`, or `None` if that needs a further page. `bytes_of_others` is what
-    /// the client's other `history` commands hold.
+    /// Adds a page. Returns the reply to the command `id`, or `None` if another page is needed.
+    ///
+    /// `other_bytes` is the amount held by the client's other `history` commands.
     pub fn add_page(
         &mut self,
         id: u32,
         stream: &StreamKey,
         page: &Messages,
-        bytes_of_others: usize,
+        other_bytes: usize,
     ) -> Option<proto::Reply> {
         let Ok(wants_more) = self.reader.add(page) else {
             return Some(ProtocolError::UnrecoverablePosition.reply(id));
         };
         if wants_more && self.bytes() < REPLY_BYTES_MAX {
-            let message = "too much history is read at a time";
-            return (bytes_of_others >= CLIENT_BYTES_MAX)
+            let message = "too many concurrent history reads";
+            return (other_bytes >= CLIENT_BYTES_MAX)
                 .then(|| rejected(id, ErrorCode::RateLimited, message));
         }
         let (messages, top) = (self.reader.messages().iter(), self.reader.top());
@@ -80,6 +84,6 @@ impl HistoryRead {
             epoch: top.epoch.to_string(),
             offset: top.offset,
         };
-        Some(answer(id, |reply| reply.history = Some(result)))
+        Some(reply_with(id, |reply| reply.history = Some(result)))
     }
 }

@@ -1,7 +1,8 @@
-//! The inbox of a client's user, which the client sees as a server-side subscription.
+//! The user's inbox, which a Centrifugo client sees as a server-side subscription.
 //!
-//! The node keeps an inbox's messages as unread until a client acknowledges them, but the protocol has no acknowledgements.
-//! So the node pings the client after a message, and the answer to a ping confirms all messages before that ping.
+//! Inbox messages stay unread until a client acknowledges them, but the protocol has no
+//! acknowledgments. The node emulates them with pings: it pings the client after delivering a
+//! message, and treats the pong as acknowledging every message sent before that ping.
 
 use std::time::{Duration, Instant};
 
@@ -16,41 +17,44 @@ use super::positions::{ChannelEnd, DatedPosition, position_before};
 use super::proto;
 use crate::runtime::clock::NodeClock;
 
-/// A message is followed by a ping at once, unless there was such a ping within this time. So a page that is loaded again
-/// can get the messages of its last second again, and a busy client answers one more ping each second.
+/// Minimum interval between acknowledgment pings. A reloaded browser tab may therefore receive the
+/// last second's messages again, and a busy client handles one extra ping per second.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many messages or KiB the client is pinged even within that time, because until it answers they count as unread.
-const UNCONFIRMED_MAX: usize = 32;
+/// Ping ahead of [`PING_INTERVAL`] once this many messages or KiB are unacknowledged, since they
+/// count as unread until the pong arrives.
+const UNACKED_MAX: usize = 32;
 
-/// How much of its inbox a client has got, and how much it has confirmed.
+/// Tracks how much of the inbox has been sent to the client, and how much it has acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    /// The position in the client's `connect` command, if it had one.
+    /// The position from the client's `connect` command, if any.
     requested: Option<Resume>,
-    /// The position that the client has after all that was sent to it. `None` until the inbox's owner has answered.
+    /// The client's position once it has read everything sent so far. `None` until the inbox's
+    /// owner responds.
     sent: Option<DatedPosition>,
-    /// The client has been told that a session of its user has begun or ended, and so expects to hear of all.
+    /// Whether the client has been sent a join or leave for one of the user's sessions, and thus
+    /// expects to receive all of them.
     follows_joins: bool,
     pings_sent: usize,
-    /// Answers carry no number, but they come in the order of the pings.
-    pings_answered: usize,
-    /// The ping whose answer will confirm messages. There is only one at a time.
-    open_ping: Option<OpenPing>,
-    /// The messages since the last such ping. Each counts as 1, plus its size in KiB.
-    unconfirmed: usize,
-    /// The end of the present [`PING_INTERVAL`].
+    /// Pongs carry no ID, but they arrive in order, so counting them identifies the ping.
+    pongs_received: usize,
+    /// The outstanding ping whose pong will acknowledge messages. At most one is in flight.
+    ack_ping: Option<AckPing>,
+    /// Messages sent since the last acknowledgment ping. Each counts as 1 plus its size in KiB.
+    unacked: usize,
+    /// The end of the current [`PING_INTERVAL`].
     next_ping_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct OpenPing {
-    /// The value of [`Inbox::pings_sent`] with this ping.
+struct AckPing {
+    /// The value of [`Inbox::pings_sent`] just after this ping was sent.
     number: usize,
-    confirms: Position,
+    acknowledges: Position,
 }
 
 impl Inbox {
-    /// Creates the state of a client that wants to continue from `requested`.
+    /// Creates the inbox state for a client that wants to resume from `requested`.
     pub fn new(requested: Option<Resume>) -> Self {
         Self {
             requested,
@@ -58,14 +62,16 @@ impl Inbox {
         }
     }
 
-    /// Takes the position at which the node begins to deliver, and returns what the reply to `connect` says about it.
+    /// Records the position from which the node will deliver, and returns the start to report in
+    /// the `connect` reply.
     pub fn begin(&mut self, start: Option<Start>, now_ms: u64) -> Option<Start> {
         let start = match start {
-            // Only a client that has asked to recover is told whether it has.
+            // Report the recovery outcome only if the client requested recovery.
             Some((position, recovered)) => {
                 Some((position, self.requested.map(|_| recovered == Some(true))))
             }
-            // The inbox has no owner just now. The client keeps its own position, and is told nothing of a recovery.
+            // The inbox currently has no owner. Let the client keep its own position, and report no
+            // recovery outcome.
             None => self
                 .requested
                 .and_then(Resume::position)
@@ -78,7 +84,7 @@ impl Inbox {
         start
     }
 
-    /// Delivers stored messages, and pings the client if that is due.
+    /// Delivers stored messages, followed by a ping if one is due.
     pub fn on_stored(
         &mut self,
         stored: &Shared<StoredMessages>,
@@ -89,11 +95,12 @@ impl Inbox {
             return;
         };
         for stored in &stored.messages {
-            self.unconfirmed += 1 + stored.message.body_len() / 1024;
+            self.unacked += 1 + stored.message.body_len() / 1024;
         }
-        // A publication has only an offset. The client takes the epoch from its subscription, so that must be the right one.
-        let before = self.sent.replace(last.into());
-        if before.is_none_or(|before| before.position.epoch != first.position.epoch) {
+        // Publications carry only an offset, and the client takes the epoch from its subscription.
+        // Update the subscription first if the epoch has changed.
+        let previous = self.sent.replace(last.into());
+        if previous.is_none_or(|previous| previous.position.epoch != first.position.epoch) {
             out.send_position(&stored.stream, position_before(first), true);
         }
         out.send_stored(stored);
@@ -102,10 +109,10 @@ impl Inbox {
         }
     }
 
-    /// Gives the client the end of a quiet inbox as its position, if it needs that.
+    /// Advances the client's position to the end of a quiet inbox, if necessary.
     pub fn on_channel_end(&mut self, inbox: &StreamKey, end: ChannelEnd, out: &mut Output<'_>) {
-        // See `on_lost_joins` for why the library matters.
-        let follows_joins = self.follows_joins && out.library().handles_subscribe_push;
+        // See `on_lost_joins` for why this depends on the SDK.
+        let follows_joins = self.follows_joins && out.sdk().handles_subscribe_push;
         if let Some(next) = self
             .sent
             .and_then(|sent| end.replacing(sent, follows_joins))
@@ -115,7 +122,7 @@ impl Inbox {
         }
     }
 
-    /// Tells the client which sessions of its user have begun or ended.
+    /// Notifies the client that sessions of its user have started or ended.
     pub fn on_joins_or_leaves(&mut self, changes: &Shared<ClientChanges>, out: &mut Output<'_>) {
         self.follows_joins = true;
         if changes.is_gap() {
@@ -125,58 +132,61 @@ impl Inbox {
         }
     }
 
-    /// Tells a client that follows joins and leaves that it has missed some. The protocol can say so only by a new
-    /// subscription. A client that would have to connect again for that is not told: its own leave and join would add to the
-    /// flood that has caused the loss.
+    /// Notifies a client that follows joins and leaves that it has missed some.
+    ///
+    /// The protocol can signal this only by renewing the subscription. Clients that would have to
+    /// reconnect for that are skipped, because their own leave and join would add to the flood that
+    /// caused the loss.
     pub fn on_lost_joins(&self, inbox: &StreamKey, out: &mut Output<'_>) {
         if let Some(sent) = self.sent
             && self.follows_joins
-            && out.library().handles_subscribe_push
+            && out.sdk().handles_subscribe_push
         {
             out.send_position(inbox, sent.position, true);
         }
     }
 
-    /// Pings the client. All pings must go through here, so that their answers can be counted.
+    /// Pings the client. All pings must go through this method, so that pongs can be matched to
+    /// them.
     pub fn ping(&mut self, out: &mut Output<'_>) {
         self.pings_sent += 1;
-        if self.open_ping.is_none() {
-            self.open_ping = self.sent.map(|sent| OpenPing {
+        if self.ack_ping.is_none() {
+            self.ack_ping = self.sent.map(|sent| AckPing {
                 number: self.pings_sent,
-                confirms: sent.position,
+                acknowledges: sent.position,
             });
-            self.unconfirmed = 0;
+            self.unacked = 0;
         }
         // An empty reply is a ping.
         out.send(proto::Reply::default());
     }
 
-    /// Records the answer to a ping. Returns the position that it confirms.
+    /// Records a pong, and returns the position that it acknowledges, if any.
     pub fn on_pong(&mut self) -> Option<Position> {
-        self.pings_answered = self.pings_sent.min(self.pings_answered + 1);
-        let answered = self
-            .open_ping
-            .take_if(|ping| ping.number <= self.pings_answered);
-        answered.map(|ping| ping.confirms)
+        self.pongs_received = self.pings_sent.min(self.pongs_received + 1);
+        let completed = self
+            .ack_ping
+            .take_if(|ping| ping.number <= self.pongs_received);
+        completed.map(|ping| ping.acknowledges)
     }
 
-    /// Returns when to call [`Self::on_deadline`].
+    /// Returns when [`Self::on_deadline`] should next be called.
     pub fn deadline(&self) -> Option<Instant> {
         self.next_ping_at
     }
 
-    /// Returns whether to ping now.
+    /// Returns whether a ping should be sent now.
     pub fn on_deadline(&mut self, now: Instant) -> bool {
         let is_due = self.next_ping_at.take_if(|at| now >= *at).is_some();
-        is_due && self.unconfirmed > 0 && self.wants_ping(|| now)
+        is_due && self.unacked > 0 && self.wants_ping(|| now)
     }
 
-    /// Returns whether to ping for unconfirmed messages now. If not, [`Self::deadline`] says when. `now` is a function so that
-    /// the clock is not read for each message.
+    /// Returns whether to ping for unacknowledged messages now. If not, [`Self::deadline`]
+    /// schedules the next check. `now` is a closure to avoid reading the clock for every message.
     fn wants_ping(&mut self, now: impl FnOnce() -> Instant) -> bool {
         let is_too_soon = self.next_ping_at.is_some();
         self.next_ping_at
             .get_or_insert_with(|| now() + PING_INTERVAL);
-        self.open_ping.is_none() && (!is_too_soon || self.unconfirmed >= UNCONFIRMED_MAX)
+        self.ack_ping.is_none() && (!is_too_soon || self.unacked >= UNACKED_MAX)
     }
 }

@@ -1,4 +1,5 @@
-//! The codes of the protocol, and a constructor for each kind of reply and push. On the wire a push is a [`Reply`] without an id.
+//! The protocol's numeric codes, and constructors for its replies and pushes. On the wire, a push
+//! is a [`Reply`] without an ID.
 
 use bytes::Bytes;
 use ringpost_base::error::ErrorCode;
@@ -13,45 +14,45 @@ use serde::Serialize;
 
 use super::proto::{self, Push, Reply};
 
-/// The version of the server, as clients are told.
+/// The server version reported to clients.
 pub(super) const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));
-/// Time for a client to get another token, in seconds.
+/// How long before a token expires the client should start refreshing it, in seconds.
 const RENEWAL_SECONDS: u32 = 10;
 
-/// Error: the client is subscribed to the channel already.
+/// Error code: the client is already subscribed to the channel.
 pub(super) const ALREADY_SUBSCRIBED: u32 = 105;
-/// Error: the token has expired. The client gets another one and tries again.
+/// Error code: the token has expired. The client retries with a new one.
 pub(super) const TOKEN_EXPIRED: u32 = 109;
 
-/// The reason for [`INSUFFICIENT_STATE`] if the client only needs another position.
+/// The reason sent with [`INSUFFICIENT_STATE`] when the client only needs a new position.
 pub(super) const NEW_POSITION: &str = "the channel has a new position";
 
-/// End of a subscription: the client does not subscribe again.
+/// Unsubscribe code: the client does not resubscribe.
 pub(super) const UNSUBSCRIBED: u32 = 2000;
-/// End of a subscription: the client subscribes again, from its position.
+/// Unsubscribe code: the client resubscribes from its position.
 pub(super) const INSUFFICIENT_STATE: u32 = 2500;
-/// End of a subscription: its token has expired. The client gets another one and subscribes again.
+/// Unsubscribe code: the subscription token has expired. The client resubscribes with a new one.
 pub(super) const SUBSCRIPTION_EXPIRED: u32 = 2501;
 
-/// End of a connection: the token has expired. The client gets another one and connects again.
+/// Disconnect code: the token has expired. The client reconnects with a new one.
 pub(super) const CONNECTION_EXPIRED: u16 = 3005;
-/// End of a connection: a subscription that a backend has made has expired. The client connects again.
+/// Disconnect code: a subscription created by a backend has expired. The client reconnects.
 pub(super) const SERVER_SUBSCRIPTION_EXPIRED: u32 = 3006;
-/// End of a connection: the client connects again, and continues from its positions.
+/// Disconnect code: the client reconnects and resumes from its positions.
 pub(super) const RECONNECT: u16 = 3010;
-/// End of a connection, for good: the token is invalid.
+/// Terminal disconnect code: the token is invalid.
 pub(super) const INVALID_TOKEN: u16 = 3500;
-/// End of a connection, for good: the first command is not `connect`.
+/// Terminal disconnect code: the first command was not `connect`.
 pub(super) const BAD_REQUEST: u16 = 3501;
-/// End of a connection, for good: there was no `connect` in time.
+/// Terminal disconnect code: `connect` did not arrive in time.
 pub(super) const STALE: u16 = 3502;
-/// End of a connection, for good: the token names more channels than a session may have.
+/// Terminal disconnect code: the token lists more channels than a session may join.
 pub(super) const CHANNEL_LIMIT: u16 = 3505;
-/// End of a connection, for good: the server takes no command `send`.
+/// Terminal disconnect code: the `send` command is not supported.
 pub(super) const NOT_AVAILABLE: u16 = 3508;
 
-/// Returns the reply to the command `id`. `fill` adds its contents.
-pub(super) fn answer(id: u32, fill: impl FnOnce(&mut Reply)) -> Reply {
+/// Builds a reply to the command `id`, with its payload set by `fill`.
+pub(super) fn reply_with(id: u32, fill: impl FnOnce(&mut Reply)) -> Reply {
     let mut reply = Reply {
         id,
         ..Reply::default()
@@ -60,20 +61,20 @@ pub(super) fn answer(id: u32, fill: impl FnOnce(&mut Reply)) -> Reply {
     reply
 }
 
-/// Returns a push. `fill` adds its contents.
-fn pushed(channel: String, fill: impl FnOnce(&mut Push)) -> Reply {
+/// Builds a push for `channel`, with its payload set by `fill`.
+fn push_with(channel: String, fill: impl FnOnce(&mut Push)) -> Reply {
     let mut push = Push {
         channel,
         ..Push::default()
     };
     fill(&mut push);
-    answer(0, |reply| reply.push = Some(push))
+    reply_with(0, |reply| reply.push = Some(push))
 }
 
-/// Answers a command with an error. `temporary`: the same command may succeed later.
+/// Builds an error reply. `temporary` tells the client that a retry may succeed.
 pub(super) fn failed(id: u32, code: u32, message: &str, temporary: bool) -> Reply {
     let message = message.to_owned();
-    answer(id, |reply| {
+    reply_with(id, |reply| {
         reply.error = Some(proto::Error {
             code,
             message,
@@ -82,30 +83,31 @@ pub(super) fn failed(id: u32, code: u32, message: &str, temporary: bool) -> Repl
     })
 }
 
-/// Answers a command with an error of the node.
+/// Builds an error reply from a Ringpost error code.
 pub(super) fn rejected(id: u32, code: ErrorCode, message: &str) -> Reply {
     failed(id, number_of(code), message, code.retry())
 }
 
-/// Answers a command whose token has expired.
+/// Builds the error reply for an expired token.
 pub(super) fn token_expired(id: u32, message: &str) -> Reply {
     failed(id, TOKEN_EXPIRED, message, false)
 }
 
-/// Delivers a message: as a publication in its channel, or outside of all channels if it is for everyone.
+/// Builds the push that delivers a message: a publication in its channel, or a `message` push with
+/// no channel if it is addressed to everyone.
 pub(super) fn delivered(message: Message<'_>) -> Reply {
     let Some(stream) = message.to else {
         let data = data(message.body);
-        return pushed(String::new(), |push| {
+        return push_with(String::new(), |push| {
             push.message = Some(proto::Message { data });
         });
     };
-    pushed(channel_of(stream), |push| {
+    push_with(channel_of(stream), |push| {
         push.r#pub = Some(publication(message));
     })
 }
 
-/// Returns a message, or a change to one such as an edit, as a publication.
+/// Converts a message, or a change such as an edit, into a publication.
 pub(super) fn publication(message: Message<'_>) -> proto::Publication {
     let Message { from, meta, .. } = message;
     let sender = || client_info(from, meta.session, meta.session_info, meta.room_info);
@@ -113,7 +115,7 @@ pub(super) fn publication(message: Message<'_>) -> proto::Publication {
     proto::Publication {
         data: reaction.map_or_else(
             || data(message.body),
-            |change| data_of(&ReactionFields::new(&message, change)),
+            |change| json_data(&ReactionFields::new(&message, change)),
         ),
         info: (!meta.is_unsigned).then(sender),
         offset: message.position.map_or(0, |at| at.offset),
@@ -122,25 +124,26 @@ pub(super) fn publication(message: Message<'_>) -> proto::Publication {
     }
 }
 
-/// Returns a JSON value as the `data` of a reply.
+/// Copies JSON text into a `data` field.
 pub(super) fn data(body: &str) -> Bytes {
     Bytes::copy_from_slice(body.as_bytes())
 }
 
-/// Returns an object of Ringpost's own protocol as the `data` of a reply.
-fn data_of(object: &impl Serialize) -> Bytes {
+/// Serializes an object from Ringpost's own protocol into a `data` field.
+fn json_data(object: &impl Serialize) -> Bytes {
     let mut json = Vec::new();
     objects::write(&mut json, object);
     json.into()
 }
 
-/// Answers an `rpc` of a method that the node has itself.
+/// Builds the reply to a built-in `rpc` method.
 pub(super) fn rpc_result(id: u32, object: &impl Serialize) -> Reply {
-    let data = data_of(object);
-    answer(id, |reply| reply.rpc = Some(proto::RpcResult { data }))
+    let data = json_data(object);
+    reply_with(id, |reply| reply.rpc = Some(proto::RpcResult { data }))
 }
 
-/// Describes a connection with what its tokens say about it. If the session is not known, the name of the user serves as its id.
+/// Builds a connection's `ClientInfo` from the info in its tokens. If the session is unknown, the
+/// user ID stands in for the client ID.
 fn client_info(
     user: &str,
     session: Option<SessionId>,
@@ -155,8 +158,8 @@ fn client_info(
     }
 }
 
-/// Describes a client in a channel.
-fn info_of(client: &ClientEntry) -> proto::ClientInfo {
+/// Builds the `ClientInfo` for a presence entry.
+fn entry_info(client: &ClientEntry) -> proto::ClientInfo {
     let ClientEntry {
         user,
         session,
@@ -167,11 +170,11 @@ fn info_of(client: &ClientEntry) -> proto::ClientInfo {
     client_info(user.as_str(), Some(*session), conn_info, chan_info)
 }
 
-/// Tells of each client that it has joined or left a channel.
+/// Builds a `join` or `leave` push for each client in `changes`.
 pub(super) fn joins_or_leaves(changes: &ClientChanges) -> impl Iterator<Item = Reply> {
     changes.clients.iter().map(|client| {
-        let info = Some(info_of(client));
-        pushed(channel_of(&changes.stream), |push| {
+        let info = Some(entry_info(client));
+        push_with(channel_of(&changes.stream), |push| {
             let field = if changes.joined {
                 &mut push.join
             } else {
@@ -182,25 +185,25 @@ pub(super) fn joins_or_leaves(changes: &ClientChanges) -> impl Iterator<Item = R
     })
 }
 
-/// Answers `presence`.
+/// Builds the reply to `presence`.
 pub(super) fn presence(id: u32, clients: &Clients) -> Reply {
-    let infos = clients.entries.iter().map(info_of);
+    let infos = clients.entries.iter().map(entry_info);
     let presence = infos.map(|info| (info.client.clone(), info)).collect();
-    answer(id, |reply| {
+    reply_with(id, |reply| {
         reply.presence = Some(proto::PresenceResult { presence });
     })
 }
 
-/// Answers `presence_stats`.
+/// Builds the reply to `presence_stats`.
 pub(super) fn presence_stats(id: u32, clients: &Clients) -> Reply {
     let stats = proto::PresenceStatsResult {
         num_clients: clients.clients.try_into().unwrap_or(u32::MAX),
         num_users: clients.users.try_into().unwrap_or(u32::MAX),
     };
-    answer(id, |reply| reply.presence_stats = Some(stats))
+    reply_with(id, |reply| reply.presence_stats = Some(stats))
 }
 
-/// Tells where a subscription begins.
+/// Builds a subscribe result that reports where the subscription starts.
 pub(super) fn subscribed((position, recovered): Start) -> proto::SubscribeResult {
     proto::SubscribeResult {
         recoverable: true,
@@ -213,17 +216,17 @@ pub(super) fn subscribed((position, recovered): Start) -> proto::SubscribeResult
     }
 }
 
-/// Ends a subscription. `code` says whether the client may begin it again.
+/// Builds the push that ends a subscription. `code` determines whether the client resubscribes.
 pub(super) fn unsubscribed(channel: &str, code: u32, reason: &str) -> Reply {
     let reason = reason.to_owned();
-    pushed(channel.to_owned(), |push| {
+    push_with(channel.to_owned(), |push| {
         push.unsubscribe = Some(proto::Unsubscribe { code, reason });
     })
 }
 
-/// Gives the client another position in a channel that the server has subscribed it to. The old subscription ends first,
-/// because the library for Go would keep its position.
-pub(super) fn moved(stream: &StreamKey, position: Position, recoverable: bool) -> [Reply; 2] {
+/// Builds the pushes that move a server-side subscription to a new position. An `unsubscribe` comes
+/// first, because the Go SDK would otherwise keep its old position.
+pub(super) fn repositioned(stream: &StreamKey, position: Position, recoverable: bool) -> [Reply; 2] {
     let subscribe = proto::Subscribe {
         recoverable,
         epoch: position.epoch.to_string(),
@@ -234,13 +237,13 @@ pub(super) fn moved(stream: &StreamKey, position: Position, recoverable: bool) -
     let channel = channel_of(stream);
     [
         unsubscribed(&channel, INSUFFICIENT_STATE, NEW_POSITION),
-        pushed(channel, |push| push.subscribe = Some(subscribe)),
+        push_with(channel, |push| push.subscribe = Some(subscribe)),
     ]
 }
 
-/// Replaces a server-side subscription by one that the client does not recover.
+/// Builds the push that replaces a server-side subscription with a non-recoverable one.
 pub(super) fn not_recoverable(room: &RoomName, position: Position) -> Reply {
-    pushed(room.to_string(), |push| {
+    push_with(room.to_string(), |push| {
         push.subscribe = Some(proto::Subscribe {
             epoch: position.epoch.to_string(),
             offset: position.offset,
@@ -250,16 +253,16 @@ pub(super) fn not_recoverable(room: &RoomName, position: Position) -> Reply {
     })
 }
 
-/// Tells the client of an event in a conversation, in the JSON of Ringpost's own protocol. It is no publication, because it has
-/// no place in the channel's history.
+/// Builds the push for a conversation event, using the JSON of Ringpost's own protocol. It is not a
+/// publication, because it is not part of the channel's history.
 pub(super) fn conversation_event(event: &Object<'_>) -> Reply {
-    let data = data_of(event);
-    pushed(String::new(), |push| {
+    let data = json_data(event);
+    push_with(String::new(), |push| {
         push.message = Some(proto::Message { data });
     })
 }
 
-/// Tells the client that a backend or a membership has subscribed it.
+/// Builds the push that announces a subscription created by a backend or a membership.
 pub(super) fn subscribed_by_server(
     Subscribed { terms, start, .. }: &Subscribed,
     recoverable: bool,
@@ -271,23 +274,24 @@ pub(super) fn subscribed_by_server(
         positioned: terms.is_positioned,
         data: terms.data.as_deref().map(data).unwrap_or_default(),
     };
-    pushed(terms.room.to_string(), |push| {
+    push_with(terms.room.to_string(), |push| {
         push.subscribe = Some(subscribe);
     })
 }
 
-/// Returns the fields `expires` and `ttl` for a token: whether it expires, and after how many seconds the client should get
-/// another one.
+/// Computes a token's `expires` and `ttl` fields: whether it expires, and after how many seconds
+/// the client should refresh it.
 pub(super) fn time_to_live(expires_at: Option<u64>, now_ms: u64) -> (bool, u32) {
     let Some(expires_at) = expires_at else {
         return (false, 0);
     };
-    let left = u32::try_from(expires_at.saturating_sub(now_ms) / 1000).unwrap_or(u32::MAX);
-    // Clients begin to get another token only when this time is over, so it ends early. They take 0 for no expiry.
-    (true, (left - (left / 2).min(RENEWAL_SECONDS)).max(1))
+    let remaining = u32::try_from(expires_at.saturating_sub(now_ms) / 1000).unwrap_or(u32::MAX);
+    // Clients start refreshing only once the TTL has elapsed, so report it early. Never report 0,
+    // which they treat as no expiry.
+    (true, (remaining - (remaining / 2).min(RENEWAL_SECONDS)).max(1))
 }
 
-/// Answers `refresh`, with the [`time_to_live`] of the new token.
+/// Builds the reply to `refresh` from the new token's [`time_to_live`].
 pub(super) fn refreshed(id: u32, session: SessionId, (expires, ttl): (bool, u32)) -> Reply {
     let result = proto::RefreshResult {
         client: session.to_string(),
@@ -295,26 +299,26 @@ pub(super) fn refreshed(id: u32, session: SessionId, (expires, ttl): (bool, u32)
         expires,
         ttl,
     };
-    answer(id, |reply| reply.refresh = Some(result))
+    reply_with(id, |reply| reply.refresh = Some(result))
 }
 
-/// Answers `sub_refresh`, with the [`time_to_live`] of the new token.
+/// Builds the reply to `sub_refresh` from the new token's [`time_to_live`].
 pub(super) fn sub_refreshed(id: u32, (expires, ttl): (bool, u32)) -> Reply {
     let result = proto::SubRefreshResult { expires, ttl };
-    answer(id, |reply| reply.sub_refresh = Some(result))
+    reply_with(id, |reply| reply.sub_refresh = Some(result))
 }
 
-/// Tells the client that a backend has given its connection another [`time_to_live`].
+/// Builds the push that announces a backend's change to the connection's [`time_to_live`].
 pub(super) fn expiry_changed((expires, ttl): (bool, u32)) -> Reply {
-    pushed(String::new(), |push| {
+    push_with(String::new(), |push| {
         push.refresh = Some(proto::Refresh { expires, ttl });
     })
 }
 
-/// Tells the client why its session ends.
+/// Builds the push that tells the client why its session is ending.
 pub(super) fn disconnected(code: u32, reason: &str) -> Reply {
     let reason = reason.to_owned();
-    pushed(String::new(), |push| {
+    push_with(String::new(), |push| {
         push.disconnect = Some(proto::Disconnect { code, reason });
     })
 }

@@ -1,27 +1,27 @@
-//! Centrifugo's client protocol, version 2, for the client libraries that speak it. [`ringpost_protocol::client::centrifugo`] has
-//! what it shares with the server API.
+//! Version 2 of Centrifugo's client protocol, which lets Centrifugo SDKs connect to Ringpost. The
+//! parts shared with the server API are in [`ringpost_protocol::client::centrifugo`].
 //!
-//! The protocol has its own words. A client sends *commands*; the server sends *replies* to them, and *pushes* of its own
-//! accord. A *channel* is one of our rooms, or the inbox of a user if it is named `#USER`. A *server-side subscription* is one
-//! that the client has not asked for: its token names the room, a backend has ordered it, or its user is a member of the
-//! room (a *conversation*).
+//! # Terminology
 //!
-//! Start with `client`, which passes each command and each message to the part that it concerns.
+//! - A client sends *commands*. The server responds with *replies*, and also sends unsolicited
+//!   *pushes*.
+//! - A *channel* is a room, or a user's inbox if its name has the form `#USER`.
+//! - A *server-side subscription* is one that the client did not request. It exists because the
+//!   token lists the room, a backend subscribed the client, or the user is a member of the room (a
+//!   *conversation*).
 //!
-//! | | |
-//! | --- | --- |
-//! | `endpoint` | the HTTP paths: a WebSocket, two kinds of streaming response, and `/emulation` for their commands |
-//! | `connect` | the first command, which authenticates the client |
-//! | `client` | the [`ClientProtocol`](ringpost_protocol::client::ClientProtocol) of one connection. It owns the parts in the next four lines |
-//! | `subscriptions` | the state of the client's subscription to each room |
-//! | `inbox` | the client's position in its user's inbox, and what it has confirmed |
-//! | `pending`, `history` | the commands that wait for their replies |
-//! | `greeting`, `pause` | the reply to `connect` while it is put together, and the short pause after it |
-//! | `library` | what each client library can do |
-//! | `commands`, `replies`, `errors` | the translations that need no state: of commands to requests, and of the node's replies |
-//! | `positions` | when a client's position must be replaced, and how many positions it can send |
-//! | `output` | passes encoded replies and pushes to the connection, or holds them back |
-//! | `messages`, `format` | the messages of the protocol, and their bytes |
+//! # Structure
+//!
+//! `endpoint` serves the HTTP paths, and `connect` authenticates the client. From then on, `client`
+//! implements [`ClientProtocol`](ringpost_protocol::client::ClientProtocol) for the connection, and
+//! is the best place to start reading. It delegates to these modules:
+//!
+//! - `subscriptions`, `inbox` and `positions` track the client's channels and its position in each.
+//! - `pending` and `history` track commands that are awaiting a reply.
+//! - `greeting` builds the `connect` reply, and `pause` briefly holds back output after it.
+//! - `commands`, `replies` and `errors` contain the stateless translations.
+//! - `messages` builds replies and pushes, `format` encodes them, and `output` sends or holds them.
+//! - `sdk` describes the differences between SDKs.
 
 mod client;
 mod commands;
@@ -32,7 +32,7 @@ mod format;
 mod greeting;
 mod history;
 mod inbox;
-mod library;
+mod sdk;
 mod messages;
 mod output;
 mod pause;

@@ -1,5 +1,5 @@
-//! Passes encoded replies and pushes to a client's connection, or holds them back, depending on the [`Phase`] of the
-//! connection.
+//! Sends encoded replies and pushes to the client, or holds or discards them, depending on the
+//! connection's [`Phase`].
 
 use std::collections::VecDeque;
 
@@ -12,72 +12,73 @@ use ringpost_protocol::client::{Abort, Close, Shared, StoredMessages, TransientM
 use ringpost_protocol::websocket::frame;
 
 use super::format::Format;
-use super::library::Library;
+use super::sdk::Sdk;
 use super::messages::{
-    CONNECTION_EXPIRED, NEW_POSITION, RECONNECT, delivered, disconnected, joins_or_leaves, moved,
+    CONNECTION_EXPIRED, NEW_POSITION, RECONNECT, delivered, disconnected, joins_or_leaves, repositioned,
     rejected, token_expired,
 };
 use super::proto;
 
-/// Ends the session of a client that has been told to connect again.
+/// The error that ends a session after its client has been told to reconnect.
 pub(super) const MUST_RECONNECT: Abort = Abort {
     code: CloseCode::Restart,
     reason: "reconnect with your positions",
 };
-/// Centrifugo's own reason for [`RECONNECT`].
+/// The reason that Centrifugo itself sends with [`RECONNECT`].
 pub(super) const INSUFFICIENT_STATE_REASON: &str = "insufficient state";
 
-/// How far a connection has come.
+/// A connection's lifecycle phase.
 #[derive(Debug, Default)]
 pub(super) enum Phase {
     /// The node has not accepted the session yet.
     #[default]
     Connecting,
-    /// The reply to `connect` waits until the client's first rooms are joined. It must be the first thing that the client
-    /// reads, so all else is held. These bytes still count against the bounds of the session's outbox.
+    /// The `connect` reply is waiting for the initial rooms to be joined. It must be the first
+    /// thing that the client reads, so all other output is held. Held bytes still count against the
+    /// outbox's limits.
     Joining {
         held: Vec<Bytes>,
     },
     Connected,
-    /// The client has been told to connect again. It gets nothing more but the end of the connection.
+    /// The client has been told to reconnect. Everything but the close message is discarded.
     Failed,
-    /// A fresh token names other channels. The client gets nothing more but the end of the connection, which tells it to
-    /// connect again.
+    /// A refreshed token lists different channels. Everything is discarded but the close message,
+    /// which tells the client to reconnect.
     ChannelsChanged,
 }
 
-/// The way to a client while one thing is encoded for it.
+/// A short-lived writer for the client's output, created for each outgoing item.
 pub(super) struct Output<'a> {
     format: Format,
-    library: Library,
+    sdk: Sdk,
     phase: Phase,
     buffers: &'a mut VecDeque<Bytes>,
 }
 
 impl<'a> Output<'a> {
-    /// Creates an output that appends to `buffers`. [`Self::into_phase`] gives the phase back.
+    /// Creates an output that appends to `buffers`. Recover the phase with [`Self::into_phase`].
     pub fn new(
         format: Format,
-        library: Library,
+        sdk: Sdk,
         phase: Phase,
         buffers: &'a mut VecDeque<Bytes>,
     ) -> Self {
         Self {
             format,
-            library,
+            sdk,
             phase,
             buffers,
         }
     }
 
-    /// Returns the phase that the connection is in now.
+    /// Consumes the output, and returns the connection's possibly updated phase.
     pub fn into_phase(self) -> Phase {
         self.phase
     }
 
-    /// Returns what the client can do.
-    pub fn library(&self) -> Library {
-        self.library
+    /// Returns the client's capabilities.
+    pub fn sdk(&self) -> Sdk {
+        self.sdk
     }
 
     /// Sends a reply or a push.
@@ -85,7 +86,7 @@ impl<'a> Output<'a> {
         self.send_all([reply]);
     }
 
-    /// Sends replies or pushes in one buffer.
+    /// Sends several replies or pushes in a single buffer.
     pub fn send_all(&mut self, replies: impl IntoIterator<Item = proto::Reply>) {
         let bytes = self.format.encode(replies);
         if !bytes.is_empty() {
@@ -93,8 +94,8 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Sends the pushes for a value that many clients get. It is encoded only once for each format, so `encode` must not
-    /// depend on the client.
+    /// Sends the pushes for a value shared by many clients. The encoding is cached per format, so
+    /// `encode` must not depend on the client.
     pub fn send_shared<T>(&mut self, value: &Shared<T>, encode: impl Fn(Format, &T) -> Bytes) {
         let format = self.format;
         self.write(value.encoded(format.name(), |value| encode(format, value)));
@@ -107,31 +108,32 @@ impl<'a> Output<'a> {
         });
     }
 
-    /// Delivers messages that are not stored.
+    /// Delivers transient messages.
     pub fn send_transient(&mut self, transient: &Shared<TransientMessages>) {
         self.send_shared(transient, |format, transient| {
             format.encode(transient.messages().map(delivered))
         });
     }
 
-    /// Tells who has joined or left a channel.
+    /// Sends `join` or `leave` pushes for a channel.
     pub fn send_joins_or_leaves(&mut self, changes: &Shared<ClientChanges>) {
         self.send_shared(changes, |format, changes| {
             format.encode(joins_or_leaves(changes))
         });
     }
 
-    /// Gives the client another position in a server-side subscription.
+    /// Moves a server-side subscription to a new position.
     pub fn send_position(&mut self, stream: &StreamKey, position: Position, is_recoverable: bool) {
-        if self.library.handles_subscribe_push {
-            self.send_all(moved(stream, position, is_recoverable));
+        if self.sdk.handles_subscribe_push {
+            self.send_all(repositioned(stream, position, is_recoverable));
         } else {
-            // The reply to its next `connect` has the position. Until then it must get no message, and confirm none.
+            // The next `connect` reply will carry the position. Until then, the client must neither
+            // receive nor acknowledge any messages.
             self.reconnect(NEW_POSITION);
         }
     }
 
-    /// Answers a WebSocket ping. That is no part of Centrifugo's protocol, so it is sent in every phase.
+    /// Responds to a WebSocket ping. This is below Centrifugo's protocol, so it ignores the phase.
     pub fn send_pong(&mut self, payload: &Bytes) {
         self.buffers.push_back(frame::pong(payload));
     }
@@ -144,32 +146,32 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Holds all that follows until [`Self::answer_connect`].
+    /// Holds all further output until [`Self::accept_connect`] is called.
     pub fn begin_joining(&mut self) {
         self.phase = Phase::Joining { held: Vec::new() };
     }
 
-    /// Returns whether the client still waits for the reply to `connect`, and its rooms are being joined.
+    /// Returns whether the `connect` reply is still waiting for rooms to be joined.
     pub fn is_joining(&self) -> bool {
         matches!(self.phase, Phase::Joining { .. })
     }
 
-    /// Sends the successful reply to `connect`, and then all that was held for it.
-    pub fn answer_connect(&mut self, reply: proto::Reply) {
-        let before = std::mem::replace(&mut self.phase, Phase::Connected);
+    /// Sends a successful `connect` reply, followed by all held output.
+    pub fn accept_connect(&mut self, reply: proto::Reply) {
+        let previous = std::mem::replace(&mut self.phase, Phase::Connected);
         self.send(reply);
-        if let Phase::Joining { held } = before {
+        if let Phase::Joining { held } = previous {
             self.buffers.extend(held);
         }
     }
 
-    /// Sends an error as the reply to `connect`, and drops all that was held for it.
+    /// Sends a failed `connect` reply, and discards all held output.
     pub fn reject_connect(&mut self, reply: proto::Reply) {
         self.buffers.push_back(self.format.encode([reply]));
         self.phase = Phase::Failed;
     }
 
-    /// Tells the client to connect again, and sends it nothing more.
+    /// Tells the client to reconnect, and discards all further output.
     pub fn reconnect(&mut self, reason: &str) {
         self.send(disconnected(RECONNECT.into(), reason));
         self.phase = Phase::Failed;
@@ -180,7 +182,7 @@ impl<'a> Output<'a> {
         self.phase = Phase::ChannelsChanged;
     }
 
-    /// Returns the error that ends the session, if the client has been told to connect again.
+    /// Returns the error that ends the session if the client has been told to reconnect.
     pub fn check_failed(&self) -> Result<(), Abort> {
         match self.phase {
             Phase::Failed => Err(MUST_RECONNECT),
@@ -188,8 +190,9 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Ends the connection with the code that makes Centrifugo's libraries do the right thing. If the node has refused the
-    /// session, the command `connect_id` gets the error first.
+    /// Closes the connection, translating the close code into one that Centrifugo SDKs react to
+    /// correctly. If the node rejected the session, this first sends an error reply to the command
+    /// `connect_id`.
     pub fn close(&mut self, close: &Close, connect_id: u32) {
         let has_code = |code: CloseCode| close.code == Some(code.number());
         let has_token_expired = has_code(CloseCode::Unauthorized);

@@ -1,29 +1,32 @@
-//! The pause after the reply to `connect`, in which a library sends the `subscribe` commands of its program.
+//! A short pause after the `connect` reply, which lets the SDK send the application's `subscribe`
+//! commands before any messages arrive.
 //!
-//! A program may have its own subscription to a conversation, with its own position. Until that `subscribe` is answered, some
-//! libraries give the conversation's messages to the program's subscription, and the reply then repeats them. So the node
-//! pings the client and holds everything back until the answer, which the library sends after its `subscribe` commands.
+//! An application may subscribe to a conversation explicitly, with its own position. Until that
+//! `subscribe` gets its reply, some SDKs route the conversation's messages to the application's
+//! subscription, and the reply then delivers them a second time. To avoid these duplicates, the
+//! node pings the client and holds all output until the pong, which the SDK sends after its
+//! `subscribe` commands.
 
 use std::time::{Duration, Instant};
 
 use ringpost_protocol::client::Outgoing;
 
-/// Longest time to wait for the answer to the ping.
+/// Maximum time to wait for the pong.
 const TIME_MAX: Duration = Duration::from_secs(1);
-/// The pause ends early when more than this many bytes wait.
+/// The pause ends early once more than this many bytes are held.
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// What waits for the end of the pause.
+/// The output held during the pause.
 #[derive(Debug)]
 pub(super) struct Pause {
     held: Vec<Outgoing>,
     bytes: usize,
-    /// `None` once the time is over. The next thing that is encoded for the client then ends the pause.
+    /// `None` once the pause has expired. The next outgoing item then flushes the held output.
     until: Option<Instant>,
 }
 
 impl Pause {
-    /// Begins a pause.
+    /// Starts a pause.
     pub fn new(now: Instant) -> Self {
         Self {
             held: Vec::new(),
@@ -32,33 +35,35 @@ impl Pause {
         }
     }
 
-    /// Keeps something for the client. Returns false if the pause ends instead.
+    /// Holds `outgoing` until the pause ends. Returns `false`, without holding it, if the pause
+    /// should end now.
     pub fn hold(&mut self, outgoing: &Outgoing) -> bool {
         self.bytes += outgoing.size();
         let is_last = matches!(outgoing, Outgoing::Close(_));
-        let goes_on = self.until.is_some() && self.bytes <= BYTES_MAX && !is_last;
-        if goes_on {
+        let continues = self.until.is_some() && self.bytes <= BYTES_MAX && !is_last;
+        if continues {
             self.held.push(outgoing.clone());
         }
-        goes_on
+        continues
     }
 
-    /// Records the answer to the ping. Nothing can be written while a command is decoded, so this only makes the deadline due.
+    /// Records the pong. Nothing can be written while a command is being decoded, so this only
+    /// moves the deadline up to `now`.
     pub fn on_pong(&mut self, now: Instant) {
         self.until = self.until.map(|_| now);
     }
 
-    /// Returns when to call [`Self::on_deadline`].
+    /// Returns when [`Self::on_deadline`] should next be called.
     pub fn deadline(&self) -> Option<Instant> {
         self.until
     }
 
-    /// Returns whether to ping now, which ends the pause.
+    /// Returns whether a ping should be sent now. Sending it ends the pause.
     pub fn on_deadline(&mut self, now: Instant) -> bool {
         self.until.take_if(|until| now >= *until).is_some()
     }
 
-    /// Ends the pause, and returns what has waited.
+    /// Ends the pause, and returns the held output.
     pub fn into_held(self) -> Vec<Outgoing> {
         self.held
     }

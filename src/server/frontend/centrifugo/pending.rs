@@ -1,8 +1,9 @@
-//! The commands of a client that wait for their replies.
+//! Tracks a client's commands until they have been replied to.
 //!
-//! The node's reply to a request carries only the request's id. That does not say how to answer the client: `presence` and
-//! `presence_stats`, for example, get the same kind of reply from the node. So each command is kept here under the id of its
-//! request. The ids are only compared, never parsed.
+//! The session's reply carries only the request ID, which is not enough to build the client's
+//! reply. For example, `presence` and `presence_stats` produce the same kind of reply from the
+//! session. Each command is therefore stored here under its request ID. IDs are only compared,
+//! never parsed.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -14,119 +15,124 @@ use ringpost_protocol::client::RequestId;
 use super::errors::ProtocolError;
 use super::history::HistoryRead;
 
-/// Identifies one command of a connection. The client's own id is not enough, because a client may use an id twice, and
-/// uses 0 for all commands whose replies it does not need.
+/// Uniquely identifies a command within a connection. The client-assigned ID is not enough, because
+/// a client may reuse IDs, and uses 0 for every command that needs no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Token {
+pub(super) struct CommandKey {
     command_id: u32,
     serial: u32,
 }
 
-impl Token {
-    /// Returns the id that the client has given to the command, and expects in the reply.
+impl CommandKey {
+    /// Returns the client-assigned ID, which the reply must echo.
     pub fn command_id(self) -> u32 {
         self.command_id
     }
 
-    /// Returns an id for the command's request. It shows the client's id, for operators who inspect a session.
+    /// Returns the ID for the command's request. It includes the client-assigned ID, to help
+    /// operators who inspect a session.
     pub fn request_id(self) -> Cow<'static, str> {
         format!("{}/{}", self.command_id, self.serial).into()
     }
 }
 
-/// What a command has asked for, as far as the node's reply does not show it.
+/// A command's method, with any context that cannot be derived from the session's reply.
 #[derive(Debug)]
 pub(super) enum Method {
-    /// `connect`, whose request joins the rooms of the token and the user's conversations.
+    /// `connect`, whose request joins the token's rooms and the user's conversations.
     Connect,
     Subscribe(RoomName),
     Publish,
-    /// The RPCs `ringpost.read`, `ringpost.react` and `ringpost.prefs`. The node answers them with a receipt, as it does `publish`.
+    /// The `ringpost.read`, `ringpost.react` and `ringpost.prefs` RPCs. Like `publish`, they
+    /// produce a receipt.
     Change,
     PresenceStats,
-    /// `history`, with the pages that are read so far.
+    /// `history`, with the pages read so far.
     History(Box<HistoryRead>),
     Refresh,
     SubRefresh,
-    /// A command that has this error. The session answers it as a bad request, after the commands before it.
+    /// A command that failed with this error. The session rejects it as a bad request, in order
+    /// with the commands before it.
     Invalid(ProtocolError),
-    /// Any command for which the node's reply says all that is needed.
+    /// Any command whose reply needs no extra context.
     Other,
 }
 
-/// A command that waits for its reply.
+/// A command that is awaiting its reply.
 #[derive(Debug)]
 pub(super) struct PendingCommand {
-    pub token: Token,
+    pub key: CommandKey,
     pub method: Method,
 }
 
-/// The commands that wait for their replies, by the ids of their requests.
+/// The commands that are awaiting replies, keyed by request ID.
 ///
-/// The session bounds this table. It answers every request, at the latest when the request times out, and it reads no further
-/// command while `--max-pending-sends` messages or 16 pages have no answer, or while
-/// [`BACKPRESSURE_BYTES`](crate::session::BACKPRESSURE_BYTES) of replies wait for the client. Joins count against the message
-/// rate. The replies that a [`Pause`](super::pause::Pause) holds have a bound of their own.
+/// The session bounds this table. It replies to every request, at the latest when the request times
+/// out. It also stops reading commands while `--max-pending-sends` messages or 16 pages are
+/// outstanding, or while [`BACKPRESSURE_BYTES`](crate::session::BACKPRESSURE_BYTES) of replies are
+/// queued for the client. Joins count against the message rate, and replies held by a
+/// [`Pause`](super::pause::Pause) have their own bound.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommands {
-    by_request_id: HashMap<RequestId, Waiting>,
+    by_request_id: HashMap<RequestId, Slot>,
     last_serial: u32,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct Slot {
     command: PendingCommand,
-    /// How many further requests with this id wait. The id of a `publish` is that of its message, so it comes again if the
-    /// client repeats the command. Each of these requests gets a reply.
-    repeats: u32,
+    /// Number of additional pending requests with this ID. A `publish` request uses its message's
+    /// ID, so a retried command produces the same ID. Each of them gets a reply.
+    duplicates: u32,
 }
 
 impl PendingCommands {
-    /// Returns the token for a new command with the client's `command_id`.
-    pub fn next_token(&mut self, command_id: u32) -> Token {
-        // No command waits for as long as four billion others take.
+    /// Returns a key for a new command with the given client-assigned ID.
+    pub fn next_key(&mut self, command_id: u32) -> CommandKey {
+        // Wrapping is harmless, since no command stays pending across four billion others.
         self.last_serial = self.last_serial.wrapping_add(1);
-        Token {
+        CommandKey {
             command_id,
             serial: self.last_serial,
         }
     }
 
-    /// Keeps a command until the reply to the request `request_id`.
-    pub fn insert(&mut self, request_id: &str, token: Token, method: Method) {
+    /// Stores a command until the reply to `request_id` arrives.
+    pub fn insert(&mut self, request_id: &str, key: CommandKey, method: Method) {
         match self.by_request_id.entry(RequestId::new(request_id)) {
-            Entry::Occupied(mut first) => first.get_mut().repeats += 1,
+            Entry::Occupied(mut first) => first.get_mut().duplicates += 1,
             Entry::Vacant(entry) => {
-                entry.insert(Waiting {
-                    command: PendingCommand { token, method },
-                    repeats: 0,
+                entry.insert(Slot {
+                    command: PendingCommand { key, method },
+                    duplicates: 0,
                 });
             }
         }
     }
 
-    /// Removes the command that a reply of the node is for. Returns `None` if no command of the client has made the request.
+    /// Removes and returns the command for `request_id`. Returns `None` if the request did not
+    /// originate from a client command.
     pub fn take(&mut self, request_id: &str) -> Option<PendingCommand> {
-        let (request_id, mut waiting) = self.by_request_id.remove_entry(request_id)?;
-        if waiting.repeats > 0 {
-            waiting.repeats -= 1;
-            let (token, method) = (waiting.command.token, Method::Publish);
-            self.by_request_id.insert(request_id, waiting);
-            return Some(PendingCommand { token, method });
+        let (request_id, mut slot) = self.by_request_id.remove_entry(request_id)?;
+        if slot.duplicates > 0 {
+            slot.duplicates -= 1;
+            let (key, method) = (slot.command.key, Method::Publish);
+            self.by_request_id.insert(request_id, slot);
+            return Some(PendingCommand { key, method });
         }
         if self.by_request_id.is_empty() {
-            // An idle connection keeps no table.
+            // Free the table, since idle connections must not hold one.
             self.by_request_id.shrink_to_fit();
         }
-        Some(waiting.command)
+        Some(slot.command)
     }
 
-    /// Returns all waiting commands, in no particular order.
+    /// Iterates over the pending commands in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = &PendingCommand> {
-        self.by_request_id.values().map(|waiting| &waiting.command)
+        self.by_request_id.values().map(|slot| &slot.command)
     }
 
-    /// Returns the size of the messages that the waiting `history` commands have read so far, in bytes.
+    /// Returns the total size of the messages buffered by pending `history` commands, in bytes.
     pub fn history_bytes(&self) -> usize {
         let bytes = self.iter().map(|command| match &command.method {
             Method::History(read) => read.bytes(),

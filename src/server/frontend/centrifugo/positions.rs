@@ -1,7 +1,8 @@
-//! The positions that a client has in its channels.
+//! Keeps a client's channel positions recoverable.
 //!
-//! A library remembers the position of the last message in a channel, or else that at which it has subscribed. In a quiet
-//! channel this position gets too old to recover from. The protocol can replace it only by a new subscription.
+//! An SDK remembers the position of the last message in each channel, or the position at which it
+//! subscribed. In a quiet channel, that position eventually becomes too old to recover from, and
+//! the protocol can replace it only by renewing the subscription.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -14,21 +15,22 @@ use ringpost_protocol::client::centrifugo::position_of;
 use super::format::Format;
 use super::proto::SubscribeRequest;
 
-/// Bytes by which a `connect` command may exceed other messages, for the positions in its `subs`. That is enough for 2,000
-/// channels with names of 35 bytes.
+/// Extra bytes allowed in a `connect` command for the positions in its `subs` field. This is enough
+/// for 2,000 channels with 35-byte names.
 pub(super) const POSITIONS_BYTES_MAX: usize = 256 * 1024;
-/// About the size of such a position in JSON without its name, in bytes.
+/// Approximate size of one `subs` entry in JSON, excluding the channel name.
 const POSITION_BYTES: usize = 96;
 
-/// Returns the position from which a client wants to recover a channel, if it does.
+/// Returns the position that the client wants to recover from, if it requested recovery.
 pub(super) fn recovers_from(command: &SubscribeRequest) -> Option<Resume> {
-    let position = command
-        .recover
-        .then(|| position_of(&command.epoch, command.offset))?;
+    if !command.recover {
+        return None;
+    }
+    let position = position_of(&command.epoch, command.offset);
     Some(position.map_or(Resume::Unknown, Resume::After))
 }
 
-/// Returns the position from which a client would recover this message first.
+/// Returns the position just before `message`, from which recovery would deliver it first.
 pub(super) fn position_before(message: &StoredMessage) -> Position {
     Position {
         offset: message.position.offset.saturating_sub(1),
@@ -36,11 +38,11 @@ pub(super) fn position_before(message: &StoredMessage) -> Position {
     }
 }
 
-/// A position in a channel, with its age.
+/// A channel position with a timestamp.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DatedPosition {
     pub position: Position,
-    /// When this was the end of the channel, in milliseconds since the Unix epoch.
+    /// When this position was the end of the channel, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 
@@ -53,44 +55,48 @@ impl From<&StoredMessage> for DatedPosition {
     }
 }
 
-/// The present end of a channel that has had no message since the client's position.
+/// The current end of a channel that has had no messages since the client's position.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ChannelEnd {
     end: DatedPosition,
-    /// A position of the client is replaced at this age.
+    /// The age at which the client's position is replaced.
     age_max_ms: u64,
 }
 
 impl ChannelEnd {
-    /// A client can recover from a position for `valid_ms`. It gets a new one after a quarter to a half of that time,
-    /// depending on its `random` number, so that the clients of a room do not all subscribe again at once.
+    /// Positions stay recoverable for `valid_ms`. Each client's position is replaced after 25-50%
+    /// of that time, depending on `random`, so that a room's clients do not all resubscribe
+    /// together.
     pub fn new(end: DatedPosition, valid_ms: u64, random: u64) -> Self {
         let age_max_ms = valid_ms / 4 + random % (valid_ms / 4).max(1);
         Self { end, age_max_ms }
     }
 
-    /// Returns the end of the channel, if it should replace the client's `own` position.
+    /// Returns the end of the channel if it should replace the client's `current` position.
     ///
-    /// A client that follows joins and leaves also moves to each new epoch. A new epoch means that the channel has a new
-    /// owner, and joins and leaves may have been lost in the change.
-    pub fn replacing(self, own: DatedPosition, follows_joins: bool) -> Option<DatedPosition> {
-        let is_new_epoch = self.end.position.epoch != own.position.epoch;
-        let is_later = is_new_epoch || self.end.position.offset > own.position.offset;
-        let is_old = self.end.at_ms.saturating_sub(own.at_ms) >= self.age_max_ms;
+    /// A client that follows joins and leaves is also moved whenever the epoch changes. A new epoch
+    /// means a new owner, and joins and leaves may have been lost in the transition.
+    pub fn replacing(self, current: DatedPosition, follows_joins: bool) -> Option<DatedPosition> {
+        let is_new_epoch = self.end.position.epoch != current.position.epoch;
+        let is_later = is_new_epoch || self.end.position.offset > current.position.offset;
+        let is_old = self.end.at_ms.saturating_sub(current.at_ms) >= self.age_max_ms;
         (is_later && is_old || is_new_epoch && follows_joins).then_some(self.end)
     }
 }
 
-/// The bytes that are left for positions in a client's next `connect` command.
+/// The space remaining for positions in the client's next `connect` command, in bytes.
 ///
-/// The libraries send a position for each server-side subscription that is recoverable. With too many, the command would be
-/// refused as too large, and the client could never connect again. So further subscriptions are not recoverable.
+/// The SDKs send a position for every recoverable server-side subscription. With too many of them,
+/// the command would be rejected as too large, and the client could never reconnect. Once the
+/// budget is exhausted, further subscriptions are therefore marked as non-recoverable.
 #[derive(Debug)]
 pub(super) struct PositionBudget(usize);
 
 impl PositionBudget {
-    /// Returns the whole budget. For server-sent events the command is in the URL, where it grows by half, and shares
-    /// `header_bytes_max` with the token and the headers.
+    /// Creates a full budget.
+    ///
+    /// With server-sent events, the command is sent in the URL, where encoding makes it 50% larger
+    /// and it shares `header_bytes_max` with the token and other headers.
     pub fn new(format: Format, header_bytes_max: usize) -> Self {
         Self(match format {
             Format::EventStream => POSITIONS_BYTES_MAX.min(header_bytes_max / 3),
@@ -98,45 +104,49 @@ impl PositionBudget {
         })
     }
 
-    /// Takes the bytes for the position in a room. Returns false if too few are left.
+    /// Reserves space for a position in `room`. Returns `false` if there is not enough left.
     pub fn take(&mut self, room: &RoomName) -> bool {
-        let left = self.0.checked_sub(Self::cost(room));
-        self.0 = left.unwrap_or(self.0);
-        left.is_some()
+        let Some(remaining) = self.0.checked_sub(Self::cost(room)) else {
+            return false;
+        };
+        self.0 = remaining;
+        true
     }
 
-    /// Gives back what [`Self::take`] has taken.
+    /// Releases the space reserved by [`Self::take`].
     pub fn release(&mut self, room: &RoomName) {
         self.0 += Self::cost(room);
     }
 
     fn cost(room: &RoomName) -> usize {
-        let percent_encoded = |byte: u8| {
+        let encoded_len = |byte: u8| {
             if byte.is_ascii_alphanumeric() || byte == b'-' {
                 1
             } else {
                 3
             }
         };
-        POSITION_BYTES + room.as_str().bytes().map(percent_encoded).sum::<usize>()
+        POSITION_BYTES + room.as_str().bytes().map(encoded_len).sum::<usize>()
     }
 }
 
-/// The rooms that a client has named in its `connect` command, but is not subscribed to any more.
+/// Rooms that the client listed in its `connect` command, but is no longer subscribed to.
 ///
-/// The library for Go reports them as unsubscribed but keeps them, and later ignores the push `subscribe` for them unless an
-/// `unsubscribe` comes first. There are at most `--max-rooms-per-user`. Only their hashes are kept, because a client may
-/// invent long names. A collision causes a needless push.
+/// The Go SDK reports these as unsubscribed but keeps their state, and then ignores a `subscribe`
+/// push for them unless it is preceded by an `unsubscribe`.
+///
+/// The set holds at most `--max-rooms-per-user` entries. It stores only hashes, because a client
+/// can make up long names. A collision merely causes a redundant push.
 #[derive(Debug, Default)]
 pub(super) struct StaleRooms(Box<[u32]>);
 
 impl StaleRooms {
-    /// Counts all these rooms as stale, until they are removed.
+    /// Marks all of `rooms` as stale until they are removed.
     pub fn new<'a>(rooms: impl IntoIterator<Item = &'a RoomName>) -> Self {
         Self(rooms.into_iter().map(Self::hash).collect())
     }
 
-    /// Removes rooms that the client is subscribed to now. Returns whether any of them was stale.
+    /// Removes rooms that the client is now subscribed to. Returns whether any of them was stale.
     pub fn remove<'a>(&mut self, rooms: impl IntoIterator<Item = &'a RoomName>) -> bool {
         let subscribed: HashSet<_> = rooms.into_iter().map(Self::hash).collect();
         let before = self.0.len();

@@ -1,4 +1,4 @@
-//! Translates those replies of the node that change nothing in the state of a client.
+//! Translates the session replies that do not affect the client's state.
 
 use ringpost_base::error::ErrorCode;
 use ringpost_protocol::client::centrifugo::number_of;
@@ -7,22 +7,23 @@ use ringpost_protocol::client::json::objects::Status;
 use ringpost_protocol::client::{Receipt, Reply};
 
 use super::messages::{
-    TOKEN_EXPIRED, answer, data, failed, presence, presence_stats, rejected, rpc_result, subscribed,
+    TOKEN_EXPIRED, reply_with, data, failed, presence, presence_stats, rejected, rpc_result, subscribed,
 };
 use super::pending::Method;
 use super::proto;
 
-/// Returns the reply to the command `id`, which has asked for `method`.
+/// Builds the reply to the command `id`, which invoked `method`.
 pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply {
     let empty = Some(proto::Empty {});
     match reply {
         Reply::Receipts { receipt, .. } => match (method, receipt) {
             (_, Receipt::Failed { code, message, .. }) => rejected(id, *code, message),
             (Method::Change, _) => rpc_result(id, &Status::from(receipt)),
-            _ => answer(id, |reply| reply.publish = empty),
+            _ => reply_with(id, |reply| reply.publish = empty),
         },
         Reply::Failed { rejection, .. } => match (method, rejection.code) {
-            // With another code, the session has refused the command for exceeding the message rate.
+            // Any other code means that the session rejected the command for exceeding the rate
+            // limit.
             (Method::Invalid(error), ErrorCode::BadRequest) => error.reply(id),
             (_, code) => rejected(id, code, &rejection.message),
         },
@@ -31,7 +32,7 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
             rejected(id, ErrorCode::Unsupported, &rejection.message)
         }
         Reply::CallFailed { rejection, .. } => {
-            // A call with an unknown outcome may have had its effect, so the client should not simply repeat it.
+            // A call with an unknown outcome may have taken effect, so it is not safe to retry.
             let is_temporary = rejection.code.retry() && rejection.code != ErrorCode::Unknown;
             failed(
                 id,
@@ -41,11 +42,12 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
             )
         }
         Reply::TokenExpired { rejection, .. } => {
-            // After `sub_refresh`, the libraries get another token only if the error is temporary.
+            // After a failed `sub_refresh`, the SDKs fetch a new token only if the error is
+            // temporary.
             let is_temporary = matches!(method, Method::SubRefresh);
             failed(id, TOKEN_EXPIRED, &rejection.message, is_temporary)
         }
-        // The join was refused, or the client has unsubscribed while it waited.
+        // Reached only if the join was rejected, or the client unsubscribed while it was pending.
         Reply::JoinedAll {
             rooms, token_data, ..
         } => match &rooms[0].outcome {
@@ -55,25 +57,25 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
                     data: token_data.as_deref().map(data).unwrap_or_default(),
                     ..subscribed(*start)
                 };
-                answer(id, |reply| reply.subscribe = Some(Box::new(result)))
+                reply_with(id, |reply| reply.subscribe = Some(Box::new(result)))
             }
         },
-        Reply::Left { .. } => answer(id, |reply| reply.unsubscribe = empty),
+        Reply::Left { .. } => reply_with(id, |reply| reply.unsubscribe = empty),
         Reply::Clients { clients, .. } => match method {
             Method::PresenceStats => presence_stats(id, clients),
             _ => presence(id, clients),
         },
         Reply::Rooms { page, .. } => rpc_result(id, &RoomList::from(page)),
-        Reply::Result { body, .. } => answer(id, |reply| {
+        Reply::Result { body, .. } => reply_with(id, |reply| {
             reply.rpc = Some(proto::RpcResult { data: data(body) });
         }),
-        Reply::Pong { .. } => answer(id, |reply| reply.ping = empty),
+        Reply::Pong { .. } => reply_with(id, |reply| reply.ping = empty),
         Reply::History { .. } | Reply::Renewed { .. } => {
-            unreachable!("these change the state of the client, which answers them itself")
+            unreachable!("stateful replies are handled by `Client`")
         }
         Reply::Joined { .. }
         | Reply::Presence { .. }
         | Reply::RoomPresence { .. }
-        | Reply::Members { .. } => unreachable!("no command becomes a request with this reply"),
+        | Reply::Members { .. } => unreachable!("no command produces this reply"),
     }
 }

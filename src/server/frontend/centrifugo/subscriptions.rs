@@ -1,21 +1,23 @@
-//! The subscriptions of one client to rooms. Each room has one [`State`]; a room without one is unknown to the client.
+//! Tracks one client's room subscriptions. Each room that the client knows about has a [`State`]:
 //!
 //! ```text
 //!                  `connect`, `subscribe`                the join succeeds
 //!   (no state) ───────────────────────────▶  Joining  ─────────────────────▶  Active
 //!                                             ▲   ▲                            │  │
-//!                                             │   └─ `subscribe` takes over ───┘  │ the client must
-//!                                 `subscribe` │        a conversation             │ subscribe again
+//!                                             │   └─ `subscribe` takes over ───┘  │ told to
+//!                                 `subscribe` │        a conversation             │ resubscribe
 //!                                             └────────── Interrupted ◀───────────┘
 //! ```
 //!
-//! A backend or a new membership makes a room `Active` at once. A refusal or `unsubscribe` leads back to no state.
+//! A subscription created by a backend or a new membership becomes `Active` immediately. A
+//! rejection or `unsubscribe` removes the state.
 //!
-//! The hard part is that two subscriptions to one room can meet: the client's own, and a server-side one. The session is in the
-//! room only once, and the client must get each message only once. So the server-side one is [`Deferred`] until the client's
-//! own has its outcome.
+//! The main complication is that a room can have two overlapping subscriptions: the client's own
+//! and a server-side one. The session joins the room only once, and must deliver each message only
+//! once, so the server-side subscription is [`Deferred`] until the client's own join succeeds or
+//! fails. When the client subscribes to one of its conversations, this is called a *takeover*.
 //!
-//! Nothing here decides about rights. The session does that, and this file only follows its replies and events.
+//! This module makes no authorization decisions. It only mirrors the session's replies and events.
 
 use std::collections::HashMap;
 
@@ -32,37 +34,39 @@ use ringpost_protocol::client::{
 use super::errors::ProtocolError;
 use super::messages::{
     INSUFFICIENT_STATE, NEW_POSITION, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED,
-    UNSUBSCRIBED, answer, data, disconnected, not_recoverable, publication, subscribed,
+    UNSUBSCRIBED, reply_with, data, disconnected, not_recoverable, publication, subscribed,
     subscribed_by_server, time_to_live, unsubscribed,
 };
 use super::output::{INSUFFICIENT_STATE_REASON, MUST_RECONNECT, Output};
-use super::pending::{Method, Token};
+use super::pending::{CommandKey, Method};
 use super::positions::{
     ChannelEnd, DatedPosition, PositionBudget, StaleRooms, position_before, recovers_from,
 };
 use super::proto::{SubscribeRequest, SubscribeResult};
 use super::replies;
 
-/// Maximum bytes that all [`Deferred`] subscriptions of a client hold. Beyond that, takeovers drop their stored messages. If that
-/// is not enough, the client is told to connect again.
+/// Maximum bytes held across all of a client's [`Deferred`] subscriptions. Above this limit,
+/// takeovers discard their stored messages, and if that is not enough, the client is told to
+/// reconnect.
 const HELD_BYTES_MAX: usize = 256 * 1024;
-/// Maximum number of rooms with [`Interruption::follows_joins`]. In further rooms the client counts as following again from the
-/// next join or leave that it gets.
+/// Maximum number of rooms with [`Interruption::follows_joins`] set. In any further room, the flag
+/// is restored only by the next join or leave that the client receives.
 const INTERRUPTED_FOLLOWERS_MAX: usize = 1024;
-/// The bit in the `flag` of a `subscribe` that makes it fail if messages after the client's position are gone.
+/// The bit in the `flag` field that makes a `subscribe` fail if it cannot recover all missed
+/// messages.
 const REJECT_UNRECOVERED: i64 = 2;
 
 /// The state of a client's subscription to one room.
 #[derive(Debug)]
 enum State {
-    /// The session has been asked to join the room, and has not replied yet.
+    /// A join request has been sent to the session, which has not replied yet.
     Joining {
         cause: JoinCause,
         deferred: Option<Box<Deferred>>,
     },
-    /// The client gets the room's messages.
+    /// The client is receiving the room's messages.
     Active(Subscription),
-    /// The client has been told to subscribe again, and has not done so yet.
+    /// The client has been told to resubscribe, but has not done so yet.
     Interrupted(Box<Interruption>),
 }
 
@@ -87,38 +91,41 @@ impl State {
     }
 }
 
-/// The command that waits for the join of a room.
+/// The command that is waiting for a room to be joined.
 #[derive(Debug, Clone, Copy)]
 enum JoinCause {
-    /// The token names the room, or else it is a conversation.
+    /// `connect`, for a room that is either listed in the token or is a conversation.
     Connect {
         is_conversation: bool,
     },
     Subscribe(SubscribeCommand),
 }
 
-/// What matters of a `subscribe` command when its reply comes.
+/// The parts of a `subscribe` command that are needed to build its reply.
 #[derive(Debug, Clone, Copy)]
 struct SubscribeCommand {
-    token: Token,
-    /// The client has asked for the messages after a position.
+    key: CommandKey,
+    /// Whether the client requested the messages after a position.
     is_recovering: bool,
-    /// The command must fail if some of these messages are gone.
+    /// Whether the command must fail if any of those messages are no longer available.
     needs_recovery: bool,
     follows_joins: bool,
 }
 
-/// A subscription that the client knows of.
+/// A subscription that the client has been told about.
 #[derive(Debug)]
 struct Subscription {
     origin: Origin,
-    /// The position that the client has after all that was sent to it.
+    /// The client's position once it has read everything sent so far.
     sent: DatedPosition,
-    /// The client has asked who joins and leaves, or has been told anyway because of a rule or a token.
+    /// Whether the client receives joins and leaves, either on request or because a rule or token
+    /// enables them.
     follows_joins: bool,
-    /// The subscription has an expiry. If the session loses the room, the client is told that this is the reason.
+    /// Whether the subscription has an expiry. If so, losing the room is reported to the client as
+    /// an expiration.
     expires: bool,
-    /// This server-side subscription began while the client's own was interrupted. The client may still renew that.
+    /// Set if this server-side subscription started while the client's own was interrupted. The
+    /// client may still resubscribe.
     interruption: Option<Box<Interruption>>,
 }
 
@@ -133,15 +140,15 @@ impl Subscription {
         }
     }
 
-    /// Returns whether the client has not asked for the subscription, and so would not subscribe again by itself.
+    /// Returns whether the client did not request this subscription, and so would not renew it.
     fn is_server_side(&self) -> bool {
         self.origin != Origin::Client
     }
 
-    /// Gives the client another position in this server-side subscription.
+    /// Moves this server-side subscription to a new position.
     fn send_position(&self, room: &RoomName, position: Position, out: &mut Output<'_>) {
-        // A new connection would not bring the position, because it would not have the subscription.
-        if self.origin == Origin::Backend && !out.library().handles_subscribe_push {
+        // Reconnecting would not help, because a new connection would not have this subscription.
+        if self.origin == Origin::Backend && !out.sdk().handles_subscribe_push {
             return;
         }
         let is_recoverable = self.origin.has_budget() != Some(false);
@@ -149,22 +156,24 @@ impl Subscription {
     }
 }
 
-/// Who has made a [`Subscription`].
+/// What created a [`Subscription`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// The client's `subscribe`.
+    /// The client sent `subscribe`.
     Client,
-    /// The connection's token names the room.
+    /// The connection token lists the room.
     Token { is_recoverable: bool },
-    /// The user is a member of the room. The client's own `subscribe` may take this subscription over.
+    /// The user is a member of the room. The client can take this subscription over with
+    /// `subscribe`.
     Conversation { is_recoverable: bool },
-    /// A backend's call. The subscription ends with the session, so the client never recovers it.
+    /// A backend subscribed the session. The subscription ends with the session, so it is never
+    /// recovered.
     Backend,
 }
 
 impl Origin {
-    /// For a subscription that the client's next connection gets again, returns whether it has got a part of the
-    /// [`PositionBudget`].
+    /// Returns whether the subscription holds space in the [`PositionBudget`], or `None` if the
+    /// node does not restore it on reconnect.
     fn has_budget(self) -> Option<bool> {
         match self {
             Self::Token { is_recoverable } | Self::Conversation { is_recoverable } => {
@@ -175,44 +184,48 @@ impl Origin {
     }
 }
 
-/// What the client's next `subscribe` for a room inherits from the subscription that it was told to renew.
+/// State carried over from an interrupted subscription to the client's next `subscribe`.
 #[derive(Debug, Default)]
 struct Interruption {
-    /// Set if the client was only interrupted to give it a newer position. The session stays in such a room, so the limit on
-    /// a session's rooms bounds their number.
+    /// Set if the only purpose of the interruption was to refresh the client's position. The
+    /// session stays in the room, so the per-session room limit bounds the number of these entries.
     skip: Option<Skip>,
-    /// The client followed joins and leaves. Its session stays in the room, so after the new `subscribe` no join of its own
-    /// would show that it still does.
+    /// Whether the client was following joins and leaves. This must be remembered because the
+    /// session stays in the room, so resubscribing produces no join event that would set the flag
+    /// again.
     follows_joins: bool,
 }
 
-/// Two positions in a room with no message between them. The client subscribes again from the first, which may be too old by
-/// then, so the node joins from the second.
+/// Two positions in a room with no messages between them. The client resubscribes from `from`,
+/// which may have expired by then, so the node joins from `to` instead.
 #[derive(Debug, Clone, Copy)]
 struct Skip {
     from: Position,
     to: Position,
 }
 
-/// A server-side subscription that waits for the outcome of a join of the same room. If that join is refused, it begins or
-/// goes on; see [`Subscriptions::resolve`].
+/// A server-side subscription that is waiting for the outcome of the client's join of the same
+/// room. If that join is rejected, the server-side subscription starts or resumes. See
+/// [`Subscriptions::resolve`].
 #[derive(Debug)]
 pub(super) struct Deferred {
     room: RoomName,
     fallback: Fallback,
-    /// The room's messages and events since the subscription was deferred. See [`HELD_BYTES_MAX`].
+    /// The room's messages and events since it was deferred, bounded by [`HELD_BYTES_MAX`].
     held: Vec<Outgoing>,
     held_bytes: usize,
 }
 
-/// What the client gets if its join is refused.
+/// What to fall back to if the client's join is rejected.
 #[derive(Debug)]
 enum Fallback {
-    /// A backend or a new membership has subscribed the client during the join. The client has not been told yet.
+    /// A subscription that a backend or a new membership created during the join. The client has
+    /// not been told about it yet.
     New(Subscribed),
     /// The conversation that the client is taking over.
     Conversation(Subscription),
-    /// Such a conversation, but its stored messages were too many to hold. Only a new connection brings it back.
+    /// Like `Conversation`, but too many stored messages arrived to hold them. Only a reconnect can
+    /// restore the conversation.
     Reconnect,
 }
 
@@ -230,7 +243,8 @@ impl Deferred {
         !matches!(self.fallback, Fallback::New(_))
     }
 
-    /// Drops the stored messages of a takeover. Its join fetches them again, so they are needed only if that is refused.
+    /// Discards the stored messages held for a takeover. The join fetches them again, so they are
+    /// needed only if it is rejected.
     fn drop_stored(&mut self) {
         let is_stored = |outgoing: &Outgoing| matches!(outgoing, Outgoing::Stored(_));
         if self.is_takeover() && self.held.iter().any(is_stored) {
@@ -240,8 +254,10 @@ impl Deferred {
         }
     }
 
-    /// Merges what is held with the join, which has succeeded with `start` and the `missed` messages. Returns the start and the
-    /// messages for the reply. What is still held then follows the reply, so that each message comes once and in order.
+    /// Merges the held output with a successful join that began at `start` and returned `missed`.
+    ///
+    /// Returns the start and the messages to include in the reply. Whatever remains held is sent
+    /// after the reply, so that every message arrives once and in order.
     fn merge<'m>(
         &mut self,
         start: Start,
@@ -250,9 +266,11 @@ impl Deferred {
     ) -> (Start, &'m [StoredMessage]) {
         let (position, recovered) = start;
         let start = match &self.fallback {
-            // The client has no older position that it could recover from. So it starts where the server-side subscription did.
+            // The client did not recover from an earlier position, so it starts where the
+            // server-side subscription did.
             Fallback::New(subscribed) if !(is_recovering && recovered == Some(true)) => {
-                // The end of the server-side subscription does not end the client's own. But a loss of messages concerns both.
+                // Drop events that end the server-side subscription, since they do not end the
+                // client's own. Keep those that report lost messages, which affect both.
                 self.held.retain(|outgoing| match outgoing {
                     Outgoing::Event(event) => {
                         matches!(&**event, Event::RoomError { rejection, .. } if rejection.code.retry())
@@ -261,15 +279,15 @@ impl Deferred {
                 });
                 (subscribed.start.0, recovered.filter(|recovered| !recovered))
             }
-            // The join has fetched the stored messages again.
+            // The join fetched the stored messages again, so keep only the transient ones.
             _ => {
                 self.held
                     .retain(|outgoing| matches!(outgoing, Outgoing::Transient(_)));
                 if is_recovering {
                     return (start, missed);
                 }
-                // Only the node has recovered, from the conversation's position. A program that is told of a recovery would not
-                // load the history.
+                // The node recovered from the conversation's position without being asked to. Do
+                // not report that, or the application would skip loading the history.
                 (position, None)
             }
         };
@@ -283,39 +301,41 @@ impl Deferred {
     }
 }
 
-/// What is left to do after the reply to a `subscribe`.
+/// Follow-up work after replying to a `subscribe`.
 #[derive(Debug, Default)]
 pub(super) struct AfterSubscribe {
-    /// The command has failed, but the session may be in the room: it stays there while a subscription is interrupted.
+    /// Whether the session must leave the room. The command failed, but the session may still be in
+    /// the room from an interrupted subscription.
     pub must_leave: bool,
-    /// To be passed to [`Subscriptions::resolve`].
+    /// The caller must pass this to [`Subscriptions::resolve`].
     pub deferred: Option<Box<Deferred>>,
 }
 
-/// What the join for a `connect` command has brought.
+/// The outcome of the join for a `connect` command.
 #[derive(Debug, Default)]
-pub(super) struct FirstRooms {
-    /// The subscriptions for the reply.
+pub(super) struct InitialRooms {
+    /// The subscriptions to list in the reply.
     pub results: Vec<(RoomName, SubscribeResult)>,
-    /// To be passed to [`Subscriptions::resolve`] after the reply.
+    /// The caller must pass these to [`Subscriptions::resolve`] after sending the reply.
     pub deferred: Vec<Deferred>,
 }
 
-/// The subscriptions of one client.
+/// One client's room subscriptions.
 #[derive(Debug)]
 pub(super) struct Subscriptions {
-    /// The session limits the rooms that it is in, and the rate at which it joins others.
+    /// Bounded by the session's room limit and join rate.
     states: HashMap<RoomName, State>,
-    /// The sum of [`State::held_bytes`]. [`Self::take`] and [`Self::put`] keep it, because there may be thousands of rooms.
+    /// The sum of [`State::held_bytes`] over all rooms. There may be thousands of rooms, so
+    /// [`Self::take`] and [`Self::put`] maintain it incrementally.
     held_bytes: usize,
-    /// The number of rooms with [`State::is_interrupted_follower`], kept in the same way.
+    /// The number of rooms for which [`State::is_interrupted_follower`] holds, maintained likewise.
     interrupted_followers: usize,
     position_budget: PositionBudget,
     stale_rooms: StaleRooms,
 }
 
 impl Subscriptions {
-    /// Creates the state of a client without subscriptions.
+    /// Creates an empty set of subscriptions.
     pub fn new(position_budget: PositionBudget, stale_rooms: StaleRooms) -> Self {
         Self {
             states: HashMap::new(),
@@ -326,9 +346,9 @@ impl Subscriptions {
         }
     }
 
-    // ---- queries ---------------------------------------------------------------------------------
+    // ---- queries --------------------------------------------------------------------------------
 
-    /// Returns whether the client is subscribed to a room, or waits for its join.
+    /// Returns whether the client is subscribed to `room` or is joining it.
     pub fn wants(&self, room: &RoomName) -> bool {
         matches!(
             self.states.get(room),
@@ -336,7 +356,8 @@ impl Subscriptions {
         )
     }
 
-    /// Returns whether the client may renew its token for a room. That includes the moment in which it only gets a new position.
+    /// Returns whether the client may refresh its token for `room`. This remains true while the
+    /// subscription is interrupted only to update its position.
     pub fn may_refresh(&self, room: &RoomName) -> bool {
         match self.states.get(room) {
             Some(State::Interrupted(interruption)) => interruption.skip.is_some(),
@@ -344,20 +365,21 @@ impl Subscriptions {
         }
     }
 
-    /// Returns whether the client gets the events of a conversation, such as read positions.
+    /// Returns whether the client should receive conversation events, such as read positions.
     pub fn gets_events(&self, room: &RoomName) -> bool {
         self.active(room).is_some() || self.is_taking_over(room)
     }
 
-    /// Returns whether a room still waits for this `subscribe` command. It does not if the client has unsubscribed since.
-    pub fn waits_for(&self, room: &RoomName, token: Token) -> bool {
+    /// Returns whether `room` is still waiting for the `subscribe` command `key`. This is `false`
+    /// if the client has since unsubscribed.
+    pub fn waits_for(&self, room: &RoomName, key: CommandKey) -> bool {
         matches!(
             self.states.get(room),
-            Some(State::Joining { cause: JoinCause::Subscribe(command), .. }) if command.token == token
+            Some(State::Joining { cause: JoinCause::Subscribe(command), .. }) if command.key == key
         )
     }
 
-    /// Returns whether nothing at all is remembered about rooms.
+    /// Returns whether no state is held for any room.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.states.is_empty() && self.held_bytes == 0 && self.interrupted_followers == 0
@@ -384,30 +406,31 @@ impl Subscriptions {
         }
     }
 
-    // ---- commands of the client ------------------------------------------------------------------
+    // ---- client commands ------------------------------------------------------------------------
 
-    /// Records that `connect` joins a room. Returns false if it does so already.
+    /// Records that `connect` is joining a room. Returns `false` if the room was already recorded.
     pub fn join_at_connect(&mut self, join: &JoinRoom) -> bool {
         let is_new = !self.states.contains_key(&join.room);
         if is_new {
             let is_conversation = join.is_conversation;
-            let (cause, deferred) = (JoinCause::Connect { is_conversation }, None);
-            self.put(&join.room, State::Joining { cause, deferred });
+            let cause = JoinCause::Connect { is_conversation };
+            self.put(&join.room, State::Joining { cause, deferred: None });
         }
         is_new
     }
 
-    /// Records a `subscribe` command. Returns the position from which the session has to join the room.
+    /// Records a `subscribe` command, and returns the position from which the session should join.
     pub fn subscribe(
         &mut self,
         room: &RoomName,
-        token: Token,
+        key: CommandKey,
         command: &SubscribeRequest,
     ) -> Result<Option<Resume>, ProtocolError> {
         let (interruption, conversation) = match self.take(room) {
             None => (None, None),
             Some(State::Interrupted(interruption)) => (Some(interruption), None),
-            // The conversation keeps its part of the budget, because a library may go on naming it in `connect`.
+            // The conversation keeps its share of the position budget, because the SDK may continue
+            // to list it in `connect`.
             Some(State::Active(mut active))
                 if matches!(active.origin, Origin::Conversation { .. }) =>
             {
@@ -420,18 +443,19 @@ impl Subscriptions {
         };
         let interruption = interruption.unwrap_or_default();
         let since = match (recovers_from(command), interruption.skip) {
-            (Some(Resume::After(own)), Some(skip)) if own == skip.from => {
+            (Some(Resume::After(requested)), Some(skip)) if requested == skip.from => {
                 Some(Resume::After(skip.to))
             }
             (since, _) => since,
         };
         let cause = JoinCause::Subscribe(SubscribeCommand {
-            token,
+            key,
             is_recovering: since.is_some(),
             needs_recovery: since.is_some() && command.flag & REJECT_UNRECOVERED != 0,
             follows_joins: interruption.follows_joins || command.join_leave,
         });
-        // Without a position of its own, the client continues where the conversation is, and so misses nothing in the takeover.
+        // If the client has no position of its own, continue from the conversation's, so that the
+        // takeover loses no messages.
         let since = since.or(conversation
             .as_ref()
             .map(|active| Resume::After(active.sent.position)));
@@ -445,29 +469,30 @@ impl Subscriptions {
     pub fn unsubscribe(&mut self, room: &RoomName) {
         match self.take(room) {
             Some(State::Active(subscription)) => self.release_budget(room, &subscription),
-            // The reply to `connect` still lists the room if its join succeeds.
+            // Keep the state, because the `connect` reply still lists the room if its join
+            // succeeds.
             Some(State::Joining {
                 cause: cause @ JoinCause::Connect { .. },
                 ..
             }) => {
-                let deferred = None;
-                self.put(room, State::Joining { cause, deferred });
+                self.put(room, State::Joining { cause, deferred: None });
             }
             Some(State::Joining { .. } | State::Interrupted(_)) | None => {}
         }
         self.trim();
     }
 
-    // ---- replies of the session ------------------------------------------------------------------
+    // ---- session replies ------------------------------------------------------------------------
 
-    /// Takes the outcomes of the join for `connect`. A room that is refused, or has no outcome, is left out.
+    /// Applies the results of the join for `connect`. Rooms that were rejected or have no result
+    /// are omitted.
     pub fn finish_connect(
         &mut self,
         rooms: &[JoinedRoom],
         missed: &[StoredMessage],
         now_ms: u64,
-    ) -> FirstRooms {
-        let mut first = FirstRooms::default();
+    ) -> InitialRooms {
+        let mut initial = InitialRooms::default();
         for JoinedRoom { room, outcome } in rooms {
             let Ok(start) = *outcome else { continue };
             let Some(State::Joining {
@@ -475,9 +500,9 @@ impl Subscriptions {
                 mut deferred,
             }) = self.take(room)
             else {
-                unreachable!("only this reply ends the state that `join_at_connect` has made");
+                unreachable!("only this reply clears the state set by `join_at_connect`");
             };
-            // The node says whether it has recovered only if the client has given a position.
+            // The node reports a recovery outcome only if the client provided a position.
             let is_recovering = start.1.is_some();
             let (start, missed) = match &mut deferred {
                 Some(deferred) => deferred.merge(start, missed, is_recovering),
@@ -492,44 +517,45 @@ impl Subscriptions {
                 Origin::Token { is_recoverable }
             };
             self.put(room, State::Active(Subscription::new(origin, sent)));
-            first.results.push((room.clone(), result));
-            first.deferred.extend(deferred.map(|deferred| *deferred));
+            initial.results.push((room.clone(), result));
+            initial.deferred.extend(deferred.map(|deferred| *deferred));
         }
         let rejected = self.rooms_where(|state| {
             matches!(state, State::Joining { cause, .. } if matches!(cause, JoinCause::Connect { .. }))
         });
         for room in rejected {
             if let Some(State::Joining { deferred, .. }) = self.take(&room) {
-                first.deferred.extend(deferred.map(|deferred| *deferred));
+                initial.deferred.extend(deferred.map(|deferred| *deferred));
             }
         }
-        // Most clients keep these rooms, and no others, for as long as they are connected.
+        // Most clients keep exactly these rooms for the lifetime of the connection.
         self.states.shrink_to_fit();
         let active = self
             .states
             .iter()
             .filter(|(_, state)| matches!(state, State::Active(_)));
         self.stale_rooms.remove(active.map(|(room, _)| room));
-        first
+        initial
     }
 
-    /// Answers a `subscribe` command with the outcome of its join.
+    /// Replies to a `subscribe` command with the outcome of its join.
     pub fn finish_subscribe(
         &mut self,
         room: &RoomName,
-        token: Token,
+        key: CommandKey,
         reply: &Reply,
         now_ms: u64,
         out: &mut Output<'_>,
     ) -> AfterSubscribe {
-        let id = token.command_id();
-        let state = self.waits_for(room, token).then(|| self.take(room));
+        let id = key.command_id();
+        let state = self.waits_for(room, key).then(|| self.take(room));
         let Some(Some(State::Joining {
             cause: JoinCause::Subscribe(command),
             mut deferred,
         })) = state
         else {
-            // The client has unsubscribed meanwhile. If the room has a state, that belongs to a later subscription.
+            // The client has unsubscribed in the meantime. Any state for this room belongs to a
+            // later subscription.
             out.send(replies::translate(id, &Method::Other, reply));
             return AfterSubscribe::default();
         };
@@ -543,7 +569,8 @@ impl Subscriptions {
             && let Ok(start) = rooms[0].outcome
         {
             if command.needs_recovery && start.1 == Some(false) {
-                // The session has skipped messages, so a conversation cannot go on either. The library subscribes again.
+                // The session skipped messages, so the conversation cannot resume either. The SDK
+                // will resubscribe.
                 deferred.take_if(|deferred| deferred.is_takeover());
                 out.send(ProtocolError::UnrecoverablePosition.reply(id));
             } else {
@@ -554,7 +581,7 @@ impl Subscriptions {
                 let (sent, mut result) = begin_at(room, start, missed, now_ms);
                 (result.expires, result.ttl) = time_to_live(*expires_at, now_ms);
                 result.data = token_data.as_deref().map(data).unwrap_or_default();
-                out.send(answer(id, |reply| reply.subscribe = Some(Box::new(result))));
+                out.send(reply_with(id, |reply| reply.subscribe = Some(Box::new(result))));
                 let subscription = Subscription {
                     follows_joins: command.follows_joins,
                     expires: expires_at.is_some(),
@@ -572,8 +599,8 @@ impl Subscriptions {
         }
     }
 
-    /// Decides about a deferred subscription, after the client has got the `reply` to the join that it waited for. Returns what
-    /// was held, which the client must get next.
+    /// Resolves a deferred subscription once the client has been sent the `reply` to the join that
+    /// it was waiting for. Returns the held output, which must be sent next.
     pub fn resolve(
         &mut self,
         deferred: Deferred,
@@ -583,14 +610,15 @@ impl Subscriptions {
     ) -> Result<Vec<Outgoing>, Abort> {
         let room = &deferred.room;
         let joined_at = self.active(room).map(|joined| joined.sent.position);
-        // A join that has timed out has taken the session out of the room.
+        // A join that timed out has also removed the session from the room.
         let is_in_room = !has_temporary_error(reply, room);
         match (deferred.fallback, joined_at) {
             (Fallback::New(_), Some(_)) => {}
             (Fallback::Conversation(_) | Fallback::Reconnect, Some(position)) => {
-                // A library keeps the conversation beside its program's subscription, at a position that no longer moves. Its
-                // next connection would recover all messages since then a second time.
-                if out.library().resubscribes {
+                // The SDK keeps the conversation alongside the application's subscription, frozen
+                // at its old position. Mark it non-recoverable, or the next connection would
+                // receive every later message a second time.
+                if out.sdk().resubscribes {
                     out.send(not_recoverable(room, position));
                 }
             }
@@ -608,15 +636,15 @@ impl Subscriptions {
         Ok(deferred.held)
     }
 
-    /// Records whether the subscription to a room expires. A room that is being joined is not changed: that join is newer than
-    /// this news, and its reply has its own expiry.
+    /// Records whether an active subscription expires. This is ignored for a room that is being
+    /// joined, because the join is more recent and its reply carries its own expiry.
     pub fn set_expires(&mut self, room: &RoomName, expires: bool) {
         if let Some(subscription) = self.active_mut(room) {
             subscription.expires = expires;
         }
     }
 
-    // ---- messages and events ---------------------------------------------------------------------
+    // ---- messages and events --------------------------------------------------------------------
 
     /// Delivers a room's stored messages.
     pub fn on_stored(
@@ -631,7 +659,8 @@ impl Subscriptions {
         let Some(subscription) = self.active_mut(room) else {
             return self.hold(room, Outgoing::Stored(stored.clone()), out);
         };
-        // A publication has only an offset. The client takes the epoch from its subscription, so a new epoch needs a new one.
+        // Publications carry only an offset, and the client takes the epoch from its subscription.
+        // A new epoch therefore requires a new subscription.
         if subscription.sent.position.epoch != first.position.epoch {
             if !subscription.is_server_side() {
                 return self.interrupt(room, None, NEW_POSITION, out);
@@ -642,7 +671,7 @@ impl Subscriptions {
         out.send_stored(stored);
     }
 
-    /// Delivers a room's messages that are not stored.
+    /// Delivers a room's transient messages.
     pub fn on_transient(
         &mut self,
         room: &RoomName,
@@ -656,13 +685,13 @@ impl Subscriptions {
         }
     }
 
-    /// Gives the client the end of a quiet room as its position, if it needs that.
+    /// Advances the client's position to the end of a quiet room, if necessary.
     pub fn on_channel_end(&mut self, room: &RoomName, end: ChannelEnd, out: &mut Output<'_>) {
         let Some(subscription) = self.active_mut(room) else {
             return;
         };
-        // See `on_lost_joins` for why the library matters.
-        let is_cheap = !subscription.is_server_side() || out.library().handles_subscribe_push;
+        // See `on_lost_joins` for why this depends on the SDK.
+        let is_cheap = !subscription.is_server_side() || out.sdk().handles_subscribe_push;
         let Some(next) = end.replacing(subscription.sent, subscription.follows_joins && is_cheap)
         else {
             return;
@@ -676,7 +705,7 @@ impl Subscriptions {
         }
     }
 
-    /// Tells the client who has joined or left a room.
+    /// Notifies the client of joins or leaves in a room.
     pub fn on_joins_or_leaves(
         &mut self,
         room: &RoomName,
@@ -694,7 +723,8 @@ impl Subscriptions {
         }
     }
 
-    /// The session has dropped events because the client reads too slowly. They may have been joins and leaves of any room.
+    /// Handles the session dropping events for a slow client. The dropped events may have included
+    /// joins and leaves from any room.
     pub fn on_events_dropped(&mut self, out: &mut Output<'_>) {
         let followed = self.rooms_where(
             |state| matches!(state, State::Active(subscription) if subscription.follows_joins),
@@ -704,20 +734,24 @@ impl Subscriptions {
         }
     }
 
-    /// Tells the client that it has missed joins or leaves. The protocol can say so only by a new subscription. A client that
-    /// would have to connect again for that is not told: its own leaves and joins would add to the flood that has caused the loss.
+    /// Notifies the client that it has missed joins or leaves.
+    ///
+    /// The protocol can signal this only by renewing the subscription. Clients that would have to
+    /// reconnect for that are skipped, because their own leaves and joins would add to the flood
+    /// that caused the loss.
     fn on_lost_joins(&mut self, room: &RoomName, out: &mut Output<'_>) {
         let Some(subscription) = self.active(room) else {
             return;
         };
         if !subscription.is_server_side() {
             self.interrupt(room, None, EVENTS_DROPPED, out);
-        } else if out.library().handles_subscribe_push {
+        } else if out.sdk().handles_subscribe_push {
             subscription.send_position(room, subscription.sent.position, out);
         }
     }
 
-    /// A backend or a new membership has subscribed the session. `event` is the event that says so.
+    /// Handles a subscription created by a backend or a new membership. `event` is the original
+    /// event, which is held during a takeover.
     pub fn on_subscribed(
         &mut self,
         subscribed: &Subscribed,
@@ -736,7 +770,8 @@ impl Subscriptions {
         }
     }
 
-    /// A backend or the end of a membership has unsubscribed the session. `event` is the event that says so.
+    /// Handles an unsubscription by a backend or the end of a membership. `event` is the original
+    /// event, which is held during a takeover.
     pub fn on_unsubscribed(
         &mut self,
         room: &RoomName,
@@ -744,7 +779,7 @@ impl Subscriptions {
         out: &mut Output<'_>,
     ) {
         if self.is_taking_over(room) {
-            // It ends the conversation only if the takeover is refused.
+            // This matters only if the takeover is rejected and the conversation resumes.
             self.hold(room, Outgoing::Event(event.clone()), out);
         } else if self.active(room).is_some() {
             self.end(room, UNSUBSCRIBED, "server unsubscribe", out);
@@ -753,7 +788,8 @@ impl Subscriptions {
         }
     }
 
-    /// The session has lost a room, or some of its messages. `event` is the event that says so.
+    /// Handles the session losing access to a room or missing some of its messages. `event` is the
+    /// original event, which is held if the room's subscription is deferred.
     pub fn on_room_error(
         &mut self,
         room: &RoomName,
@@ -764,10 +800,10 @@ impl Subscriptions {
         let Some(subscription) = self.active(room) else {
             return self.hold(room, Outgoing::Event(event.clone()), out);
         };
-        // Only a new connection renews a server-side subscription.
+        // A server-side subscription can be renewed only by reconnecting.
         let (is_server_side, reason) = (subscription.is_server_side(), &*rejection.message);
         if rejection.code.retry() {
-            // Messages are missing, or the backend has not confirmed the right in time.
+            // Either messages were lost, or the backend did not reconfirm access in time.
             if is_server_side {
                 out.send(disconnected(RECONNECT.into(), reason));
             } else {
@@ -785,9 +821,9 @@ impl Subscriptions {
         }
     }
 
-    // ---- changes of state ------------------------------------------------------------------------
+    // ---- state transitions ----------------------------------------------------------------------
 
-    /// Begins a server-side subscription to a room that is neither active nor being joined.
+    /// Starts a server-side subscription to a room that is neither active nor being joined.
     fn begin_server_side(&mut self, subscribed: &Subscribed, now_ms: u64, out: &mut Output<'_>) {
         let (terms, room) = (&subscribed.terms, &subscribed.terms.room);
         let origin = if subscribed.is_conversation {
@@ -817,7 +853,7 @@ impl Subscriptions {
         out.send(subscribed_by_server(subscribed, is_recoverable));
     }
 
-    /// Ends an active subscription, and tells the client with this `code`.
+    /// Ends an active subscription, and sends the client an `unsubscribe` push with `code`.
     fn end(&mut self, room: &RoomName, code: u32, reason: &str, out: &mut Output<'_>) {
         if let Some(State::Active(subscription)) = self.take(room) {
             self.release_budget(room, &subscription);
@@ -829,7 +865,8 @@ impl Subscriptions {
         out.send(unsubscribed(room.as_str(), code, reason));
     }
 
-    /// Ends an active subscription that the client has made, and tells the client to subscribe again from its position.
+    /// Ends an active client-initiated subscription, and tells the client to resubscribe from its
+    /// position.
     fn interrupt(
         &mut self,
         room: &RoomName,
@@ -849,8 +886,10 @@ impl Subscriptions {
         out.send(unsubscribed(room.as_str(), INSUFFICIENT_STATE, reason));
     }
 
-    /// Keeps a message or an event for the deferred subscription to a room. Without one it is dropped: the client has
-    /// unsubscribed, or gets the message by its next join.
+    /// Holds a message or event for the room's deferred subscription.
+    ///
+    /// If there is none, the item is dropped: the client has either unsubscribed, or will fetch the
+    /// message with its next join.
     fn hold(&mut self, room: &RoomName, outgoing: Outgoing, out: &mut Output<'_>) {
         let Some(State::Joining {
             deferred: Some(deferred),
@@ -885,7 +924,8 @@ impl Subscriptions {
         self.held_bytes = self.states.values().map(State::held_bytes).sum();
     }
 
-    /// Replaces the deferred subscription to a room, if that is being joined. The new one holds nothing yet.
+    /// Replaces the room's deferred subscription, if the room is being joined. `new` must not hold
+    /// any output yet.
     fn set_deferred(&mut self, room: &RoomName, new: Option<Deferred>) {
         if let Some(State::Joining { deferred, .. }) = self.states.get_mut(room)
             && let Some(old) = std::mem::replace(deferred, new.map(Box::new))
@@ -900,37 +940,42 @@ impl Subscriptions {
         }
     }
 
-    /// Returns the rooms whose states pass a test. They are sorted, so that simulations with the same seed run alike.
-    fn rooms_where(&self, test: impl Fn(&State) -> bool) -> Vec<RoomName> {
-        let found = self.states.iter().filter(|(_, state)| test(state));
+    /// Returns the rooms whose state matches `predicate`, sorted to keep simulations deterministic.
+    fn rooms_where(&self, predicate: impl Fn(&State) -> bool) -> Vec<RoomName> {
+        let found = self.states.iter().filter(|(_, state)| predicate(state));
         let mut rooms: Vec<_> = found.map(|(room, _)| room.clone()).collect();
         rooms.sort_unstable();
         rooms
     }
 
-    /// Removes the state of a room.
+    /// Removes and returns a room's state, and updates the running totals.
     fn take(&mut self, room: &RoomName) -> Option<State> {
         let state = self.states.remove(room)?;
         self.held_bytes -= state.held_bytes();
-        self.interrupted_followers -= usize::from(state.is_interrupted_follower());
+        if state.is_interrupted_follower() {
+            self.interrupted_followers -= 1;
+        }
         Some(state)
     }
 
-    /// Gives a state to a room that has none.
+    /// Inserts the state for a room that has none, and updates the running totals.
     fn put(&mut self, room: &RoomName, state: State) {
         self.held_bytes += state.held_bytes();
-        self.interrupted_followers += usize::from(state.is_interrupted_follower());
-        let before = self.states.insert(room.clone(), state);
-        debug_assert!(before.is_none(), "{room} had the state {before:?}");
+        if state.is_interrupted_follower() {
+            self.interrupted_followers += 1;
+        }
+        let previous = self.states.insert(room.clone(), state);
+        debug_assert!(previous.is_none(), "{room} already had state {previous:?}");
     }
 
-    /// Frees the memory of removed rooms. Some spare capacity stays, so that the table is not rebuilt at each change.
+    /// Frees the memory of removed rooms, leaving some headroom to avoid rehashing on every change.
     fn trim(&mut self) {
         self.states.shrink_to(2 * self.states.len());
     }
 }
 
-/// Returns the client's position in a room that is joined at `start`, after the `missed` messages, and the result that has these.
+/// Builds the subscribe result for a room joined at `start`, including the `missed` messages. Also
+/// returns the client's position after those messages.
 fn begin_at(
     room: &RoomName,
     start: Start,
@@ -952,7 +997,7 @@ fn begin_at(
     (missed.last().map_or(at_start, DatedPosition::from), result)
 }
 
-/// Returns whether a reply has a temporary error for the join of a room.
+/// Returns whether `reply` reports a temporary error for joining `room`.
 fn has_temporary_error(reply: &Reply, room: &RoomName) -> bool {
     let Reply::JoinedAll { rooms, .. } = reply else {
         return false;

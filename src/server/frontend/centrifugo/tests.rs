@@ -66,23 +66,24 @@ fn alice(claims: &Value) -> Principal {
     }
 }
 
-/// The id of every `connect` command here.
+/// The ID of every `connect` command in these tests.
 const CONNECT: u32 = 1;
-/// The name of a library that cannot take a position from a push.
-const OLD_LIBRARY: &str = "python";
+/// The name of an SDK that does not handle the `subscribe` push.
+const OLD_SDK: &str = "python";
 
-/// A [`Client`], and the session's side of it.
+/// A [`Client`] together with a fake session.
 ///
-/// The tests name a command by the id that the client has given it. This puts the id of its request into their replies.
+/// Tests refer to commands by their client-assigned IDs. This wrapper replaces those with the
+/// matching request IDs in the session's replies.
 struct TestClient {
     protocol: Client,
     format: Format,
-    /// The ids of the requests without a reply, by the ids of their commands.
+    /// Outstanding request IDs, keyed by command ID.
     request_ids: HashMap<u32, VecDeque<String>>,
 }
 
 impl TestClient {
-    /// Returns alice after a `connect` command with these fields, whose token has these claims.
+    /// Creates a client for alice from the given token `claims` and `connect` fields.
     fn new(format: Format, claims: &Value, connect: &Value, config: &Config) -> Self {
         let connect: ConnectRequest = serde_json::from_str(&connect.to_string()).unwrap();
         let handshake = Handshake::new(format, None, String::new(), LoginHeaders::default());
@@ -108,7 +109,7 @@ impl TestClient {
         Some(request)
     }
 
-    /// Returns the id of the oldest request for a command.
+    /// Removes and returns the oldest outstanding request ID for a command.
     fn request_id(&mut self, command_id: &str) -> String {
         let command_id = command_id.parse().unwrap();
         if command_id == CONNECT && !self.request_ids.contains_key(&CONNECT) {
@@ -144,7 +145,7 @@ impl TestClient {
         self.protocol.encode(&outgoing, out)
     }
 
-    /// Runs the clock to the client's deadline. Returns whether it wants a ping then.
+    /// Advances to the client's deadline, and returns whether it requests a ping.
     fn reach_deadline(&mut self) -> bool {
         let deadline = self.protocol.deadline().unwrap();
         self.protocol.on_deadline(deadline)
@@ -155,7 +156,7 @@ fn config() -> Config {
     Config::new(NodeId::new("n1").unwrap())
 }
 
-/// Returns alice with the library of this `name`, and a token with these claims.
+/// Creates a client for alice that uses the SDK `name` and a token with `claims`.
 fn client_named(name: &str, claims: &Value) -> TestClient {
     let connect = json!({"name": name});
     TestClient::new(Format::JsonWebSocket, claims, &connect, &config())
@@ -182,14 +183,14 @@ fn welcome() -> Event {
     }))
 }
 
-fn welcomed() -> TestClient {
-    welcomed_as("")
+fn connected() -> TestClient {
+    connected_as("")
 }
 
-/// Returns a connected client with the library of this `name`.
-fn welcomed_as(name: &str) -> TestClient {
+/// Returns a connected client that uses the SDK `name`.
+fn connected_as(name: &str) -> TestClient {
     let mut client = client_named(name, &json!({}));
-    let connect = &heard(&mut client, welcome())[0]["connect"];
+    let connect = &deliver(&mut client, welcome())[0]["connect"];
     assert_eq!(connect["client"], SessionId(31).to_string());
     assert_eq!(
         (&connect["ttl"], &connect["ping"]),
@@ -198,7 +199,7 @@ fn welcomed_as(name: &str) -> TestClient {
     client
 }
 
-/// Returns the buffers that the client gets.
+/// Encodes `outgoing`, and returns the raw buffers sent to the client.
 fn buffers(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
     let mut out = VecDeque::new();
     client.encode(outgoing, &mut out).unwrap();
@@ -220,12 +221,12 @@ fn replies(buffers: &[Bytes]) -> Vec<Value> {
     texts.into_iter().map(parse).collect()
 }
 
-/// Returns the replies that the client gets.
-fn heard(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Value> {
+/// Encodes `outgoing`, and returns the replies that the client receives.
+fn deliver(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Value> {
     replies(&buffers(client, outgoing))
 }
 
-/// Returns what the commands in one message mean.
+/// Decodes all commands in one message into session inputs.
 fn inputs(client: &mut TestClient, commands: impl AsRef<[u8]>) -> Vec<Input<'static>> {
     let limits = RequestLimits {
         presence_users_max: 10,
@@ -253,7 +254,7 @@ fn inputs(client: &mut TestClient, commands: impl AsRef<[u8]>) -> Vec<Input<'sta
     inputs
 }
 
-/// Returns the only request in a message.
+/// Decodes a message that must contain exactly one valid request.
 fn request(client: &mut TestClient, command: impl AsRef<[u8]>) -> Request<'static> {
     match <[_; 1]>::try_from(inputs(client, command)) {
         Ok([Input::Request(request)]) => request,
@@ -261,7 +262,7 @@ fn request(client: &mut TestClient, command: impl AsRef<[u8]>) -> Request<'stati
     }
 }
 
-/// Returns the code with which the session answers an invalid command.
+/// Returns the error code with which the session would reject an invalid command.
 fn rejection(input: &Input<'_>) -> ErrorCode {
     match input {
         Input::Invalid(invalid) if invalid.id.is_some() => invalid.rejection.code,
@@ -269,19 +270,20 @@ fn rejection(input: &Input<'_>) -> ErrorCode {
     }
 }
 
-/// Sends an invalid command, answers it as the session would, and returns the code of the error that the client gets.
-fn error_of(client: &mut TestClient, command: &str) -> Value {
+/// Sends an invalid command, rejects it as the session would, and returns the error code that the
+/// client receives.
+fn error_code(client: &mut TestClient, command: &str) -> Value {
     let Input::Invalid(invalid) = inputs(client, command).remove(0) else {
-        panic!("{command} is accepted");
+        panic!("{command} was accepted");
     };
     let command_id = serde_json::from_str::<Value>(command).unwrap()["id"].take();
     let (id, rejection) = (command_id.to_string().into(), invalid.rejection);
-    let mut reply = heard(client, Reply::Failed { id, rejection }).remove(0);
+    let mut reply = deliver(client, Reply::Failed { id, rejection }).remove(0);
     assert_eq!(reply["id"], command_id);
     reply["error"]["code"].take()
 }
 
-/// Answers a ping, and returns the offset that this acknowledges.
+/// Sends a pong, and returns the offset that it acknowledges.
 fn pong(client: &mut TestClient) -> Option<u64> {
     match inputs(client, "{}")[..] {
         [Input::Alive { ack }] => ack.map(|at| at.offset),
@@ -303,7 +305,7 @@ fn joined(id: u32, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
     }
 }
 
-/// Returns the reply to a join with a token that expires.
+/// Returns the reply to a join that used an expiring token.
 fn joined_with_token(id: u32, name: &str) -> Reply {
     let (room, outcome) = (room(name), Ok((at(1, 7), None)));
     Reply::JoinedAll {
@@ -334,14 +336,14 @@ fn subscribe(client: &mut TestClient, name: &str) {
         client,
         json!({"id": 2, "subscribe": {"channel": name}}).to_string(),
     );
-    let result = &heard(client, joined(2, &[(name, None)]))[0]["subscribe"];
+    let result = &deliver(client, joined(2, &[(name, None)]))[0]["subscribe"];
     assert_eq!(
         (&result["epoch"], &result["offset"]),
         (&json!(epoch(1)), &json!(7))
     );
 }
 
-/// Returns a stored message in a room, or in alice's inbox without a name.
+/// Returns a stored message in the room `name`, or in alice's inbox if `name` is empty.
 fn message_with(name: &str, position: Position, body: &str) -> Outgoing {
     let stream = RoomName::new(name).map_or(StreamKey::Inbox(user("alice")), StreamKey::Room);
     let message = ringpost_chat::Message::new(&user("bob"), "m", body, 5, false);
@@ -353,17 +355,17 @@ fn message(name: &str, round: u32, offset: u64) -> Outgoing {
 }
 
 #[test]
-fn a_publication_shows_what_its_message_carries() {
-    let shown = |meta| {
+fn publication_includes_the_message_metadata() {
+    let publication_for = |meta| {
         let message = ringpost_chat::Message::joined("bob", "m", meta, "[1,\n2]", 0, false);
         let messages = StoredMessages::one(&(&user("alice")).into(), at(1, 5), message);
-        let replies = heard(&mut welcomed(), Outgoing::Stored(Shared::new(messages)));
+        let replies = deliver(&mut connected(), Outgoing::Stored(Shared::new(messages)));
         let mut publication = replies[0]["push"]["pub"].as_object().unwrap().clone();
         assert_eq!(publication.remove("data"), Some(json!([1, 2])));
         publication.remove("offset");
         Value::Object(publication)
     };
-    let of_client = ringpost_chat::Meta {
+    let client_meta = ringpost_chat::Meta {
         session: Some(SessionId(31)),
         session_info: r#"{"name":"Bob"}"#,
         room_info: "7",
@@ -372,21 +374,21 @@ fn a_publication_shows_what_its_message_carries() {
     let client = SessionId(31).to_string();
     let info =
         json!({"user": "bob", "client": client, "conn_info": {"name": "Bob"}, "chan_info": 7});
-    assert_eq!(shown(of_client), json!({"info": info, "tags": {"id": "m"}}));
-    let of_backend = |tags| ringpost_chat::Meta {
+    assert_eq!(publication_for(client_meta), json!({"info": info, "tags": {"id": "m"}}));
+    let backend_meta = |tags| ringpost_chat::Meta {
         tags,
         is_unsigned: true,
         ..ringpost_chat::Meta::default()
     };
-    assert_eq!(shown(of_backend("")), json!({}));
+    assert_eq!(publication_for(backend_meta("")), json!({}));
     assert_eq!(
-        shown(of_backend(r#"{"a":"b"}"#)),
+        publication_for(backend_meta(r#"{"a":"b"}"#)),
         json!({"tags": {"a": "b"}})
     );
 }
 
 #[test]
-fn a_message_to_many_clients_is_encoded_once_for_each_format() {
+fn shared_message_is_encoded_once_per_format() {
     let message = message("a", 1, 8);
     let formats = [
         Format::JsonWebSocket,
@@ -413,18 +415,18 @@ fn a_message_to_many_clients_is_encoded_once_for_each_format() {
 }
 
 #[test]
-fn after_a_change_of_epoch_a_room_is_subscribed_again_from_the_known_position() {
-    let mut client = welcomed();
+fn epoch_change_resubscribes_from_the_last_position() {
+    let mut client = connected();
     subscribe(&mut client, "a");
-    let push = &heard(&mut client, message("a", 1, 8))[0]["push"];
+    let push = &deliver(&mut client, message("a", 1, 8))[0]["push"];
     assert_eq!(
         (&push["channel"], &push["pub"]["offset"]),
         (&json!("a"), &json!(8))
     );
-    let push = &heard(&mut client, message("a", 2, 9))[0]["push"];
+    let push = &deliver(&mut client, message("a", 2, 9))[0]["push"];
     assert_eq!(push["unsubscribe"]["code"], 2500);
-    // The client gets later messages once it has subscribed again.
-    assert!(heard(&mut client, message("a", 2, 10)).is_empty());
+    // Later messages are withheld until the client resubscribes.
+    assert!(deliver(&mut client, message("a", 2, 10)).is_empty());
     let again = json!({"id": 3, "subscribe": {"channel": "a", "recover": true, "epoch": epoch(1), "offset": 8}});
     let request = request(&mut client, again.to_string());
     let since = Some(Resume::After(at(1, 8)));
@@ -435,14 +437,14 @@ fn after_a_change_of_epoch_a_room_is_subscribed_again_from_the_known_position() 
 }
 
 #[test]
-fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
+fn epoch_change_repositions_server_side_subscriptions() {
     let mut client = client(&json!({"channels": ["news", "#alice"]}));
     let first = client.take_own_request();
     assert!(matches!(&first, Some(Request::JoinClaimed(join)) if join.rooms.len() == 1));
-    // The answer to `connect` and all messages wait until the rooms are joined.
-    assert!(heard(&mut client, welcome()).is_empty());
-    assert!(heard(&mut client, message("", 1, 5)).is_empty() && client.protocol.holds_back());
-    let replies = heard(
+    // The `connect` reply and all messages are held until the rooms are joined.
+    assert!(deliver(&mut client, welcome()).is_empty());
+    assert!(deliver(&mut client, message("", 1, 5)).is_empty() && client.protocol.holds_back());
+    let replies = deliver(
         &mut client,
         joined(
             CONNECT,
@@ -454,7 +456,7 @@ fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
     assert_eq!(replies[1]["push"]["pub"]["offset"], 5);
     assert!(!client.protocol.holds_back());
     for (name, channel) in [("news", "news"), ("", "#alice")] {
-        let replies = heard(&mut client, message(name, 2, 9));
+        let replies = deliver(&mut client, message(name, 2, 9));
         assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
         let push = &replies[1]["push"];
         assert_eq!(push["channel"], channel);
@@ -467,7 +469,7 @@ fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
 }
 
 #[test]
-fn no_channel_of_a_token_is_dropped_in_silence() {
+fn invalid_token_channels_are_never_silently_ignored() {
     let rooms = |claims: Value| token_rooms(&alice(&claims), 2);
     let both = json!({"channels": ["a", "#alice", "b"], "subs": {"b": {}}});
     assert_eq!(rooms(both), Ok(vec![room("a"), room("b")]));
@@ -506,7 +508,7 @@ fn connect_fails_temporarily_if_a_server_channel_does() {
         failed(CONNECT, code, "x"),
     ] {
         let mut client = client(&json!({"channels": ["a"]}));
-        heard(&mut client, welcome());
+        deliver(&mut client, welcome());
         let mut out = VecDeque::new();
         let abort = client.encode(reply, &mut out).unwrap_err();
         assert_eq!(abort.code, CloseCode::TryLater);
@@ -519,55 +521,56 @@ fn connect_fails_temporarily_if_a_server_channel_does() {
     }
 }
 
-/// Returns the number of pings among some replies.
+/// Counts the pings in `replies`.
 fn pings(replies: &[Value]) -> usize {
     replies.iter().filter(|reply| **reply == json!({})).count()
 }
 
 #[test]
-fn a_message_in_the_inbox_is_acknowledged_within_a_second() {
-    let mut client = welcomed();
+fn inbox_messages_are_acknowledged_within_a_second() {
+    let mut client = connected();
     assert_eq!(client.protocol.deadline(), None);
-    assert_eq!(pings(&heard(&mut client, message("", 1, 5))), 1);
+    assert_eq!(pings(&deliver(&mut client, message("", 1, 5))), 1);
     assert_eq!((pong(&mut client), pong(&mut client)), (Some(5), None));
-    // The next message waits for the end of the pause.
-    assert_eq!(pings(&heard(&mut client, message("", 1, 6))), 0);
+    // The next ping waits until the interval has elapsed.
+    assert_eq!(pings(&deliver(&mut client, message("", 1, 6))), 0);
     assert!(client.reach_deadline());
     assert_eq!(buffers(&mut client, Outgoing::Ping), [frame::text(b"{}")]);
-    // No ping is sent while one has no answer, but the message is not forgotten.
-    heard(&mut client, message("", 1, 7));
+    // No ping is sent while one is outstanding, but the message is still acknowledged later.
+    deliver(&mut client, message("", 1, 7));
     assert!(!client.reach_deadline());
     assert_eq!(pong(&mut client), Some(6));
     assert!(client.reach_deadline());
-    heard(&mut client, Outgoing::Ping);
+    deliver(&mut client, Outgoing::Ping);
     assert_eq!(pong(&mut client), Some(7));
-    // Many messages do not wait.
-    let replies = (8..108).flat_map(|offset| heard(&mut client, message("", 1, offset)));
+    // A burst of messages triggers a ping early.
+    let replies = (8..108).flat_map(|offset| deliver(&mut client, message("", 1, offset)));
     assert_eq!(pings(&replies.collect::<Vec<_>>()), 1);
 }
 
 #[test]
-fn an_idle_client_has_no_deadline() {
-    let mut client = welcomed();
-    heard(&mut client, message("", 1, 5));
+fn idle_client_has_no_deadline() {
+    let mut client = connected();
+    deliver(&mut client, message("", 1, 5));
     assert!(!client.reach_deadline());
     assert_eq!(client.protocol.deadline(), None);
 }
 
 #[test]
-fn a_late_answer_to_an_earlier_ping_acknowledges_nothing_new() {
-    let mut client = welcomed();
-    heard(&mut client, message("", 1, 5));
-    heard(&mut client, Outgoing::Ping);
+fn late_pong_does_not_acknowledge_newer_messages() {
+    let mut client = connected();
+    deliver(&mut client, message("", 1, 5));
+    deliver(&mut client, Outgoing::Ping);
     assert_eq!(pong(&mut client), Some(5));
-    heard(&mut client, message("", 1, 6));
-    heard(&mut client, Outgoing::Ping);
-    // This answers the second ping, which was sent before the message.
+    deliver(&mut client, message("", 1, 6));
+    deliver(&mut client, Outgoing::Ping);
+    // This pong is for the second ping, which was sent before the message.
     assert_eq!(pong(&mut client), None);
     assert_eq!(pong(&mut client), Some(6));
 }
 
-/// Returns the event that a room, or alice's inbox without a name, has no message up to an offset.
+/// Returns a position event for a channel that has been quiet up to `offset`. An empty `name` means
+/// alice's inbox.
 fn quiet(name: &str, offset: u64, valid_ms: u64) -> Event {
     Event::Position {
         stream: RoomName::new(name).map_or(StreamKey::Inbox(user("alice")), StreamKey::Room),
@@ -578,45 +581,45 @@ fn quiet(name: &str, offset: u64, valid_ms: u64) -> Event {
 
 #[test]
 fn only_an_old_position_in_a_quiet_channel_is_replaced() {
-    let mut client = welcomed();
+    let mut client = connected();
     subscribe(&mut client, "a");
     for name in ["a", ""] {
-        assert!(heard(&mut client, quiet(name, 20, 4000)).is_empty());
-        // The message is as old as `NOW_MS`.
-        heard(&mut client, message(name, 1, 21));
-        assert!(heard(&mut client, quiet(name, 21, NOW_MS)).is_empty());
-        assert!(heard(&mut client, quiet(name, 30, 5 * NOW_MS)).is_empty());
+        assert!(deliver(&mut client, quiet(name, 20, 4000)).is_empty());
+        // The message's age is about `NOW_MS`.
+        deliver(&mut client, message(name, 1, 21));
+        assert!(deliver(&mut client, quiet(name, 21, NOW_MS)).is_empty());
+        assert!(deliver(&mut client, quiet(name, 30, 5 * NOW_MS)).is_empty());
     }
-    let replies = heard(&mut client, quiet("", 30, NOW_MS));
+    let replies = deliver(&mut client, quiet("", 30, NOW_MS));
     assert_eq!(replies[1]["push"]["subscribe"]["offset"], 30);
-    let replies = heard(&mut client, quiet("a", 30, NOW_MS));
+    let replies = deliver(&mut client, quiet("a", 30, NOW_MS));
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
     let again = json!({"id": 3, "subscribe": {"channel": "a", "recover": true, "epoch": epoch(1), "offset": 21}});
     let Request::Join(join) = request(&mut client, again.to_string()) else {
-        panic!("the subscription is refused");
+        panic!("the subscription was rejected");
     };
     assert_eq!(join.rooms[0].since, Some(Resume::After(at(1, 30))));
 }
 
 #[test]
-fn a_subscription_that_needs_recovery_fails_after_a_gap_and_leaves_the_room() {
-    let mut client = welcomed();
+fn required_recovery_fails_after_a_gap_and_leaves_the_room() {
+    let mut client = connected();
     let command = r#"{"id":2,"subscribe":{"channel":"a","recover":true,"epoch":"x","flag":3}}"#;
     request(&mut client, command);
     let mut reply = joined(2, &[("a", None)]);
     if let Reply::JoinedAll { rooms, .. } = &mut reply {
         rooms[0].outcome = Ok((at(1, 7), Some(false)));
     }
-    assert_eq!(heard(&mut client, reply)[0]["error"]["code"], 112);
+    assert_eq!(deliver(&mut client, reply)[0]["error"]["code"], 112);
     assert!(client.protocol.has_own_request() && client.protocol.is_blank());
     let leave = client.take_own_request();
     assert!(matches!(leave, Some(Request::Leave { id, .. }) if id.is_empty()));
 }
 
 #[test]
-fn the_only_channel_of_a_token_has_its_missed_messages_in_the_answer_to_connect() {
+fn connect_reply_includes_missed_messages_for_a_single_channel() {
     let mut client = client(&json!({"channels": ["news"]}));
-    heard(&mut client, welcome());
+    deliver(&mut client, welcome());
     let again = inputs(&mut client, r#"{"id":2,"subscribe":{"channel":"news"}}"#);
     assert_eq!(rejection(&again[0]), ErrorCode::BadRequest);
     let (mut reply, Outgoing::Stored(stored)) =
@@ -627,27 +630,27 @@ fn the_only_channel_of_a_token_has_its_missed_messages_in_the_answer_to_connect(
     if let Reply::JoinedAll { missed, .. } = &mut reply {
         missed.clone_from(&stored.messages);
     }
-    let replies = heard(&mut client, reply);
+    let replies = deliver(&mut client, reply);
     assert_eq!(
         replies[0]["connect"]["subs"]["news"]["publications"][0]["offset"],
         8
     );
-    let again = heard(&mut client, failed(2, ErrorCode::BadRequest, "x"));
+    let again = deliver(&mut client, failed(2, ErrorCode::BadRequest, "x"));
     assert_eq!(again[0]["error"]["code"], 105);
 }
 
 #[test]
-fn connect_is_answered_if_the_user_is_in_too_many_rooms_for_those_of_the_token() {
+fn connect_succeeds_if_token_channels_exceed_the_users_room_limit() {
     let mut client = client(&json!({"channels": ["news"]}));
-    heard(&mut client, welcome());
+    deliver(&mut client, welcome());
     let (id, rejection) = (CONNECT.to_string().into(), ErrorCode::NotAllowed.into());
-    let replies = heard(&mut client, Reply::OverLimit { id, rejection });
+    let replies = deliver(&mut client, Reply::OverLimit { id, rejection });
     assert!(replies[0]["connect"]["subs"]["news"].is_null() && !client.protocol.holds_back());
 }
 
 #[test]
-fn a_library_that_takes_no_position_from_a_push_connects_again_and_confirms_nothing() {
-    let mut client = welcomed_as(OLD_LIBRARY);
+fn sdk_without_subscribe_push_reconnects_without_acknowledging() {
+    let mut client = connected_as(OLD_SDK);
     let mut out = VecDeque::new();
     for outgoing in [message("", 2, 9), Outgoing::Ping] {
         let abort = client.encode(outgoing, &mut out).unwrap_err();
@@ -659,15 +662,15 @@ fn a_library_that_takes_no_position_from_a_push_connects_again_and_confirms_noth
 }
 
 #[test]
-fn the_session_leaves_a_room_if_the_client_may_not_subscribe_to_it_again() {
-    let mut client = welcomed();
+fn session_leaves_the_room_if_resubscribing_is_rejected() {
+    let mut client = connected();
     subscribe(&mut client, "a");
-    heard(&mut client, message("a", 2, 9));
+    deliver(&mut client, message("a", 2, 9));
     request(
         &mut client,
         r#"{"id":3,"subscribe":{"channel":"a","delta":"fossil"}}"#,
     );
-    heard(
+    deliver(
         &mut client,
         joined(3, &[("a", Some(ErrorCode::NotAllowed))]),
     );
@@ -676,8 +679,8 @@ fn the_session_leaves_a_room_if_the_client_may_not_subscribe_to_it_again() {
 }
 
 #[test]
-fn what_is_not_supported_is_rejected_with_its_code() {
-    let mut client = welcomed();
+fn rejects_unsupported_commands_with_the_right_code() {
+    let mut client = connected();
     let large = "x".repeat(3000);
     for (name, fields, code) in [
         ("subscribe", json!({"channel": "a", "type": 1}), 108),
@@ -711,15 +714,15 @@ fn what_is_not_supported_is_rejected_with_its_code() {
         ),
     ] {
         let command = json!({"id": 5, name: fields}).to_string();
-        assert_eq!(error_of(&mut client, &command), code, "{command}");
+        assert_eq!(error_code(&mut client, &command), code, "{command}");
     }
     let send = inputs(&mut client, r#"{"send":{"data":1}}"#);
     assert!(matches!(&send[0], Input::Fatal(close) if close.code == Some(3508)));
 }
 
 #[test]
-fn a_repeated_command_publishes_the_same_message() {
-    let mut client = welcomed();
+fn retried_publish_reuses_the_message_id() {
+    let mut client = connected();
     let mut publish = |id| {
         let publish = json!({"id": id, "publish": {"channel": "a", "data": 1}});
         request(&mut client, publish.to_string())
@@ -754,7 +757,7 @@ fn published_data_must_be_one_json_value_within_the_limits() {
         assert_eq!(rejection(&inputs[0]), ErrorCode::BadRequest, "{bad}");
     }
     let Request::Send(send) = request(&mut client, publish(" {\"a\": 1.0} ")) else {
-        panic!("a valid publication is refused");
+        panic!("a valid publication was rejected");
     };
     assert_eq!(
         (send.to, &*send.body),
@@ -763,8 +766,8 @@ fn published_data_must_be_one_json_value_within_the_limits() {
 }
 
 #[test]
-fn a_message_may_have_many_commands_until_an_invalid_one() {
-    let mut client = welcomed();
+fn decodes_batched_commands_up_to_malformed_json() {
+    let mut client = connected();
     let commands = r#"{"id":1,"connect":{}} {"id":7,"ping":{}}
         {} {"id":8,"publish":{"channel":null}} {"id":9,"future":{}} {"id":10,"connect":{}} 5 x{}"#;
     let inputs = inputs(&mut client, commands);
@@ -785,38 +788,38 @@ fn a_message_may_have_many_commands_until_an_invalid_one() {
 }
 
 #[test]
-fn a_rejected_subscription_leaves_no_state_and_a_second_one_is_rejected() {
-    let mut client = welcomed();
+fn rejects_duplicate_subscriptions_and_keeps_no_state_after_errors() {
+    let mut client = connected();
     let first = request(
         &mut client,
         r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}"#,
     );
     assert!(matches!(&first, Request::JoinWithToken { room: join, .. } if join.room == room("a")));
     let second = r#"{"id":3,"subscribe":{"channel":"a"}}"#;
-    assert_eq!(error_of(&mut client, second), 105);
+    assert_eq!(error_code(&mut client, second), 105);
     assert_eq!(
-        heard(&mut client, joined_with_token(2, "a"))[0]["subscribe"]["expires"],
+        deliver(&mut client, joined_with_token(2, "a"))[0]["subscribe"]["expires"],
         true
     );
-    assert_eq!(error_of(&mut client, second), 105);
-    let ended = heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+    assert_eq!(error_code(&mut client, second), 105);
+    let ended = deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
     assert_eq!(ended[0]["push"]["unsubscribe"]["code"], 2501);
 
     request(&mut client, r#"{"id":4,"subscribe":{"channel":"b"}}"#);
     assert_eq!(
-        heard(&mut client, failed(4, ErrorCode::RateLimited, "x"))[0]["error"]["code"],
+        deliver(&mut client, failed(4, ErrorCode::RateLimited, "x"))[0]["error"]["code"],
         111
     );
     for name in ["", "#bob", &"x".repeat(300)] {
         let command = json!({"id": 5, "subscribe": {"channel": name}});
-        assert!(error_of(&mut client, &command.to_string()).is_number());
+        assert!(error_code(&mut client, &command.to_string()).is_number());
     }
     assert!(client.protocol.is_blank());
 }
 
 #[test]
-fn a_reply_is_one_line_even_if_the_message_has_line_breaks() {
-    let buffers = buffers(&mut welcomed(), message_with("", at(1, 5), "{\"n\":\r\n1}"));
+fn replies_never_contain_line_breaks() {
+    let buffers = buffers(&mut connected(), message_with("", at(1, 5), "{\"n\":\r\n1}"));
     assert!(
         !frame::parts(&buffers[0])
             .1
@@ -827,8 +830,8 @@ fn a_reply_is_one_line_even_if_the_message_has_line_breaks() {
 }
 
 #[test]
-fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
-    let mut client = welcomed();
+fn error_codes_do_not_depend_on_the_message_text() {
+    let mut client = connected();
     let expired = "the token has expired";
     let rejection = Rejection::new(ErrorCode::NotAllowed, expired);
     let receipt = |code: ErrorCode| Reply::Receipts {
@@ -852,7 +855,7 @@ fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
             &mut client,
             r#"{"id":6,"publish":{"channel":"a","data":1}}"#,
         );
-        let reply = &heard(&mut client, reply)[0];
+        let reply = &deliver(&mut client, reply)[0];
         assert_eq!(
             (&reply["id"], &reply["error"]["code"]),
             (&json!(6), &json!(number))
@@ -862,10 +865,10 @@ fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
 }
 
 #[test]
-fn a_client_with_an_expired_token_is_told_to_reconnect() {
+fn expired_token_makes_the_client_reconnect() {
     let close = Close::new(4501, "the token has expired");
     let expected = [frame::close(Some(3005), "connection expired")];
-    assert_eq!(buffers(&mut welcomed(), close.clone()), expected);
+    assert_eq!(buffers(&mut connected(), close.clone()), expected);
     let error = Some(ErrorCode::NotAllowed);
     let rejected = buffers(&mut client(&json!({})), Close { error, ..close });
     assert_eq!(replies(&rejected[..1])[0]["error"]["code"], 109);
@@ -876,7 +879,7 @@ fn a_client_with_an_expired_token_is_told_to_reconnect() {
 fn two_pending_subscriptions_need_different_ids() {
     let commands = r#"{"id":5,"subscribe":{"channel":"a","token":"t"}}
         {"id":5,"subscribe":{"channel":"b"}}"#;
-    let inputs = inputs(&mut welcomed(), commands);
+    let inputs = inputs(&mut connected(), commands);
     assert!(matches!(
         inputs[0],
         Input::Request(Request::JoinWithToken { .. })
@@ -885,26 +888,26 @@ fn two_pending_subscriptions_need_different_ids() {
 }
 
 #[test]
-fn a_client_subscribes_again_if_the_backend_has_not_confirmed_its_right() {
-    let mut client = welcomed();
+fn resubscribes_if_the_backend_does_not_reconfirm_access() {
+    let mut client = connected();
     subscribe(&mut client, "a");
-    let push = &heard(&mut client, room_error("a", ErrorCode::Unreachable))[0]["push"];
+    let push = &deliver(&mut client, room_error("a", ErrorCode::Unreachable))[0]["push"];
     assert_eq!(push["unsubscribe"]["code"], 2500);
 }
 
 #[test]
-fn after_dropped_events_a_client_subscribes_again_to_the_rooms_whose_members_it_follows() {
-    let mut client = welcomed();
+fn dropped_events_renew_subscriptions_that_follow_joins() {
+    let mut client = connected();
     subscribe(&mut client, "a");
     subscribe(&mut client, "b");
-    heard(&mut client, join_of_alice(StreamKey::Room(room("b"))));
-    let replies = heard(&mut client, Event::EventsDropped);
+    deliver(&mut client, alice_joined(StreamKey::Room(room("b"))));
+    let replies = deliver(&mut client, Event::EventsDropped);
     assert_eq!(replies.len(), 1);
     assert_eq!(replies[0]["push"]["channel"], "b");
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
 }
 
-fn join_of_alice(stream: StreamKey) -> Event {
+fn alice_joined(stream: StreamKey) -> Event {
     let entry = ClientEntry {
         user: user("alice"),
         session: SessionId(31),
@@ -913,23 +916,25 @@ fn join_of_alice(stream: StreamKey) -> Event {
     Event::Clients(Shared::new(ClientChanges::one(stream, true, entry)))
 }
 
-/// Returns a client that has had a join in its inbox, in the token's room `news` and in `a`, but none in `b`.
-fn follower(library: &str) -> TestClient {
-    let mut client = client_named(library, &json!({"channels": ["news"]}));
-    heard(&mut client, welcome());
-    heard(&mut client, joined(CONNECT, &[("news", None)]));
+/// Returns a client that has received a join in its inbox, in the token's room `news` and in `a`,
+/// but not in `b`.
+fn follower(sdk: &str) -> TestClient {
+    let mut client = client_named(sdk, &json!({"channels": ["news"]}));
+    deliver(&mut client, welcome());
+    deliver(&mut client, joined(CONNECT, &[("news", None)]));
     subscribe(&mut client, "a");
     subscribe(&mut client, "b");
     let rooms = ["news", "a"].map(|name| StreamKey::Room(room(name)));
     for stream in rooms.into_iter().chain([StreamKey::Inbox(user("alice"))]) {
-        heard(&mut client, join_of_alice(stream));
+        deliver(&mut client, alice_joined(stream));
     }
     client
 }
 
-/// Describes the pushes for an event: `-a` ends a subscription with the code 2500, and `+a@7` begins one at an offset.
+/// Summarizes the pushes that `event` causes: `-a` is an unsubscribe with code 2500, and `+a@7` is
+/// a subscribe at offset 7.
 fn resubscribed(client: &mut TestClient, event: Event) -> String {
-    let pushes = heard(client, event).into_iter().map(|reply| {
+    let pushes = deliver(client, event).into_iter().map(|reply| {
         let (push, channel) = (&reply["push"], reply["push"]["channel"].as_str().unwrap());
         if push["unsubscribe"]["code"] == 2500 {
             format!("-{channel}")
@@ -943,7 +948,7 @@ fn resubscribed(client: &mut TestClient, event: Event) -> String {
 }
 
 #[test]
-fn after_dropped_events_server_side_followers_are_subscribed_again_at_their_positions() {
+fn dropped_events_renew_server_side_subscriptions_in_place() {
     assert_eq!(
         resubscribed(&mut follower(""), Event::EventsDropped),
         "+#alice@4 +news@7 -#alice -a -news"
@@ -951,7 +956,7 @@ fn after_dropped_events_server_side_followers_are_subscribed_again_at_their_posi
 }
 
 #[test]
-fn a_gap_in_joins_and_leaves_renews_only_the_subscription_to_that_room() {
+fn presence_gap_renews_only_the_affected_subscription() {
     let mut client = follower("");
     let pushes = ["a", "news", "other"].map(|name| {
         let gap = ClientChanges::gap(StreamKey::Room(room(name)));
@@ -961,7 +966,7 @@ fn a_gap_in_joins_and_leaves_renews_only_the_subscription_to_that_room() {
 }
 
 #[test]
-fn only_followers_subscribe_again_at_once_when_a_quiet_channel_has_a_new_owner() {
+fn new_owner_of_a_quiet_channel_renews_only_followers() {
     let mut client = follower("");
     let mut pushes = |round| {
         ["a", "b", "news", ""].map(|name| {
@@ -980,39 +985,39 @@ fn only_followers_subscribe_again_at_once_when_a_quiet_channel_has_a_new_owner()
 }
 
 #[test]
-fn a_client_never_connects_again_only_for_lost_joins_and_leaves() {
-    let mut client = follower(OLD_LIBRARY);
+fn lost_joins_and_leaves_never_force_a_reconnect() {
+    let mut client = follower(OLD_SDK);
     assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
     for stream in [
         StreamKey::Room(room("news")),
         StreamKey::Inbox(user("alice")),
     ] {
         let gap = ClientChanges::gap(stream.clone());
-        assert!(heard(&mut client, Event::Clients(Shared::new(gap))).is_empty());
+        assert!(deliver(&mut client, Event::Clients(Shared::new(gap))).is_empty());
         let new_owner = Event::Position {
             stream,
             position: at(2, 9),
             valid_ms: 4000,
         };
-        assert!(heard(&mut client, new_owner).is_empty());
+        assert!(deliver(&mut client, new_owner).is_empty());
     }
 }
 
 #[test]
-fn a_follower_that_has_not_asked_stays_one_when_it_subscribes_again() {
-    let mut client = follower(OLD_LIBRARY);
+fn implicit_follower_keeps_following_after_resubscribing() {
+    let mut client = follower(OLD_SDK);
     for _ in 0..2 {
         assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
         subscribe(&mut client, "a");
     }
-    // An `unsubscribe` ends that.
+    // An explicit `unsubscribe` clears the flag.
     assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
     request(&mut client, r#"{"id":3,"unsubscribe":{"channel":"a"}}"#);
     subscribe(&mut client, "a");
     assert_eq!(resubscribed(&mut client, Event::EventsDropped), "");
 }
 
-/// Returns the reply to the command 3, which has renewed the token for the room `a`.
+/// Returns the reply to command 3, which refreshed the token for room `a`.
 fn renewed() -> Reply {
     Reply::Renewed {
         id: "3".into(),
@@ -1023,12 +1028,12 @@ fn renewed() -> Reply {
 }
 
 #[test]
-fn the_expiry_of_a_token_belongs_only_to_its_own_subscription() {
-    let code_of_loss = |client: &mut TestClient| {
-        heard(client, room_error("a", ErrorCode::NotAllowed))[0]["push"]["unsubscribe"]["code"]
+fn token_expiry_applies_only_to_its_own_subscription() {
+    let code_after_losing_room = |client: &mut TestClient| {
+        deliver(client, room_error("a", ErrorCode::NotAllowed))[0]["push"]["unsubscribe"]["code"]
             .clone()
     };
-    let mut client = welcomed();
+    let mut client = connected();
     inputs(
         &mut client,
         r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}
@@ -1036,20 +1041,20 @@ fn the_expiry_of_a_token_belongs_only_to_its_own_subscription() {
         {"id":4,"unsubscribe":{"channel":"a"}}
         {"id":5,"subscribe":{"channel":"a"}}"#,
     );
-    heard(&mut client, joined_with_token(2, "a"));
-    heard(&mut client, renewed());
-    let replies = heard(&mut client, joined(5, &[("a", None)]));
+    deliver(&mut client, joined_with_token(2, "a"));
+    deliver(&mut client, renewed());
+    let replies = deliver(&mut client, joined(5, &[("a", None)]));
     assert_ne!(replies[0]["subscribe"]["expires"], true);
-    assert_eq!(code_of_loss(&mut client), 2000);
+    assert_eq!(code_after_losing_room(&mut client), 2000);
 
     request(&mut client, r#"{"id":6,"subscribe":{"channel":"a"}}"#);
-    heard(&mut client, joined(6, &[("a", None)]));
+    deliver(&mut client, joined(6, &[("a", None)]));
     request(
         &mut client,
         r#"{"id":3,"sub_refresh":{"channel":"a","token":"t"}}"#,
     );
-    heard(&mut client, renewed());
-    assert_eq!(code_of_loss(&mut client), 2501);
+    deliver(&mut client, renewed());
+    assert_eq!(code_after_losing_room(&mut client), 2501);
 }
 
 fn subscribed_by_backend(name: &str) -> Event {
@@ -1071,57 +1076,59 @@ fn subscribed_by_backend(name: &str) -> Event {
 }
 
 #[test]
-fn a_client_never_connects_again_for_the_position_of_a_subscription_by_a_backend() {
-    let mut client = welcomed_as(OLD_LIBRARY);
-    heard(&mut client, subscribed_by_backend("a"));
+fn repositioning_a_backend_subscription_never_forces_a_reconnect() {
+    let mut client = connected_as(OLD_SDK);
+    deliver(&mut client, subscribed_by_backend("a"));
     let later = Event::Position {
         stream: StreamKey::Room(room("a")),
         position: at(1, 9),
         valid_ms: 0,
     };
-    assert!(heard(&mut client, later).is_empty());
-    let replies = heard(&mut client, message("a", 2, 10));
+    assert!(deliver(&mut client, later).is_empty());
+    let replies = deliver(&mut client, message("a", 2, 10));
     assert_eq!(replies.len(), 1);
     assert_eq!(replies[0]["push"]["pub"]["offset"], 10);
 }
 
-/// Returns a client whose command 2 waits for the room `a`, to which a backend has subscribed it meanwhile.
+/// Returns a client that a backend subscribed to room `a` while its own `subscribe` (command 2) was
+/// still pending.
 fn subscribed_twice() -> TestClient {
     subscribed_twice_with(&json!({"channel": "a"}))
 }
 
-/// Like [`subscribed_twice`], with these fields in the command.
+/// Like [`subscribed_twice`], but with the given `subscribe` fields.
 fn subscribed_twice_with(fields: &Value) -> TestClient {
-    let mut client = welcomed();
+    let mut client = connected();
     request(
         &mut client,
         json!({"id": 2, "subscribe": fields}).to_string(),
     );
-    assert!(heard(&mut client, subscribed_by_backend("a")).is_empty());
-    assert!(heard(&mut client, message("a", 1, 8)).is_empty());
+    assert!(deliver(&mut client, subscribed_by_backend("a")).is_empty());
+    assert!(deliver(&mut client, message("a", 1, 8)).is_empty());
     client
 }
 
 #[test]
-fn a_subscription_by_a_backend_begins_when_that_of_the_client_is_rejected() {
+fn backend_subscription_starts_if_the_clients_own_is_rejected() {
     let rejection = || joined(2, &[("a", Some(ErrorCode::NotAllowed))]);
     let mut client = subscribed_twice();
-    let replies = heard(&mut client, rejection());
+    let replies = deliver(&mut client, rejection());
     assert_eq!(replies[0]["error"]["code"], 103);
     assert_eq!(replies[1]["push"]["subscribe"]["offset"], 7);
     assert_eq!(replies[2]["push"]["pub"]["offset"], 8);
-    assert!(client.take_own_request().is_none(), "it stays in the room");
+    assert!(client.take_own_request().is_none(), "the session must stay in the room");
 
     let mut client = subscribed_twice();
     let (room, user) = (room("a"), user("alice"));
-    heard(&mut client, Event::Unsubscribed { room, user });
-    assert_eq!(heard(&mut client, rejection()).len(), 1);
+    deliver(&mut client, Event::Unsubscribed { room, user });
+    assert_eq!(deliver(&mut client, rejection()).len(), 1);
 }
 
 #[test]
-fn the_messages_for_a_deferred_subscription_come_once_when_that_of_the_client_succeeds() {
-    // Each case has the outcome of the join, and the offsets in the answer and in the pushes after it.
-    for (is_recovering, start, in_reply, answered, pushed) in [
+fn deferred_messages_arrive_once_if_the_clients_join_succeeds() {
+    // Each case specifies the join's outcome, and the offsets expected in the reply and in the
+    // pushes that follow it.
+    for (is_recovering, start, in_reply, reply_offset, pushed) in [
         (false, (at(1, 8), None), None, 7, &[8][..]),
         (false, (at(1, 8), Some(true)), Some(9), 7, &[8, 9]),
         (true, (at(1, 8), Some(false)), None, 7, &[8]),
@@ -1137,22 +1144,22 @@ fn the_messages_for_a_deferred_subscription_come_once_when_that_of_the_client_su
                 missed.clone_from(&stored.messages);
             }
         }
-        let replies = heard(&mut client, reply);
+        let replies = deliver(&mut client, reply);
         let result = &replies[0]["subscribe"];
-        assert_eq!(result["offset"], answered);
+        assert_eq!(result["offset"], reply_offset);
         assert_eq!(result["publications"][0].is_object(), pushed.is_empty());
         let offsets = replies[1..]
             .iter()
             .map(|reply| reply["push"]["pub"]["offset"].as_u64().unwrap());
         assert_eq!(offsets.collect::<Vec<_>>(), pushed);
-        assert_eq!(heard(&mut client, message("a", 1, 10)).len(), 1);
-        heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+        assert_eq!(deliver(&mut client, message("a", 1, 10)).len(), 1);
+        deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
         assert!(client.protocol.is_blank());
     }
 }
 
 #[test]
-fn a_client_connects_again_if_its_join_times_out_while_a_subscription_is_deferred() {
+fn reconnects_if_a_join_times_out_with_a_deferred_subscription() {
     let (mut client, mut out) = (subscribed_twice(), VecDeque::new());
     let late = joined(2, &[("a", Some(ErrorCode::Unreachable))]);
     assert!(client.encode(late, &mut out).is_err());
@@ -1162,7 +1169,7 @@ fn a_client_connects_again_if_its_join_times_out_while_a_subscription_is_deferre
 }
 
 #[test]
-fn the_messages_for_a_deferred_subscription_are_bounded() {
+fn deferred_messages_are_bounded() {
     let (mut client, mut out) = (subscribed_twice(), VecDeque::new());
     let mut messages = (9..100_000).map(|offset| message("a", 1, offset));
     assert!(messages.any(|message| client.encode(message, &mut out).is_err()));
@@ -1170,8 +1177,9 @@ fn the_messages_for_a_deferred_subscription_are_bounded() {
         replies(out.make_contiguous())[0]["push"]["disconnect"]["code"],
         3010
     );
-    // Nothing is held any more, so the refusal of the client's own subscription begins no other.
-    heard(&mut client, failed(2, ErrorCode::NotAllowed, "x"));
+    // The deferred subscription was dropped, so there is nothing to fall back to when the client's
+    // own is rejected.
+    deliver(&mut client, failed(2, ErrorCode::NotAllowed, "x"));
     assert!(client.protocol.is_blank());
 }
 
@@ -1189,7 +1197,7 @@ fn conversations(names: impl IntoIterator<Item = String>) -> Vec<JoinRoom> {
 }
 
 #[test]
-fn conversations_are_joined_with_the_channels_of_the_token_and_each_only_once() {
+fn conversations_and_token_channels_share_one_deduplicated_join() {
     let mut client = client(&json!({"channels": ["both"]}));
     client
         .protocol
@@ -1202,38 +1210,38 @@ fn conversations_are_joined_with_the_channels_of_the_token_and_each_only_once() 
         .iter()
         .map(|join| (join.room.as_str(), join.is_conversation));
     assert_eq!(rooms.collect::<Vec<_>>(), [("both", false), ("chat", true)]);
-    assert!(!client.protocol.has_own_request() && heard(&mut client, welcome()).is_empty());
+    assert!(!client.protocol.has_own_request() && deliver(&mut client, welcome()).is_empty());
 }
 
 #[test]
-fn only_as_many_conversations_are_recoverable_as_the_next_connect_command_can_name() {
+fn recoverable_conversations_are_limited_by_the_position_budget() {
     let mut config = config();
     config.limits.header_bytes_max = 600;
     let mut client = TestClient::new(Format::EventStream, &json!({}), &json!({}), &config);
     client
         .protocol
         .add_conversations(conversations(["a", "b", "c"].map(String::from)));
-    heard(&mut client, welcome());
-    let replies = heard(
+    deliver(&mut client, welcome());
+    let replies = deliver(
         &mut client,
         joined(CONNECT, &[("a", None), ("b", None), ("c", None)]),
     );
     let is_recoverable = |name: &str| replies[0]["connect"]["subs"][name]["recoverable"] == true;
     assert_eq!(["a", "b", "c"].map(is_recoverable), [true, true, false]);
     let added = |client: &mut TestClient, name| {
-        heard(client, new_conversation(name))[0]["push"]["subscribe"]["recoverable"] == true
+        deliver(client, new_conversation(name))[0]["push"]["subscribe"]["recoverable"] == true
     };
     assert!(!added(&mut client, "d"));
-    heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+    deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
     assert!(added(&mut client, "e"));
-    let moved = heard(&mut client, message("c", 2, 9));
+    let moved = deliver(&mut client, message("c", 2, 9));
     let subscribe = &moved[1]["push"]["subscribe"];
     assert!(subscribe["epoch"] == epoch(2) && subscribe["recoverable"].is_null());
 }
 
 #[test]
-fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
-    let mut client = welcomed();
+fn built_in_rpcs_become_requests_and_others_become_calls() {
+    let mut client = connected();
     let rpc = |method: &str, data: Value| {
         json!({"id": 5, "rpc": {"method": method, "data": data}}).to_string()
     };
@@ -1255,7 +1263,7 @@ fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
 }
 
 #[test]
-fn the_first_command_may_have_no_method_besides_connect() {
+fn first_command_must_contain_only_connect() {
     let first = |command: Value| only_connect(serde_json::from_str(&command.to_string()).unwrap());
     assert_eq!(first(json!({"id": 7, "connect": {}})).unwrap().0, 7);
     assert!(first(json!({"id": 7})).is_none());
@@ -1268,7 +1276,7 @@ fn the_first_command_may_have_no_method_besides_connect() {
 }
 
 #[test]
-fn a_session_gets_no_more_positions_than_its_user_can_have_conversations() {
+fn positions_are_capped_at_the_users_conversation_limit() {
     let at = json!({"recover": true, "epoch": epoch(1), "offset": 1});
     let connect = json!({"subs": {"a": at, "b": at, "c": at}}).to_string();
     let connect = serde_json::from_str(&connect).unwrap();
@@ -1278,18 +1286,18 @@ fn a_session_gets_no_more_positions_than_its_user_can_have_conversations() {
 }
 
 #[test]
-fn a_conversation_that_the_client_has_named_in_vain_ends_before_it_begins() {
+fn stale_conversation_is_unsubscribed_before_it_is_subscribed() {
     for (name, expected) in [("go", [2, 1, 1]), ("js", [1, 1, 1])] {
         let connect = json!({"name": name, "subs": {"late": from_offset(1), "a": from_offset(1)}});
         let mut client = TestClient::new(Format::JsonWebSocket, &json!({}), &connect, &config());
         client
             .protocol
             .add_conversations(conversations(["a".into()]));
-        heard(&mut client, welcome());
-        heard(&mut client, joined(CONNECT, &[("a", None)]));
+        deliver(&mut client, welcome());
+        deliver(&mut client, joined(CONNECT, &[("a", None)]));
         end_pause(&mut client);
-        heard(&mut client, room_error("a", ErrorCode::NotAllowed));
-        let pushes = ["late", "a", "new"].map(|name| heard(&mut client, new_conversation(name)));
+        deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
+        let pushes = ["late", "a", "new"].map(|name| deliver(&mut client, new_conversation(name)));
         assert_eq!(pushes.each_ref().map(Vec::len), expected);
         assert_eq!(
             pushes[0][0]["push"]["unsubscribe"]["code"] == 2500,
@@ -1298,20 +1306,20 @@ fn a_conversation_that_the_client_has_named_in_vain_ends_before_it_begins() {
     }
 }
 
-/// Returns a client with the conversation `a` at the offset 8, whose command 2 takes that over.
+/// Returns a client at offset 8 in conversation `a`, with a takeover (command 2) pending.
 fn taking_over(fields: &Value) -> (TestClient, Option<Resume>) {
-    let mut client = welcomed();
-    heard(&mut client, new_conversation("a"));
-    heard(&mut client, message("a", 1, 8));
+    let mut client = connected();
+    deliver(&mut client, new_conversation("a"));
+    deliver(&mut client, message("a", 1, 8));
     let command = json!({"id": 2, "subscribe": fields}).to_string();
     let Request::Join(join) = request(&mut client, command) else {
         panic!("no join");
     };
-    assert!(heard(&mut client, message("a", 1, 9)).is_empty());
+    assert!(deliver(&mut client, message("a", 1, 9)).is_empty());
     (client, join.rooms[0].since)
 }
 
-/// Returns the reply to a join of the room `a` that recovers after `offset`, with the messages up to 9.
+/// Returns the reply to a join of room `a` that recovers the messages after `offset`, up to 9.
 fn recovered(id: u32, offset: u64) -> Reply {
     let mut reply = joined(id, &[("a", None)]);
     if let Reply::JoinedAll { rooms, missed, .. } = &mut reply {
@@ -1330,70 +1338,71 @@ fn from_offset(offset: u64) -> Value {
 }
 
 #[test]
-fn a_subscription_takes_over_a_conversation_from_its_own_position_or_else_from_that_of_the_conversation()
+fn takeover_starts_from_the_clients_or_the_conversations_position()
  {
     let (mut client, since) = taking_over(&from_offset(7));
     assert_eq!(since, Some(Resume::After(at(1, 7))));
-    let replies = heard(&mut client, recovered(2, 7));
+    let replies = deliver(&mut client, recovered(2, 7));
     let result = &replies[0]["subscribe"];
     assert!(replies.len() == 1 && result["recovered"] == true);
     assert_eq!(result["publications"].as_array().unwrap().len(), 2);
     let again = r#"{"id":3,"subscribe":{"channel":"a"}}"#;
-    assert_eq!(error_of(&mut client, again), 105);
+    assert_eq!(error_code(&mut client, again), 105);
 
     let (mut client, since) = taking_over(&json!({"channel": "a"}));
     assert_eq!(since, Some(Resume::After(at(1, 8))));
-    let replies = heard(&mut client, recovered(2, 8));
+    let replies = deliver(&mut client, recovered(2, 8));
     let result = &replies[0]["subscribe"];
     assert!(result["offset"] == 8 && result["recovered"].is_null());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
 }
 
 #[test]
-fn a_conversation_goes_on_if_its_takeover_is_rejected() {
+fn conversation_resumes_if_its_takeover_is_rejected() {
     let rejected = || failed(2, ErrorCode::NotAllowed, "x");
     let (mut client, _) = taking_over(&from_offset(7));
-    let replies = heard(&mut client, rejected());
+    let replies = deliver(&mut client, rejected());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
-    assert!(client.take_own_request().is_none(), "it stays in the room");
+    assert!(client.take_own_request().is_none(), "the session must stay in the room");
 
     let (mut client, _) = taking_over(&from_offset(7));
     let (room, user) = (room("a"), user("alice"));
-    assert!(heard(&mut client, Event::Unsubscribed { room, user }).is_empty());
+    assert!(deliver(&mut client, Event::Unsubscribed { room, user }).is_empty());
     assert_eq!(
-        heard(&mut client, rejected())[2]["push"]["unsubscribe"]["code"],
+        deliver(&mut client, rejected())[2]["push"]["unsubscribe"]["code"],
         2000
     );
 }
 
 #[test]
-fn a_takeover_needs_a_new_connection_only_if_it_is_rejected_after_too_many_messages() {
+fn takeover_reconnects_only_if_rejected_after_an_overflow() {
     let rejected = failed(2, ErrorCode::NotAllowed, "x");
-    for (reply, goes_on) in [(recovered(2, 7), true), (rejected, false)] {
+    for (reply, continues) in [(recovered(2, 7), true), (rejected, false)] {
         let (mut client, _) = taking_over(&from_offset(7));
         for offset in 10..10_000 {
-            assert!(heard(&mut client, message("a", 1, offset)).is_empty());
+            assert!(deliver(&mut client, message("a", 1, offset)).is_empty());
         }
         let result = client.encode(reply, &mut VecDeque::new());
-        assert_eq!(result.is_ok(), goes_on);
+        assert_eq!(result.is_ok(), continues);
     }
 }
 
-/// Lets the time of the pause after `connect` run out, and returns what the client gets then.
+/// Lets the pause after `connect` expire, and returns what the client then receives.
 fn end_pause(client: &mut TestClient) -> Vec<Value> {
     assert!(client.reach_deadline());
-    heard(client, Outgoing::Ping)
+    deliver(client, Outgoing::Ping)
 }
 
-/// Returns a library that has just got the conversation `a`, in which it has missed the messages 8 and 9.
+/// Returns a paused SDK client that has just joined conversation `a`, where it missed messages 8
+/// and 9.
 fn paused() -> TestClient {
     let mut client = client_named("js", &json!({}));
     client
         .protocol
         .add_conversations(conversations(["a".into()]));
-    heard(&mut client, welcome());
+    deliver(&mut client, welcome());
     assert!(client.protocol.delays_requests());
-    let replies = heard(&mut client, recovered(CONNECT, 7));
+    let replies = deliver(&mut client, recovered(CONNECT, 7));
     assert!(!client.protocol.delays_requests());
     assert!(replies[0]["connect"]["subs"]["a"]["publications"].is_null());
     assert_eq!(replies[1..], [json!({})]);
@@ -1401,11 +1410,11 @@ fn paused() -> TestClient {
 }
 
 #[test]
-fn a_library_gets_no_message_of_a_conversation_before_it_could_take_that_over() {
+fn conversation_messages_are_held_until_the_sdk_can_take_over() {
     let resume = |client: &mut TestClient| {
         pong(client);
         assert!(client.protocol.on_deadline(SystemClock.now()));
-        heard(client, Outgoing::Ping)
+        deliver(client, Outgoing::Ping)
     };
     let replies = resume(&mut paused());
     let offsets = replies
@@ -1418,7 +1427,7 @@ fn a_library_gets_no_message_of_a_conversation_before_it_could_take_that_over() 
         &mut client,
         json!({"id": 2, "subscribe": from_offset(8)}).to_string(),
     );
-    assert!(heard(&mut client, recovered(2, 8)).is_empty());
+    assert!(deliver(&mut client, recovered(2, 8)).is_empty());
     let replies = resume(&mut client);
     assert_eq!(replies[0]["subscribe"]["publications"][0]["offset"], 9);
     let subscribe = json!({"epoch": epoch(1), "offset": 9, "positioned": true});
@@ -1435,58 +1444,58 @@ fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
 }
 
 #[test]
-fn the_removal_of_a_member_whose_subscription_has_outlasted_its_expiry_ends_no_connection() {
+fn removing_a_member_after_subscription_expiry_does_not_disconnect() {
     let (mut client, room) = (paused(), RoomName::new("a").unwrap());
     end_pause(&mut client);
     request(
         &mut client,
         r#"{"id":3,"sub_refresh":{"channel":"a","token":"t"}}"#,
     );
-    heard(&mut client, renewed());
-    assert!(heard(&mut client, Event::KeptAsMember(room.clone())).is_empty());
+    deliver(&mut client, renewed());
+    assert!(deliver(&mut client, Event::KeptAsMember(room.clone())).is_empty());
     let rejection = ErrorCode::NotAllowed.into();
-    let replies = heard(&mut client, Event::RoomError { room, rejection });
+    let replies = deliver(&mut client, Event::RoomError { room, rejection });
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2000);
 }
 
 #[test]
 fn commands_with_the_same_id_get_their_own_replies_in_any_order() {
-    let mut client = welcomed();
+    let mut client = connected();
     let commands =
         r#"{"id":5,"presence":{"channel":"a"}} {"id":5,"presence_stats":{"channel":"a"}}"#;
     inputs(&mut client, commands);
-    // The second command is answered first.
+    // Reply to the second command first.
     client.request_ids.get_mut(&5).unwrap().swap(0, 1);
     for field in ["presence_stats", "presence"] {
         let (id, clients) = ("5".into(), Clients::default());
-        let reply = &heard(&mut client, Reply::Clients { id, clients })[0];
+        let reply = &deliver(&mut client, Reply::Clients { id, clients })[0];
         assert!(reply["id"] == 5 && reply[field].is_object(), "{reply}");
     }
     assert!(client.protocol.is_blank());
 }
 
 #[test]
-fn each_repeat_of_a_publish_gets_a_reply() {
-    let mut client = welcomed();
+fn every_publish_retry_gets_a_reply() {
+    let mut client = connected();
     for id in [5, 5, 6, 5] {
         let publish = json!({"id": id, "publish": {"channel": "a", "data": 1}});
         request(&mut client, publish.to_string());
     }
-    let mut answered = |ids: &[&str]| {
+    let mut reply_to = |ids: &[&str]| {
         let ids = ids.iter().map(|id| (*id).into()).collect();
         let receipt = Receipt::Sent;
-        heard(&mut client, Reply::Receipts { ids, receipt })
+        deliver(&mut client, Reply::Receipts { ids, receipt })
     };
     let published = |id| json!({"id": id, "publish": {}});
-    assert_eq!(answered(&["5", "5", "6"]), [5, 5, 6].map(published));
-    assert_eq!(answered(&["5"]), [published(5)]);
+    assert_eq!(reply_to(&["5", "5", "6"]), [5, 5, 6].map(published));
+    assert_eq!(reply_to(&["5"]), [published(5)]);
     assert!(client.protocol.is_blank());
 }
 
 #[test]
-fn the_id_of_a_published_message_keeps_its_form() {
+fn published_message_id_format_is_stable() {
     let publish = request(
-        &mut welcomed(),
+        &mut connected(),
         r#"{"id":57,"publish":{"channel":"a","data":1}}"#,
     );
     let random = publish.id().unwrap().strip_prefix("m57.").unwrap();
@@ -1494,34 +1503,34 @@ fn the_id_of_a_published_message_keeps_its_form() {
 }
 
 #[test]
-fn a_late_reply_to_an_abandoned_subscribe_does_not_settle_the_next_one() {
-    let mut client = welcomed();
+fn late_reply_to_an_abandoned_subscribe_does_not_affect_the_next() {
+    let mut client = connected();
     let commands = r#"{"id":2,"subscribe":{"channel":"a"}} {"id":3,"unsubscribe":{"channel":"a"}}
         {"id":2,"subscribe":{"channel":"a"}}"#;
     inputs(&mut client, commands);
-    heard(&mut client, joined(2, &[("a", Some(ErrorCode::Unknown))]));
-    heard(&mut client, joined(2, &[("a", None)]));
-    assert!(client.take_own_request().is_none(), "it stays in the room");
-    assert_eq!(heard(&mut client, message("a", 1, 8)).len(), 1);
+    deliver(&mut client, joined(2, &[("a", Some(ErrorCode::Unknown))]));
+    deliver(&mut client, joined(2, &[("a", None)]));
+    assert!(client.take_own_request().is_none(), "the session must stay in the room");
+    assert_eq!(deliver(&mut client, message("a", 1, 8)).len(), 1);
 }
 
 #[test]
-fn a_newer_position_outlasts_a_subscription_by_a_backend_in_between() {
-    let mut client = welcomed();
+fn refreshed_position_survives_an_intervening_backend_subscription() {
+    let mut client = connected();
     subscribe(&mut client, "a");
-    heard(&mut client, message("a", 1, 8));
+    deliver(&mut client, message("a", 1, 8));
     assert_eq!(resubscribed(&mut client, quiet("a", 30, NOW_MS)), "-a");
-    heard(&mut client, subscribed_by_backend("a"));
-    heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+    deliver(&mut client, subscribed_by_backend("a"));
+    deliver(&mut client, room_error("a", ErrorCode::NotAllowed));
     let again = json!({"id": 3, "subscribe": from_offset(8)}).to_string();
     let Request::Join(join) = request(&mut client, again) else {
-        panic!("the subscription is refused");
+        panic!("the subscription was rejected");
     };
     assert_eq!(join.rooms[0].since, Some(Resume::After(at(1, 30))));
 }
 
 #[test]
-fn an_idle_client_stays_small() {
-    // A whole idle connection should take about 3 KiB.
+fn idle_client_stays_small() {
+    // The target for an entire idle connection is about 3 KiB.
     assert!(size_of::<Client>() <= 512, "{}", size_of::<Client>());
 }

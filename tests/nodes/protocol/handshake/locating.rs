@@ -96,10 +96,10 @@ fn the_log_names_a_rejected_origin_only_once() {
         let page = Handshake::to(&node.url("alice")).header("Origin", "https://other.example");
         assert_eq!(page.connect().expect_err("a refusal").status, 403);
     }
-    let log = node.log_with("a page is refused");
+    let log = node.log_with("rejected a cross-origin request");
     let mut lines = log
         .lines()
-        .filter(|line| line.contains("a page is refused"));
+        .filter(|line| line.contains("rejected a cross-origin request"));
     let line = lines.next().expect("a line");
     for part in ["https://other.example", "--allowed-origins"] {
         assert!(line.contains(part), "{line}");
