@@ -1,55 +1,57 @@
-//! The requests and answers of `GET /v1/backup` and `POST /v1/restore`. `backup.proto` has their encoded form.
+//! Request and response types for `GET /v1/backup` and `POST /v1/restore`. Their wire format is
+//! defined in `backup.proto`.
 
 use ringpost_chat::{SavedStream, Skipped};
 
-/// Maximum size of an encoded block with what surrounds it, in bytes. A block has about 1 MiB, and at most one message more.
+/// Maximum size of an encoded block, including its envelope. A block normally holds about 1 MiB,
+/// and exceeds that by at most one message.
 pub const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The media type of these requests and answers.
+/// The media type of backup and restore bodies.
 pub const MEDIA_TYPE: &str = "application/x-protobuf";
 
-/// Some of what a cluster stores. The parts of one stream are in their order.
+/// A chunk of a cluster's stored data. The parts of each stream appear in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Block(pub Vec<SavedStream>);
 
-/// The next block of a backup.
+/// One page of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupPage {
-    /// It may be empty.
+    /// The page's data, which may be empty.
     pub block: Block,
-    /// The `after` of the next request. `None` after the last page.
+    /// The cursor to pass as `after` in the next request, or `None` on the last page.
     pub next: Option<String>,
-    /// How much of the ring is done, 0 to 100.
+    /// How much of the ring has been read, from 0 to 100.
     pub percent: u32,
-    /// Nodes that are absent may have data that belongs into this page.
+    /// Whether absent nodes may hold data that is missing from this page.
     pub may_lack: bool,
-    /// A restore into this cluster has begun, and is not finished.
+    /// Whether a restore into this cluster has started but not finished.
     pub is_restoring: bool,
 }
 
-/// A step in the restore of one backup. Each may be repeated.
+/// A request to run one step of a restore. Every step is safe to retry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreRequest {
-    /// The id in the header of the file.
+    /// The backup ID from the file's header.
     pub backup: u64,
     pub step: RestoreStep,
 }
 
-/// See [`RestoreRequest`].
+/// The steps of a restore, in the order in which they run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreStep {
-    /// Begins a restore into an empty cluster, or asks how far it is.
+    /// Starts a restore into an empty cluster, or queries the progress of one that has started.
     Begin,
-    /// Restores a block. Their numbers count from 0.
+    /// Restores one block. Blocks are numbered from 0.
     Block { number: u64, block: Block },
-    /// Ends the restore after this number of blocks.
+    /// Completes the restore, which consisted of `blocks` blocks.
     Finish { blocks: u64 },
 }
 
-/// The answer to a [`RestoreRequest`].
+/// The response to a [`RestoreRequest`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestoreReply {
-    /// Number of blocks that are restored, which is the number of the next one.
+    /// The number of blocks restored so far, which is also the next block's number.
     pub blocks: u64,
-    /// What this step has left out.
+    /// The data that this step skipped.
     pub skipped: Skipped,
 }

@@ -1,4 +1,6 @@
-//! What backends ask for and get back, without sockets: the parts of their API that more than one handler needs.
+//! Request and response types for the backend API, and the validation that its handlers share.
+//!
+//! This module performs no I/O. The HTTP and gRPC servers are in the `ringpost_server` crate.
 
 pub mod backup;
 pub mod grpc;
@@ -14,15 +16,15 @@ use std::time::Duration;
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, UserId};
 
-/// Maximum number of messages in one request of a backend.
+/// Maximum number of messages in one backend request.
 pub const BATCH_MESSAGES_MAX: usize = 1000;
 
-/// Maximum size of a request's body: 4 MiB, or that of a single message if it may be larger.
+/// Returns the maximum size of a request body: 4 MiB, or the message size limit if that is larger.
 pub fn body_bytes_max(message_bytes_max: usize) -> usize {
     message_bytes_max.max(4 * 1024 * 1024)
 }
 
-/// Why a request is refused: the HTTP status, and the code and the text of the error.
+/// An API error, consisting of an HTTP status, an error code and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub status: u16,
@@ -33,12 +35,12 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// A fault with the usual status of its code.
+    /// Creates an error with the default HTTP status for `code`.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self::with_status(code.status(), code, message)
     }
 
-    /// A fault with another status than the usual one of its code.
+    /// Creates an error with an explicit HTTP status.
     pub fn with_status(status: u16, code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -49,19 +51,19 @@ impl Fault {
     }
 }
 
-/// Returns a `bad_request`.
+/// Creates a `bad_request` error.
 pub fn bad(message: impl Into<String>) -> Fault {
     Fault::new(ErrorCode::BadRequest, message)
 }
 
-/// Checks a user id that a backend has given.
+/// Validates a user ID supplied by a backend.
 pub fn user_id(name: &str) -> Result<UserId, Fault> {
-    UserId::new(name).map_err(|why| bad(format!("not a user id: {why}")))
+    UserId::new(name).map_err(|error| bad(format!("not a user id: {error}")))
 }
 
-/// Checks the name of a room that a backend has given.
+/// Validates a room name supplied by a backend.
 pub fn room_name(name: &str) -> Result<RoomName, Fault> {
-    RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
+    RoomName::new(name).map_err(|error| bad(format!("not a room: {error}")))
 }
 
 impl From<Rejection> for Fault {

@@ -1,4 +1,6 @@
-//! The body of `POST /v1/send`: one message or a list. A message to several users is short for a list.
+//! Parses the body of `POST /v1/send`, which is a single message or a list of messages.
+//!
+//! A message addressed to several users is shorthand for a list with one message per user.
 
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::UserId;
@@ -9,20 +11,22 @@ use crate::client::Recipient;
 use crate::client::SendRequest;
 use crate::client::json::{BackendMessage, parse_of_backend};
 
-/// Maximum size of the copies that [`split`] makes. A message of the default size to 1,000 users fits.
+/// Maximum total size of the per-user copies that [`split`] makes. This is enough for a message at
+/// the default size limit addressed to 1,000 users.
 pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The messages in one request, each valid or refused.
+/// The messages in one request. Each one is validated separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order<'a> {
-    /// A single message. The response is its receipt, with the matching HTTP status.
+    /// A single message. The response is its receipt, with the corresponding HTTP status.
     One(Result<Item<'a>, Rejected>),
-    /// A list, with one item for each user of a message to several. The response is the list of receipts.
+    /// A list, with multi-user messages expanded to one item per user. The response is a list of
+    /// receipts.
     Many(Vec<Result<Item<'a>, Rejected>>),
 }
 
 impl<'a> Order<'a> {
-    /// Returns the messages, whether they came in a list or not.
+    /// Returns the messages as a list, however they were submitted.
     pub fn into_items(self) -> Vec<Result<Item<'a>, Rejected>> {
         match self {
             Self::One(item) => vec![item],
@@ -31,31 +35,28 @@ impl<'a> Order<'a> {
     }
 }
 
-/// A valid message, and the user in whose name it is sent.
+/// A valid message and its sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item<'a> {
     pub from: UserId,
     pub send: SendRequest<'a>,
 }
 
-/// The id of a refused message, if it has a usable one, and the reason.
+/// A rejected message's ID, if it had a valid one, and the reason for the rejection.
 pub type Rejected = (Option<String>, Fault);
 
-/// Parses a body. `message_bytes_max` bounds the text of each message.
+/// Parses a request body. `message_bytes_max` limits the JSON size of each message.
 ///
 /// # Errors
-/// [`Fault`] if the body is not JSON or the list is too long. Other errors concern one message only.
+/// Fails if the body is not JSON or has too many messages. Other errors are reported per message.
 pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> {
-    let text = json_of(body)?.get();
+    let text = parse_json(body)?.get();
     let mut items = Vec::new();
     if text.starts_with('{') {
-        return Ok(match item(text, message_bytes_max) {
+        return Ok(match parse_item(text, message_bytes_max) {
             (valid @ Ok(_), Some(users)) => {
-                push_for_users(
-                    &mut items,
-                    &valid,
-                    users_in(users)?.into_iter().map(user_in),
-                )?;
+                let users = parse_user_list(users)?.into_iter().map(parse_user);
+                push_for_users(&mut items, &valid, users)?;
                 Order::Many(items)
             }
             (item, _) => Order::One(item),
@@ -66,10 +67,11 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
     };
     check_count(list.len())?;
     for raw in list {
-        match item(raw.get(), message_bytes_max) {
+        match parse_item(raw.get(), message_bytes_max) {
             (item, None) => items.push(item),
             (item, Some(users)) => {
-                push_for_users(&mut items, &item, users_in(users)?.into_iter().map(user_in))?;
+                let users = parse_user_list(users)?.into_iter().map(parse_user);
+                push_for_users(&mut items, &item, users)?;
             }
         }
     }
@@ -77,46 +79,48 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
     Ok(Order::Many(items))
 }
 
-/// Splits a body into bodies with one message for one recipient each, in the order of [`parse`]. An invalid message stays
-/// as it is.
+/// Splits a body into separate bodies that each hold one message for one recipient, in the same
+/// order as [`parse`]. Invalid messages are not expanded.
 ///
 /// # Errors
-/// Those of [`parse`], and `too_large` if the copies for several users exceed [`COPIES_BYTES_MAX`].
+/// Fails whenever [`parse`] does, and with `too_large` if the per-user copies exceed
+/// [`COPIES_BYTES_MAX`].
 pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault> {
     parse(body, message_bytes_max)?;
-    let whole = json_of(body)?;
+    let whole = parse_json(body)?;
     let list = serde_json::from_str(whole.get()).unwrap_or_else(|_| vec![whole]);
     let (mut bodies, mut copied) = (Vec::new(), 0);
     for text in list.into_iter().map(RawValue::get) {
-        if let (Ok(_), Some(users)) = item(text, message_bytes_max) {
-            // The list is a part of the text. A search could find an equal one in the message's body.
+        if let (Ok(_), Some(users)) = parse_item(text, message_bytes_max) {
+            // `users` is a subslice of `text`. Locate it by address, because a search could match
+            // identical text in the message body.
             let start = users.as_ptr().addr() - text.as_ptr().addr();
             let (before, after) = (&text[..start], &text[start + users.len()..]);
-            let each = users_in(users)?.into_iter();
-            copied += each.len() * (before.len() + after.len());
+            let recipients = parse_user_list(users)?.into_iter();
+            copied += recipients.len() * (before.len() + after.len());
             if copied > COPIES_BYTES_MAX {
-                let message =
-                    format!("the copies for all `users` may have {COPIES_BYTES_MAX} bytes");
+                let message = format!("the copies for all `users` exceed {COPIES_BYTES_MAX} bytes");
                 return Err(Fault::new(ErrorCode::TooLarge, message));
             }
-            bodies.extend(each.map(|user| format!("{before}[{user}]{after}")));
+            bodies.extend(recipients.map(|user| format!("{before}[{user}]{after}")));
         } else if text.starts_with('{') {
             bodies.push(text.to_owned());
         } else {
-            // A list in a list is invalid, and must not become a valid body.
+            // A nested list is invalid. Keep it nested so that it does not become a valid body.
             bodies.push(format!("[{text}]"));
         }
     }
     Ok(bodies)
 }
 
-fn json_of(body: &[u8]) -> Result<&RawValue, Fault> {
+fn parse_json(body: &[u8]) -> Result<&RawValue, Fault> {
     let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
     serde_json::from_str(text).map_err(|_| bad("the body is not JSON"))
 }
 
-/// Parses a message. Also returns its JSON list of users, if it has one. That list does not count in its size.
-fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Option<&str>) {
+/// Parses one message. Also returns the raw JSON of its `users` list, if it has one. That list does
+/// not count toward the message size.
+fn parse_item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Option<&str>) {
     let BackendMessage { users, message } = parse_of_backend(text);
     let item = match message {
         Err(invalid) => Err((
@@ -131,20 +135,20 @@ fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Rejected>, Op
     (item, users)
 }
 
-fn users_in(list: &str) -> Result<Vec<&RawValue>, Fault> {
+fn parse_user_list(list: &str) -> Result<Vec<&RawValue>, Fault> {
     serde_json::from_str(list).map_err(|_| bad("`users` must be a list"))
 }
 
-fn user_in(raw: &RawValue) -> Result<UserId, Fault> {
+fn parse_user(raw: &RawValue) -> Result<UserId, Fault> {
     let name = serde_json::from_str::<String>(raw.get());
     user_id(&name.map_err(|_| bad("each of `users` must be a string"))?)
 }
 
-/// Appends a copy of `message` for each of `users`. An invalid message is refused for each of them, so that the
-/// receipts of later messages keep their places.
+/// Appends a copy of `message` for each of `users`. An invalid message is rejected once per user,
+/// so that the receipts for later messages stay at the expected indexes.
 ///
 /// # Errors
-/// See [`check_count`]. Nothing is appended then.
+/// Fails without appending anything if [`check_count`] fails.
 pub fn push_for_users<'a>(
     items: &mut Vec<Result<Item<'a>, Rejected>>,
     message: &Result<Item<'a>, Rejected>,
@@ -163,7 +167,7 @@ pub fn push_for_users<'a>(
 /// Checks the number of messages in a request.
 ///
 /// # Errors
-/// `too_large` above [`BATCH_MESSAGES_MAX`].
+/// Fails with `too_large` if `messages` exceeds [`BATCH_MESSAGES_MAX`].
 pub fn check_count(messages: usize) -> Result<(), Fault> {
     if messages > BATCH_MESSAGES_MAX {
         let message = format!(
@@ -174,6 +178,7 @@ pub fn check_count(messages: usize) -> Result<(), Fault> {
     Ok(())
 }
 
+/// Returns the error for a message that exceeds the size limit.
 pub fn too_large(message_bytes_max: usize) -> Fault {
     let message = format!("a message may have at most {message_bytes_max} bytes");
     Fault::new(ErrorCode::TooLarge, message)
@@ -199,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_a_send_with_a_sender() {
+    fn parses_a_send_request_with_a_sender() {
         let text = r#" {"from":"shop","to":{"user":"bob"},"id":"o1","body": {"a": 1.0 } ,"qos":0}
         "#;
         let item = one(text).unwrap();
@@ -216,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_in_a_message_have_its_id() {
+    fn errors_include_the_message_id() {
         let id = || Some("1".to_owned());
         for (text, expected) in [
             (
@@ -258,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_rejected_by_name_also_in_the_recipient() {
+    fn errors_name_the_unknown_field() {
         for (fields, name) in [
             (r#""to":{"user":"b"},"ttl":5"#, "ttl"),
             (r#""to":{"user":"b"},"Qos":null"#, "Qos"),
@@ -284,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_to_several_users_is_short_for_a_list() {
+    fn expands_a_multi_user_message_to_a_list() {
         let short = to(r#"{"users":["b","","c"]}"#);
         let long = [r#"{"user":"b"}"#, r#"{"user":""}"#, r#"{"user":"c"}"#].map(to);
         let long = long.join(",");
@@ -297,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_split_body_have_its_messages_one_by_one() {
+    fn split_yields_one_message_per_body() {
         let several = r#"{"body":["b","","c"],"from":"a","id":"1","to":{"users":["b","","c"]}}"#;
         let one = to(r#"{"room":"r"}"#);
         let list = format!(" [{one}, 7, {several}, [{one}], {{}}] ");
@@ -328,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn users_count_in_the_length_of_the_list_and_not_in_the_size_of_the_message() {
+    fn users_count_toward_the_batch_limit_but_not_the_message_size() {
         let users = |count| to(&format!(r#"{{"users":{:?}}}"#, vec!["bob"; count]));
         let valid = |text: String| match parse(text.as_bytes(), 100) {
             Ok(Order::Many(items)) => Ok(items.iter().flatten().count()),
@@ -371,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_too_long_and_invalid_json_are_rejected_as_a_whole() {
+    fn rejects_oversized_lists_and_invalid_json_entirely() {
         let list = |count: usize| format!("[{}]", vec!["1"; count].join(","));
         assert!(parse(list(BATCH_MESSAGES_MAX).as_bytes(), 1000).is_ok());
         let longer = list(BATCH_MESSAGES_MAX + 1);

@@ -1,4 +1,4 @@
-//! Checks and parses the query of a request to a route of the HTTP API.
+//! Validates and parses the query strings of HTTP API requests.
 
 use percent_encoding::percent_decode_str;
 use ringpost_base::id::{Quoted, UserId};
@@ -12,44 +12,48 @@ use crate::client::json::schemas::Name;
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
 
-/// Checks that a query has only the `known` parameters of a call, each once and with a value. A parameter that is ignored could
-/// turn the removal of one message into the removal of all.
+/// Checks that a query string contains only `known` parameters, each at most once and with a value.
+///
+/// Silently ignoring a parameter would be dangerous: a request meant to remove one message could
+/// remove them all.
 ///
 /// # Errors
-/// 400, with the name of the parameter.
+/// Fails with a 400 that names the offending parameter.
 pub fn check_query(
     method: &str,
     pattern: &str,
     known: &[String],
     query: &str,
 ) -> Result<(), Fault> {
-    let mut given = Vec::new();
+    let mut seen = Vec::new();
     for part in query.split('&').filter(|part| !part.is_empty()) {
         let name = part.split_once('=').map_or(part, |(name, _)| name);
         if !known.iter().any(|known| known == name) {
-            let takes = match known {
+            let accepted = match known {
                 [] => "none".to_owned(),
                 names => names.join(", "),
             };
             let name = Quoted::new(name);
             return Err(bad(format!(
-                "unknown parameter {name}; {method} {pattern} takes {takes}"
+                "unknown parameter {name}; {method} {pattern} takes {accepted}"
             )));
         }
-        if name == part || given.contains(&name) {
+        if name == part || seen.contains(&name) {
             return Err(bad(format!("`{name}` must be given once, with a value")));
         }
-        given.push(name);
+        seen.push(name);
     }
     Ok(())
 }
 
-/// Parses a query into the fields of `T`. It ignores other parameters; see [`check_query`].
+/// Deserializes a query string into `T`. Unknown parameters are ignored here, and rejected by
+/// [`check_query`].
 ///
 /// # Errors
-/// 400, with the name of a parameter whose value does not fit its field.
+/// Fails with a 400 that names the parameter whose value is invalid.
 pub fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, Fault> {
-    // The parser would replace invalid bytes, and so name another user or room.
+    // The parser would replace invalid UTF-8, which could change the name to that of another user
+    // or room.
     if percent_decode_str(query).decode_utf8().is_err() {
         return Err(not_utf8());
     }
@@ -58,12 +62,12 @@ pub fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, Fault> {
         .map_err(|error| bad(format!("`{}` {}", error.path(), error.inner())))
 }
 
-/// Returns the refusal of a path or a query whose percent-encoded bytes are no text.
+/// Returns the error for a path or query string that does not percent-decode to valid UTF-8.
 pub fn not_utf8() -> Fault {
     bad("the name in the path or the query is not UTF-8")
 }
 
-/// A parameter that is `true` or `1`, or `false` or `0`.
+/// A boolean parameter, written as `true`, `false`, `1` or `0`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flag(pub bool);
 
@@ -77,12 +81,12 @@ impl<'de> Deserialize<'de> for Flag {
     }
 }
 
-/// The size of a page, from `MIN` to `MAX`.
+/// A page size between `MIN` and `MAX`, inclusive.
 #[derive(Debug, Clone, Copy)]
 pub struct Limit<const MIN: u32, const MAX: u32>(u32);
 
 impl<const MIN: u32, const MAX: u32> Limit<MIN, MAX> {
-    /// Returns the number.
+    /// Returns the page size.
     pub fn get(self) -> u32 {
         self.0
     }
@@ -97,28 +101,29 @@ impl<'de, const MIN: u32, const MAX: u32> Deserialize<'de> for Limit<MIN, MAX> {
     }
 }
 
-/// The query for a page of the users or the members of a room.
+/// Pagination parameters for listing a room's users or members.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct UserPageQuery {
-    /// Return users after this one. Use `next` of the previous page.
+    /// A pagination cursor. Returns users whose IDs sort after this one. Pass the `next` value from
+    /// the previous page.
     #[param(value_type = Option<Name>)]
     after: Option<String>,
-    /// Return at most this many users.
+    /// The maximum number of users to return.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 1000)]
     limit: Option<Limit<1, ROOM_USERS_MAX>>,
 }
 
 impl UserPageQuery {
-    /// Returns the last user of the page before.
+    /// Returns the last user on the previous page.
     ///
     /// # Errors
-    /// 400 if that is no user id.
+    /// Fails with a 400 if `after` is not a valid user ID.
     pub fn after(&self) -> Result<Option<UserId>, Fault> {
         self.after.as_deref().map(user_id).transpose()
     }
 
-    /// Returns the size of the page.
+    /// Returns the page size, or the default if none was given.
     pub fn limit(&self) -> u32 {
         self.limit.map_or(ROOM_USERS_MAX, Limit::get)
     }
@@ -128,13 +133,13 @@ impl UserPageQuery {
 mod tests {
     use super::*;
 
-    fn page_of(query: &str) -> Result<(Option<UserId>, u32), Fault> {
+    fn parse_page(query: &str) -> Result<(Option<UserId>, u32), Fault> {
         let page: UserPageQuery = parse_query(query)?;
         Ok((page.after()?, page.limit()))
     }
 
     #[test]
-    fn the_users_of_a_room_are_requested_in_pages() {
+    fn parses_pagination_parameters() {
         let page =
             |after: Option<&str>, limit| Ok((after.map(|user| UserId::new(user).unwrap()), limit));
         for (text, expected) in [
@@ -143,21 +148,21 @@ mod tests {
             ("after=b%26b&limit=1", page(Some("b&b"), 1)),
             ("after=b+b", page(Some("b b"), 1000)),
         ] {
-            assert_eq!(page_of(text), expected, "{text}");
+            assert_eq!(parse_page(text), expected, "{text}");
         }
-        for wrong in ["limit=0", "limit=1001", "limit=x", "after=", "after=%ff"] {
-            assert_eq!(page_of(wrong).unwrap_err().status, 400, "{wrong}");
+        for invalid in ["limit=0", "limit=1001", "limit=x", "after=", "after=%ff"] {
+            assert_eq!(parse_page(invalid).unwrap_err().status, 400, "{invalid}");
         }
     }
 
     #[test]
-    fn the_error_for_a_wrong_value_names_its_parameter() {
-        let fault = page_of("after=b&limit=x").unwrap_err();
+    fn errors_name_the_invalid_parameter() {
+        let fault = parse_page("after=b&limit=x").unwrap_err();
         assert_eq!(fault.message, "`limit` must be 1 to 1000");
     }
 
     #[test]
-    fn a_query_has_only_parameters_of_its_call_and_each_once() {
+    fn rejects_unknown_and_duplicate_parameters() {
         let messages = "/v1/rooms/{room}/messages";
         let known = ["before", "since", "limit"].map(str::to_owned);
         for query in ["", "&", "limit=1", "since=0:0&limit=1&"] {

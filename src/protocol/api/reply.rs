@@ -1,4 +1,4 @@
-//! Encodes receipts and errors for backends, in compact JSON.
+//! Encodes receipts and errors for backends as compact JSON.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -8,7 +8,7 @@ use super::Fault;
 use crate::client::Receipt;
 use crate::client::json::objects::{self, ReceiptObject};
 
-/// Returns the HTTP status for the receipt of a single message.
+/// Returns the HTTP status that corresponds to a single message's receipt.
 pub fn status(receipt: &Receipt) -> u16 {
     match receipt {
         Receipt::Sent | Receipt::Accepted { .. } => 200,
@@ -16,36 +16,38 @@ pub fn status(receipt: &Receipt) -> u16 {
     }
 }
 
-/// A list of receipts, each as a client gets it.
+/// Encodes a list of receipts in the same format as the client protocol.
 pub fn receipts(all: &[(Option<String>, Receipt)]) -> Bytes {
-    let each = all.iter().map(|(id, receipt)| ReceiptObject {
+    let entries = all.iter().map(|(id, receipt)| ReceiptObject {
         id: id.as_deref(),
         status: receipt.into(),
     });
-    encoded(&each.collect::<Vec<_>>())
+    encoded(&entries.collect::<Vec<_>>())
 }
 
-/// One receipt, as a client gets it.
+/// Encodes one receipt in the same format as the client protocol.
 pub fn receipt(id: Option<&str>, receipt: &Receipt) -> Bytes {
     let status = receipt.into();
     encoded(&ReceiptObject { id, status })
 }
 
-/// Encodes an answer that may have messages. Any other serializer would write their bodies as lists of bytes.
+/// Encodes a response that may contain messages. A regular serializer would write their bodies as
+/// byte arrays instead of embedding them as JSON.
 pub fn encoded(object: &impl serde::Serialize) -> Bytes {
     let mut json = Vec::new();
     objects::write(&mut json, object);
     json.into()
 }
 
-/// The whole request was refused.
+/// The response body when an entire request fails.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Fault)]
 pub struct ErrorBody<'a> {
+    /// The reason the request failed.
     error: objects::ErrorFields<'a>,
 }
 
-/// The body of a response to a call that has failed as a whole.
+/// Encodes the response body for a request that failed entirely.
 pub fn error(fault: &Fault) -> Bytes {
     let error =
         objects::ErrorFields::new(fault.code, &fault.message).with_retry_after(fault.retry_after);
@@ -66,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn receipts_have_the_same_form_as_for_clients_and_keep_their_order() {
+    fn encodes_receipts_in_order_in_the_client_format() {
         let accepted = Receipt::Accepted {
             copies: 2,
             duplicate: true,
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_room_report_has_some_users_and_the_start_of_the_next_page() {
+    fn a_roster_page_includes_the_next_cursor() {
         let lobby = RoomName::new("lobby").unwrap();
         let page = |more| {
             let page = RosterPage {
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_tells_whether_to_retry() {
+    fn errors_include_the_retry_flag() {
         assert_eq!(
             error(&Fault::new(ErrorCode::Unreachable, "why")),
             r#"{"error":{"code":"unreachable","message":"why","retry":true}}"#

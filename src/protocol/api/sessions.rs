@@ -1,4 +1,5 @@
-//! What backends order the sessions of a user to do, and what they learn about the sessions of each node.
+//! Session commands, which let a backend close, subscribe or refresh a user's sessions, and the
+//! per-node session statistics that backends can query.
 
 use std::sync::Arc;
 
@@ -7,12 +8,13 @@ use ringpost_chat::Resume;
 
 use crate::client::presence::JoinPresence;
 
-/// Maximum number of sessions that a [`Selection`] spares.
+/// Maximum number of sessions that a [`Selection`] can exclude.
 pub const SPARED_MAX: usize = 1024;
-/// Maximum length of the reason of a [`CustomClose`], in bytes. A Close frame has no space for more.
+/// Maximum length of a [`CustomClose`] reason, which is all that fits in a WebSocket Close frame.
 pub const REASON_BYTES_MAX: usize = 123;
 
-/// An order for sessions, wherever they are. Each node carries it out for its own. A repeat changes nothing.
+/// A command for a set of sessions anywhere in the cluster. Each node applies it to its own
+/// sessions. Commands are idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionOrder {
     pub sessions: Selection,
@@ -20,7 +22,7 @@ pub struct SessionOrder {
 }
 
 impl SessionOrder {
-    /// Returns the order to close all sessions of a user with 4510.
+    /// Creates a command that closes all of a user's sessions with code 4510.
     pub fn disconnect(user: UserId) -> Self {
         Self {
             sessions: Selection::of(Some(user)),
@@ -28,7 +30,8 @@ impl SessionOrder {
         }
     }
 
-    /// Returns whether the order takes a right away. A node that was lost has to carry out such an order when it returns.
+    /// Returns `true` if the command revokes access. A node that was unreachable must still apply
+    /// such a command when it returns.
     pub fn revokes(&self) -> bool {
         match self.action {
             SessionAction::Close(_) | SessionAction::Unsubscribe { .. } | SessionAction::Expire => {
@@ -39,21 +42,22 @@ impl SessionOrder {
     }
 }
 
-/// The sessions that an order is for.
+/// The sessions that a command applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selection {
-    /// `None` selects the sessions of all anonymous clients.
+    /// The user whose sessions are selected, or `None` for all anonymous clients.
     pub user: Option<UserId>,
-    /// Selects only this session of the user.
+    /// Narrows the selection to this one session.
     pub only: Option<SessionId>,
-    /// Sessions that are not selected, at most [`SPARED_MAX`].
+    /// Sessions to exclude, up to [`SPARED_MAX`].
     pub spared: Vec<SessionId>,
-    /// Latest start of the sessions, in milliseconds since the Unix epoch. Set when the order is repeated for a lost node.
+    /// Selects only sessions that started by this time, in milliseconds since the Unix epoch. Set
+    /// when the command is replayed to a node that was unreachable.
     pub begun_by_ms: Option<u64>,
 }
 
 impl Selection {
-    /// Selects all sessions of a user, or of all anonymous clients.
+    /// Selects all sessions of `user`, or of all anonymous clients if it is `None`.
     pub fn of(user: Option<UserId>) -> Self {
         Self {
             user,
@@ -63,7 +67,7 @@ impl Selection {
         }
     }
 
-    /// Returns whether `only` and `spared` leave a session selected.
+    /// Returns `true` if `session` passes the `only` and `spared` filters.
     pub fn includes(&self, session: SessionId) -> bool {
         self.only.is_none_or(|only| only == session) && !self.spared.contains(&session)
     }
@@ -72,99 +76,103 @@ impl Selection {
 /// What a [`SessionOrder`] does to each session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionAction {
-    /// Closes the session, by default with 4510.
+    /// Closes the session, with code 4510 by default.
     Close(Option<CustomClose>),
-    /// Adds the session to a room, and tells the client.
+    /// Adds the session to a room and notifies the client.
     Subscribe(Box<Subscription>),
-    /// Removes the session from a room, however it got there, and tells the client.
+    /// Removes the session from a room, regardless of how it joined, and notifies the client.
     Unsubscribe {
-        /// `None` for all rooms.
+        /// The room to leave, or `None` for all rooms.
         room: Option<RoomName>,
-        /// A random number. A node that gets the order again, because it was lost, recognises it by this. Else it would
-        /// remove sessions that have rightly joined since.
+        /// A random value that lets a node recognize a replay of this command. Without it, the
+        /// replay would remove sessions that have legitimately joined since.
         nonce: u64,
     },
     /// Closes the session as if its token had expired.
     Expire,
-    /// Replaces the expiry of the session's token, until the client shows another one.
+    /// Overrides the expiry of the session's token, until the client presents a new token.
     Renew {
-        /// In milliseconds since the Unix epoch; `None` for never.
+        /// The new expiry in milliseconds since the Unix epoch, or `None` for no expiry.
         expires_at: Option<u64>,
-        /// A JSON value that replaces the token's `info`, too.
+        /// A JSON value that replaces the token's `info` claim.
         info: Option<Arc<str>>,
     },
 }
 
-/// The end of a session in the words of a backend.
+/// A close code and reason chosen by a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CustomClose {
     /// The close code for Ringpost's own protocol.
     pub code: u16,
-    /// The close code for other protocols, whose ranges of codes mean something else.
+    /// The close code for Centrifugo's protocol, whose code ranges have different meanings.
     pub other_code: u16,
-    /// At most [`REASON_BYTES_MAX`] bytes.
+    /// The close reason, up to [`REASON_BYTES_MAX`] bytes.
     pub reason: Box<str>,
 }
 
-/// The terms on which a backend adds sessions to a room. No rule or token is asked, and none ends the subscription.
+/// A room subscription created by a backend. Access rules and tokens are not consulted, and cannot
+/// end it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscription {
     pub room: RoomName,
-    /// Replay the messages after this position; `None` replays nothing.
+    /// Replays the messages after this position. `None` replays nothing.
     pub since: Option<Resume>,
-    /// When the subscription ends, in milliseconds since the Unix epoch, if ever.
+    /// When the subscription expires, in milliseconds since the Unix epoch.
     pub expires_at: Option<u64>,
-    /// A JSON value for the client.
+    /// A JSON value to pass to the client.
     pub data: Option<Box<str>>,
-    /// How the sessions take part in the room's presence.
+    /// How the sessions participate in the room's presence.
     pub presence: JoinPresence,
-    /// The client is told that it may resume from its position, if its protocol says such a thing.
+    /// Whether to tell the client that it can resume from its position, if its protocol supports
+    /// that.
     pub is_recoverable: bool,
-    /// The client is told that it hears of gaps, if its protocol says such a thing.
+    /// Whether to tell the client that it will be notified of gaps, if its protocol supports that.
     pub is_positioned: bool,
 }
 
-/// What one node serves at the moment.
+/// A snapshot of one node's load.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeReport {
-    /// The version of Ringpost.
+    /// The node's Ringpost version.
     pub version: String,
     pub uptime_ms: u64,
     pub sessions: u64,
-    /// Users with a session on the node.
+    /// The number of users with a session on the node.
     pub users: u64,
-    /// Rooms with a session of the node.
+    /// The number of rooms that the node's sessions have joined.
     pub rooms: u64,
-    /// The sum of these rooms' sessions.
+    /// The sum of those rooms' session counts.
     pub subscriptions: u64,
 }
 
-/// A part of the rooms that have sessions on one node.
+/// One part of the list of rooms that have sessions on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RoomList {
-    /// The rooms, in no order.
+    /// The rooms, in no particular order.
     pub rooms: Vec<ListedRoom>,
-    /// The part has more rooms than a list may have, and they are left out.
+    /// Whether rooms were omitted because this part exceeded the size limit.
     pub is_cut: bool,
-    /// Another part follows.
+    /// Whether another part follows.
     pub more: bool,
 }
 
-/// A room, and the number of its sessions on one node.
+/// A room and its session count on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedRoom {
     pub room: RoomName,
     pub sessions: u64,
 }
 
-/// A shell pattern for names: `*` is any text, `?` any character, and `[a-c]` or `[!a-c]` one of a set.
+/// A glob pattern for names. `*` matches any text, `?` any character, `[a-c]` a character in a set,
+/// and `[!a-c]` a character outside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamePattern(glob::Pattern);
 
-/// Why a text is no [`NamePattern`].
+/// The error returned when parsing an invalid [`NamePattern`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a pattern has at most {} bytes, with `*`, `?` and `[…]`, but no braces or backslashes",
+    "a pattern is limited to {} bytes, and supports `*`, `?` and `[…]` but not braces or \
+     backslashes",
     NamePattern::BYTES_MAX
 )]
 pub struct InvalidPattern;
@@ -172,15 +180,16 @@ pub struct InvalidPattern;
 impl NamePattern {
     const BYTES_MAX: usize = 256;
 
-    /// Parses a pattern. Braces and backslashes are refused, because other matchers give them a meaning.
+    /// Parses a pattern. Braces and backslashes are rejected because other glob implementations
+    /// give them a special meaning.
     pub fn new(text: &str) -> Result<Self, InvalidPattern> {
         if text.len() > Self::BYTES_MAX || text.contains(['{', '}', '\\']) {
             return Err(InvalidPattern);
         }
-        // Names are no paths, so `**` means nothing else than `*`.
-        let mut letters: Vec<char> = text.chars().collect();
-        letters.dedup_by(|one, next| (*one, *next) == ('*', '*'));
-        let pattern = glob::Pattern::new(&String::from_iter(letters));
+        // Names are not paths, so `**` is equivalent to `*`.
+        let mut characters: Vec<char> = text.chars().collect();
+        characters.dedup_by(|a, b| *a == '*' && *b == '*');
+        let pattern = glob::Pattern::new(&String::from_iter(characters));
         pattern.map(Self).map_err(|_| InvalidPattern)
     }
 
@@ -189,7 +198,7 @@ impl NamePattern {
         self.0.as_str()
     }
 
-    /// Returns whether the whole name matches.
+    /// Returns `true` if the pattern matches the entire name.
     pub fn matches(&self, name: &str) -> bool {
         self.0.matches(name)
     }
@@ -200,13 +209,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_matches_whole_names_and_knows_no_paths() {
+    fn matches_whole_names_without_path_semantics() {
         let matches = |pattern, name| NamePattern::new(pattern).unwrap().matches(name);
         assert!(matches("chat:*", "chat:a/b") && matches("chat**", "chat/.a"));
         assert!(matches("r?[0-9][!x]", "ré1y"));
         assert!(!matches("chat", "chat:1") && !matches("chat:*", "Chat:1"));
-        for wrong in ["{a,b}", "a\\*", "[a", &"a".repeat(257)] {
-            assert_eq!(NamePattern::new(wrong), Err(InvalidPattern), "{wrong}");
+        for invalid in ["{a,b}", "a\\*", "[a", &"a".repeat(257)] {
+            assert_eq!(NamePattern::new(invalid), Err(InvalidPattern), "{invalid}");
         }
     }
 

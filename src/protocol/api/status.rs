@@ -41,7 +41,7 @@ impl From<Fault> for Status {
     }
 }
 
-/// Replaces the usual `Retry-After` of a refusal, which is one second, with the time that the node has named.
+/// Overrides the default `Retry-After` of one second with `wait`, rounded up to whole seconds.
 pub fn set_retry_after(response: &mut Response, wait: Option<Duration>) {
     if let Some(wait) = wait {
         let seconds = wait.as_nanos().div_ceil(1_000_000_000).to_string();
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rejection_with_a_waiting_time_has_it_in_whole_seconds_as_retry_after() {
+    fn rounds_retry_after_up_to_whole_seconds() {
         let mut fault = Fault::from(ErrorCode::RateLimited);
         assert_eq!(fault.clone().into_response().headers()["retry-after"], "1");
         fault.retry_after = Some(Duration::from_millis(2001));

@@ -1,4 +1,4 @@
-//! Keeps web pages from calling the admin address by way of their visitors' browsers.
+//! Protects the admin port against requests that a website triggers in a visitor's browser.
 
 use std::net::Ipv4Addr;
 
@@ -11,31 +11,37 @@ use ringpost_protocol::websocket::handshake::single;
 
 use super::permissions::OPEN_PATHS;
 
-/// Refuses requests with an `Origin`: any web site can make a browser call loopback addresses, and even give them a
-/// name of its own. Backends send no `Origin`.
+/// Rejects requests that come from a browser.
+///
+/// Any website can make a browser send requests to a loopback address. Browsers identify such
+/// requests with `Origin` or `Sec-Fetch-Site`, while backends send neither header.
 pub(super) fn reject_browsers<B>(request: &Request<B>) -> Result<(), Fault> {
-    // A GET for an image has no `Origin`. Its page cannot read the answer, but could take all tails.
+    // A GET from an `<img>` tag carries no `Origin`. The page cannot read the response, but it
+    // could still use up all the tail slots.
     let site = single(request.headers(), "sec-fetch-site").filter(|_| request.method().is_safe());
     if request.headers().contains_key(ORIGIN) || matches!(site, Some("cross-site" | "same-site")) {
-        let message = "this is for backends, not for pages: a request with an Origin, or of another site, is refused";
+        let message = "this API is for backends: requests from browsers, which have an Origin or \
+                       come from another site, are not allowed";
         return Err(Fault::new(ErrorCode::NotAllowed, message));
     }
     Ok(())
 }
 
-/// Refuses names other than `localhost` and addresses. A web site can point its own name at a loopback address, and a
-/// browser then treats the node as part of that site (DNS rebinding). HTTP/2 passes: browsers speak it only with TLS.
+/// Rejects any `Host` other than `localhost` or an IP address, to prevent DNS rebinding.
+///
+/// A website can point its own domain at a loopback address, after which the browser treats the
+/// node as part of that site. HTTP/2 is exempt because browsers only use it over TLS.
 pub(super) fn reject_foreign_hosts<B>(request: &Request<B>) -> Result<(), Fault> {
     if request.version() >= Version::HTTP_2
         || OPEN_PATHS.contains(&request.uri().path())
-        // Some old programs send no Host; browsers always do.
+        // Some old clients omit `Host`, but browsers never do.
         || !request.headers().contains_key("host")
         || single(request.headers(), "host").is_some_and(is_local)
     {
         return Ok(());
     }
-    let message = "on a loopback address and without --api-keys-file a node answers only when it is \
-                   asked for as localhost or by address";
+    let message = "on a loopback address without --api-keys-file, the Host header must be \
+                   localhost or an IP address";
     Err(Fault::new(ErrorCode::NotAllowed, message))
 }
 
@@ -63,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_on_loopback_accepts_only_ip_addresses_and_localhost_as_host() {
+    fn accepts_only_ip_addresses_and_localhost_as_host() {
         for host in [
             "127.0.0.1:7201",
             "127.0.0.1",

@@ -1,4 +1,4 @@
-//! The API for backends over gRPC: `Send`, `SendBatch` and the standard health service.
+//! The gRPC API for backends (`Send` and `SendBatch`), and the standard gRPC health service.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -25,45 +25,48 @@ use tonic_health::server::HealthReporter;
 use tower_service::Service;
 
 use super::Admin;
-use super::request::trace_of;
+use super::request::trace_context;
 use super::sending::IdAndReceipt;
 
-/// Answers a gRPC call of either service: the API or health.
-pub(super) type Services = Arc<dyn Fn(hyper::Request<axum::body::Body>) -> Answer + Send + Sync>;
-type Answer = BoxFuture<hyper::Response<Body>, Infallible>;
+/// Routes a gRPC request to the API service or the health service.
+pub(super) type Services =
+    Arc<dyn Fn(hyper::Request<axum::body::Body>) -> ResponseFuture + Send + Sync>;
+type ResponseFuture = BoxFuture<hyper::Response<Body>, Infallible>;
 type Reply<T> = Result<Response<T>, Status>;
 
-/// The services of a node, whose health is kept up to date from now on.
+/// Builds the gRPC services, and spawns the task that keeps the health status current.
 pub(super) fn services(admin: &Arc<Admin>) -> Services {
     let bytes_max = body_bytes_max(admin.message_bytes_max);
     let api = ApiServer::new(ApiService(Arc::clone(admin))).max_decoding_message_size(bytes_max);
     let (reporter, health) = tonic_health::server::health_reporter();
-    // A request has the name of a service, and needs no key.
+    // Health requests are unauthenticated and contain only a service name, so keep the limit small.
     let health = health.max_decoding_message_size(1024);
     let reporting = report_health(Arc::clone(admin), reporter);
     admin.tasks.spawn_essential("gRPC health", reporting);
     let admin = Arc::clone(admin);
-    Arc::new(move |request: hyper::Request<axum::body::Body>| -> Answer {
-        let name = request.uri().path().split('/').nth(1);
-        let rejected = match name.unwrap_or_default() {
-            api_server::SERVICE_NAME => match admin.check_has_cluster() {
-                Ok(()) => return api.clone().call(request),
-                Err(fault) => Status::from(fault),
-            },
-            health_server::SERVICE_NAME => return health.clone().call(request),
-            _ => Status::unimplemented("there is no such service"),
-        };
-        Box::pin(ready(Ok(rejected.into_http())))
-    })
+    Arc::new(
+        move |request: hyper::Request<axum::body::Body>| -> ResponseFuture {
+            let name = request.uri().path().split('/').nth(1);
+            let rejected = match name.unwrap_or_default() {
+                api_server::SERVICE_NAME => match admin.check_available() {
+                    Ok(()) => return api.clone().call(request),
+                    Err(fault) => Status::from(fault),
+                },
+                health_server::SERVICE_NAME => return health.clone().call(request),
+                _ => Status::unimplemented("there is no such service"),
+            };
+            Box::pin(ready(Ok(rejected.into_http())))
+        },
+    )
 }
 
-/// Returns whether the content type of a request is that of gRPC.
+/// Returns `true` if the request has a gRPC content type.
 pub(super) fn is_grpc<B>(request: &hyper::Request<B>) -> bool {
     let kind = request.headers().get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Reports the node as healthy while it is ready, like `/readyz`.
+/// Mirrors the node's readiness, as reported by `/readyz`, into the health service.
 async fn report_health(admin: Arc<Admin>, reporter: HealthReporter) {
     let mut last_status = None;
     loop {
@@ -86,10 +89,10 @@ struct ApiService(Arc<Admin>);
 #[tonic::async_trait]
 impl Api for ApiService {
     async fn send(&self, request: Request<SendRequest>) -> Reply<api::Receipt> {
-        let trace = trace_of(request.metadata().as_ref());
+        let trace = trace_context(request.metadata().as_ref());
         let message = request.into_inner();
-        let mut item = item_of(&message, self.0.message_bytes_max);
-        if item.is_ok() && users_of(&message).is_some() {
+        let mut item = parse_message(&message, self.0.message_bytes_max);
+        if item.is_ok() && recipient_list(&message).is_some() {
             let fault = bad("`users` needs SendBatch, which returns a receipt for each user");
             item = Err((Some(message.id.clone()), fault));
         }
@@ -98,13 +101,13 @@ impl Api for ApiService {
     }
 
     async fn send_batch(&self, request: Request<SendBatchRequest>) -> Reply<SendBatchResponse> {
-        let trace = trace_of(request.metadata().as_ref());
+        let trace = trace_context(request.metadata().as_ref());
         let messages = request.into_inner().messages;
         check_count(messages.len())?;
         let mut items = Vec::new();
         for message in &messages {
-            let item = item_of(message, self.0.message_bytes_max);
-            match users_of(message) {
+            let item = parse_message(message, self.0.message_bytes_max);
+            match recipient_list(message) {
                 None => items.push(item),
                 Some(list) => {
                     let users = list.users.iter().map(|name| user_id(name));
@@ -113,29 +116,31 @@ impl Api for ApiService {
             }
         }
         check_count(items.len())?;
-        let sent = self.0.send_all(items, trace).await.into_iter();
-        let receipts = sent.map(receipt_to_wire).collect();
+        let sent = self.0.send_all(items, trace).await;
+        let receipts = sent.into_iter().map(receipt_to_wire).collect();
         Ok(Response::new(SendBatchResponse { receipts }))
     }
 }
 
-/// Returns the recipients of a message to several users.
-fn users_of(message: &SendRequest) -> Option<&api::Users> {
+/// Returns the recipient list if the message is addressed to multiple users.
+fn recipient_list(message: &SendRequest) -> Option<&api::Users> {
     match message.to.as_ref()?.to.as_ref()? {
         api::target::To::Users(users) => Some(users),
         _ => None,
     }
 }
 
-/// Checks a message. `bytes_max` bounds its encoded size without a list of users. With such a list, the recipient is a
-/// placeholder that the caller must replace.
-fn item_of(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Rejected> {
+/// Validates a message. `bytes_max` limits its encoded size, not counting the recipient list.
+///
+/// If the message has a recipient list, the returned recipient is a placeholder that the caller
+/// must replace.
+fn parse_message(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Rejected> {
     let id = Some(&message.id).filter(|id| is_request_id(id));
-    let users_bytes = users_of(message).map_or(0, prost::Message::encoded_len);
+    let users_bytes = recipient_list(message).map_or(0, prost::Message::encoded_len);
     let item = if prost::Message::encoded_len(message) - users_bytes > bytes_max {
         Err(too_large(bytes_max))
     } else if id.is_some() {
-        checked(message)
+        convert_message(message)
     } else {
         Err(bad(format!(
             "`id` must be 1 to {REQUEST_ID_BYTES_MAX} bytes"
@@ -144,7 +149,7 @@ fn item_of(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Rejected
     item.map_err(|fault| (id.cloned(), fault))
 }
 
-fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
+fn convert_message(message: &SendRequest) -> Result<Item<'_>, Fault> {
     let to = match message.to.as_ref().and_then(|target| target.to.as_ref()) {
         None => return Err(bad("`to` is missing")),
         Some(api::target::To::User(name)) => Recipient::Stream(StreamKey::Inbox(user_id(name)?)),
@@ -152,8 +157,7 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         Some(api::target::To::Users(_)) => Recipient::from(&user_id(&message.from)?),
         Some(api::target::To::Everyone(_)) => Recipient::Everyone,
     };
-    let body = std::str::from_utf8(&message.body);
-    let body = body.map_err(|_| bad("the body is not UTF-8"))?;
+    let body = std::str::from_utf8(&message.body).map_err(|_| bad("the body is not UTF-8"))?;
     let qos = match api::Qos::try_from(message.qos) {
         Ok(api::Qos::AtMostOnce) => Qos::AtMostOnce,
         Ok(api::Qos::AtLeastOnce) => Qos::AtLeastOnce,
@@ -162,7 +166,7 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
     };
     check_qos(&to, qos, message.notify).map_err(bad)?;
     let from = user_id(&message.from)?;
-    let kind = kind_of(message)?;
+    let kind = send_kind(message)?;
     let body = match kind {
         SendKind::Delete { .. } | SendKind::Cancel { .. } if body.is_empty() => "null",
         SendKind::Delete { .. } | SendKind::Cancel { .. } => {
@@ -193,16 +197,15 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
     Ok(Item { from, send })
 }
 
-/// Returns whether a request makes a message or changes one.
-fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
+/// Determines whether a request creates a message or changes an existing one.
+fn send_kind(message: &SendRequest) -> Result<SendKind, Fault> {
     use api::change::Type;
     if message.timeout_s.is_some() && !message.open {
         return Err(bad("`timeout_s` needs `open`"));
     }
     let timeout = message
         .timeout_s
-        .map(|seconds| client::checked_timeout(seconds.into()));
-    let timeout = timeout
+        .map(|seconds| client::checked_timeout(seconds.into()))
         .transpose()
         .map_err(|rejection| bad(rejection.message.into_owned()))?;
     let Some(change) = &message.change else {
@@ -232,24 +235,25 @@ fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
         }),
         (Type::Unspecified, ..) => Err(bad("the `type` of the change is missing or unknown")),
         _ => Err(bad(
-            "`open` is only for a new message, `done` for an append, and `author` for a cancel or a reaction",
+            "`open` is only for a new message, `done` for an append, and `author` for a cancel or \
+             a reaction",
         )),
     }
 }
 
-/// Converts a receipt. Only refused messages may have no id.
+/// Converts a receipt to protobuf. The ID can only be missing if the message was rejected.
 fn receipt_to_wire((id, receipt): IdAndReceipt) -> api::Receipt {
-    let receipt_of = |status: api::Status| api::Receipt {
+    let with_status = |status: api::Status| api::Receipt {
         id: id.unwrap_or_default(),
         status: status.into(),
         ..Default::default()
     };
     match receipt {
-        Receipt::Sent => receipt_of(api::Status::Sent),
+        Receipt::Sent => with_status(api::Status::Sent),
         Receipt::Accepted { copies, duplicate } => api::Receipt {
             copies: copies.into(),
             duplicate,
-            ..receipt_of(api::Status::Accepted)
+            ..with_status(api::Status::Accepted)
         },
         Receipt::Failed {
             code,
@@ -266,7 +270,7 @@ fn receipt_to_wire((id, receipt): IdAndReceipt) -> api::Receipt {
                     .map_or("", ringpost_base::error::MessageState::as_str)
                     .to_owned(),
             }),
-            ..receipt_of(api::Status::Failed)
+            ..with_status(api::Status::Failed)
         },
     }
 }
@@ -291,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_means_the_same_as_in_json() {
+    fn changes_parse_the_same_as_in_json() {
         use api::change::Type;
         for (kind, body, fields) in [
             (Type::Edit, "1", r#""type":"edit","body":1"#),
@@ -312,8 +316,9 @@ mod tests {
             let json = format!(
                 r#"{{"from":"shop","to":{{"user":"bob"}},"id":"o1","target":"m",{fields}}}"#
             );
-            let item =
-                ringpost_protocol::api::order::Order::One(Ok(item_of(&request, 1000).unwrap()));
+            let item = ringpost_protocol::api::order::Order::One(Ok(
+                parse_message(&request, 1000).unwrap()
+            ));
             assert_eq!(
                 ringpost_protocol::api::order::parse(json.as_bytes(), 1000),
                 Ok(item)
@@ -324,14 +329,14 @@ mod tests {
     fn rejected(change: impl FnOnce(&mut api::SendRequest)) -> (Option<String>, ErrorCode) {
         let mut message = message();
         change(&mut message);
-        let (id, fault) = item_of(&message, 1000).unwrap_err();
+        let (id, fault) = parse_message(&message, 1000).unwrap_err();
         (id, fault.code)
     }
 
     #[test]
     fn a_message_is_stored_unless_it_has_qos_0() {
         let message = message();
-        let item = item_of(&message, 1000).unwrap();
+        let item = parse_message(&message, 1000).unwrap();
         assert_eq!(item.from.as_str(), "shop");
         assert_eq!(
             (item.send.to.key().map(StreamKey::as_str), &*item.send.id),
@@ -343,11 +348,14 @@ mod tests {
             qos: api::Qos::AtMostOnce.into(),
             ..message
         };
-        assert_eq!(item_of(&transient, 1000).unwrap().send.qos, Qos::AtMostOnce);
+        assert_eq!(
+            parse_message(&transient, 1000).unwrap().send.qos,
+            Qos::AtMostOnce
+        );
     }
 
     #[test]
-    fn the_error_for_an_invalid_message_has_its_id() {
+    fn errors_include_the_message_id() {
         use api::target::To;
         let bad = (Some("o1".to_owned()), ErrorCode::BadRequest);
         assert_eq!(rejected(|message| message.from = String::new()), bad);
@@ -368,11 +376,11 @@ mod tests {
         );
         let deep = "[".repeat(200) + &"]".repeat(200);
         assert_eq!(rejected(|message| message.body = deep.into()), bad);
-        let transient_notice = |message: &mut api::SendRequest| {
+        let transient_with_notify = |message: &mut api::SendRequest| {
             message.qos = api::Qos::AtMostOnce.into();
             message.notify = true;
         };
-        assert_eq!(rejected(transient_notice), bad);
+        assert_eq!(rejected(transient_with_notify), bad);
         let to = |to| {
             move |message: &mut api::SendRequest| message.to = Some(api::Target { to: Some(to) })
         };
@@ -382,9 +390,9 @@ mod tests {
             message.qos = api::Qos::AtLeastOnce.into();
         };
         assert_eq!(rejected(stored_for_everyone), bad);
-        let nameless = (None, ErrorCode::BadRequest);
-        assert_eq!(rejected(|message| message.id = String::new()), nameless);
-        assert_eq!(rejected(|message| message.id = "m".repeat(65)), nameless);
+        let without_id = (None, ErrorCode::BadRequest);
+        assert_eq!(rejected(|message| message.id = String::new()), without_id);
+        assert_eq!(rejected(|message| message.id = "m".repeat(65)), without_id);
         let large = (Some("o1".to_owned()), ErrorCode::TooLarge);
         assert_eq!(
             rejected(|message| message.body = vec![b'1'; 1000].into()),

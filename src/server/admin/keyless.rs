@@ -1,4 +1,4 @@
-//! Limits for a connection to the admin address until it has shown an API key.
+//! Limits that apply to an admin connection until it presents a valid API key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,45 +11,48 @@ use tokio_util::sync::CancellationToken;
 
 use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
-/// Most HTTP/2 requests of such a connection at a time; with more it is closed. The dashboard has fewer files.
+/// Maximum number of concurrent HTTP/2 requests before authentication. Exceeding it closes the
+/// connection. This is enough for a browser to fetch all the dashboard's files at once.
 const REQUESTS_MAX: usize = 16;
 
-/// A connection that gives way to a new one if all slots are taken.
-pub(super) struct Keyless {
+/// Tracks a connection that has not authenticated yet. Such a connection can be evicted to make
+/// room for a new one when the connection limit is reached.
+pub(super) struct PreAuthGuard {
     reservation: Reservation,
     requests: Arc<Semaphore>,
-    has_key: AtomicBool,
+    is_authenticated: AtomicBool,
 }
 
-impl Keyless {
-    /// Registers a new connection among `strangers`, where the oldest gives way first.
-    pub fn new(strangers: &SharedPreAuthBudget) -> Self {
+impl PreAuthGuard {
+    /// Registers a new connection with `budget`, which evicts the oldest connection first.
+    pub fn new(budget: &SharedPreAuthBudget) -> Self {
         Self {
-            reservation: strangers.reserve(None),
+            reservation: budget.reserve(None),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            has_key: AtomicBool::new(false),
+            is_authenticated: AtomicBool::new(false),
         }
     }
 
-    /// Returns the token that is cancelled when the connection has to end.
+    /// Returns a token that is cancelled when the connection must be closed.
     pub fn evicted(&self) -> &CancellationToken {
         &self.reservation.evicted
     }
 
-    /// Lifts the limits, because the connection has shown a key.
-    pub fn admit(&self) {
-        if !self.has_key.swap(true, Ordering::Relaxed) {
+    /// Lifts the limits after the connection has presented a valid key.
+    pub fn mark_authenticated(&self) {
+        if !self.is_authenticated.swap(true, Ordering::Relaxed) {
             self.reservation.release();
         }
     }
 
-    /// Counts a request from its head to the last byte of its response. HTTP/1 has one at a time anyway.
-    pub async fn count(
+    /// Counts a request toward [`REQUESTS_MAX`] until the last byte of its response has been sent.
+    /// HTTP/1 is exempt because it serves one request at a time.
+    pub async fn track_request(
         &self,
         version: Version,
         response: impl Future<Output = Response<Body>>,
     ) -> Response<Body> {
-        if version < Version::HTTP_2 || self.has_key.load(Ordering::Relaxed) {
+        if version < Version::HTTP_2 || self.is_authenticated.load(Ordering::Relaxed) {
             return response.await;
         }
         let permit = Arc::clone(&self.requests).try_acquire_owned();
@@ -57,7 +60,8 @@ impl Keyless {
             self.evicted().cancel();
         }
         response.await.map(|body| {
-            // Unlike `map_frame`, this keeps the length of the body.
+            // Move the permit into the body. Unlike `map_frame`, `map_err` preserves the body's
+            // size hint.
             Body::new(body.map_err(move |error| {
                 let _held_by_the_body = &permit;
                 error

@@ -1,4 +1,4 @@
-//! Reads the state of the node and of the process for the metrics that [`ringpost_base::metrics`] declares.
+//! Collects the node and process readings for the metrics declared in [`ringpost_base::metrics`].
 
 use std::fs;
 use std::sync::Arc;
@@ -18,16 +18,17 @@ use crate::runtime::log_queue::dropped_lines;
 use crate::service::Readiness;
 
 impl Admin {
-    /// `GET /metrics`: returns all metrics of the node, in the text format of Prometheus.
+    /// Renders all metrics in the Prometheus text format, for `GET /metrics`.
     pub(super) fn scrape(&self) -> String {
         self.metrics(count_open_files()).finish()
     }
 
-    /// Samples the metrics for the dashboard, at the same moments as all other nodes. Never returns.
-    pub(super) async fn keep_sampling(self: Arc<Self>) {
+    /// Periodically samples the metrics for the dashboard. Samples are aligned to the wall clock so
+    /// that all nodes take them at the same time. Never returns.
+    pub(super) async fn run_sampler(self: Arc<Self>) {
         let (router, step_ms) = (&self.router, millis(STEP));
         loop {
-            // Counting the files of a million connections would take too long.
+            // Skip the file descriptor count, which is too slow with a million connections.
             let metrics = self.metrics(None);
             locked(&router.inspections.samples).record(router.unix_ms(), &metrics);
             drop(metrics);
@@ -47,20 +48,17 @@ impl Admin {
 }
 
 fn count_open_files() -> Option<usize> {
-    // The directory itself is open, too, while it is read.
-    Some(
-        fs::read_dir("/proc/self/fd")
-            .ok()?
-            .count()
-            .saturating_sub(1),
-    )
+    // Subtract the descriptor that is used to read the directory itself.
+    let entries = fs::read_dir("/proc/self/fd").ok()?;
+    Some(entries.count().saturating_sub(1))
 }
 
 fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
     let streams = router.stats().stream_counts();
     let topology = router.topology();
-    let members = |which: fn(&&Member) -> bool| topology.view.members.iter().filter(which).count();
+    let members =
+        |predicate: fn(&&Member) -> bool| topology.view.members.iter().filter(predicate).count();
     let depths = topology.links().map(|link| link.depth());
     let (link_waiting, link_unanswered) = depths.fold((0, 0), |sum, (waiting, unanswered)| {
         (sum.0 + waiting, sum.1 + unanswered)
@@ -119,17 +117,18 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     }
 }
 
-/// Reads only the files of this process, because a service may see no others (`ProcSubset=pid`).
+/// Reads only from `/proc/self`, because systemd's `ProcSubset=pid` hides the rest of `/proc`.
 fn read_process(started_unix_ms: u64, open_fds: Option<usize>) -> ProcessReadings {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let status = read("/proc/self/status");
     ProcessReadings {
         start_time_seconds: Duration::from_millis(started_unix_ms),
-        // User space always sees 100 ticks per second, regardless of the kernel's own frequency.
+        // The kernel always reports 100 ticks per second to user space, whatever its internal
+        // frequency.
         cpu_seconds: cpu_ticks(&read("/proc/self/stat"))
             .map(|ticks| Duration::from_millis(10 * ticks)),
-        resident_memory_bytes: bytes_of(&status, "VmRSS:"),
-        virtual_memory_bytes: bytes_of(&status, "VmSize:"),
+        resident_memory_bytes: status_bytes(&status, "VmRSS:"),
+        virtual_memory_bytes: status_bytes(&status, "VmSize:"),
         open_fds,
         #[cfg(unix)]
         max_fds: open_fds.and_then(|_| Some(rlimit::Resource::NOFILE.get().ok()?.0)),
@@ -138,7 +137,8 @@ fn read_process(started_unix_ms: u64, open_fds: Option<usize>) -> ProcessReading
     }
 }
 
-/// User and system time: fields 14 and 15 of `/proc/self/stat`. Field 2, the name, is in brackets and may be anything.
+/// Returns user plus system time, which are fields 14 and 15 of `/proc/self/stat`. Field 2 is the
+/// process name in parentheses, and may itself contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut times = after_name.split_ascii_whitespace().skip(11);
@@ -146,8 +146,8 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(next()? + next()?)
 }
 
-/// Reads a line such as `VmRSS:      1234 kB`.
-fn bytes_of(status: &str, name: &str) -> Option<u64> {
+/// Parses a `/proc/self/status` line such as `VmRSS: 1234 kB` into bytes.
+fn status_bytes(status: &str, name: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = value.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
@@ -161,14 +161,13 @@ mod tests {
                         1000000 500 18446744073709551615 1 1";
 
     #[test]
-    fn cpu_times_are_found_after_any_process_name() {
+    fn parses_cpu_time_regardless_of_the_process_name() {
         assert_eq!(cpu_ticks(STAT), Some(200));
         assert_eq!(cpu_ticks(""), None);
     }
 
     #[test]
-    fn the_start_time_needs_only_files_of_the_own_process() {
-        // A service may see only its own process (ProcSubset=pid).
+    fn reports_the_start_time_without_system_wide_proc_files() {
         let mut exposition = Exposition::new();
         read_process(1_700_000_123_450, None).expose(&mut exposition);
         let text = exposition.finish();
@@ -179,7 +178,7 @@ mod tests {
     #[test]
     fn memory_is_reported_in_bytes() {
         let status = "Name:\ta\nVmSize:\t  20 kB\nVmRSS:\t    1234 kB\n";
-        assert_eq!(bytes_of(status, "VmRSS:"), Some(1234 * 1024));
-        assert_eq!(bytes_of(status, "VmHWM:"), None);
+        assert_eq!(status_bytes(status, "VmRSS:"), Some(1234 * 1024));
+        assert_eq!(status_bytes(status, "VmHWM:"), None);
     }
 }

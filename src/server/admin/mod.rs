@@ -1,13 +1,14 @@
-//! The admin address: HTTP and gRPC for operators and backends.
+//! The admin port, which serves HTTP and gRPC to backends and operators.
 //!
-//! This file accepts connections, checks the key of each request, and passes it on to one of these:
+//! This file accepts connections, checks each request's API key, and dispatches the request to one
+//! of these modules:
 //!
-//! | | |
-//! | --- | --- |
-//! | `http/` | Ringpost's own API, the probes and `/metrics`. A new call goes there |
-//! | `grpc` | `Send`, `SendBatch` and health |
-//! | `centrifugo/` | Centrifugo's server API, under `/api` |
-//! | `page` | the files of the dashboard |
+//! - `http` serves Ringpost's own API, the health probes and `/metrics`. New endpoints go here.
+//! - `grpc` serves `Send`, `SendBatch` and the gRPC health service.
+//! - `centrifugo` serves Centrifugo's server API under `/api`.
+//! - `page` serves the dashboard's static files.
+//!
+//! These modules only translate between a wire format and `crate::service`, which does the work.
 
 mod browsers;
 mod centrifugo;
@@ -52,9 +53,9 @@ use ringpost_base::metrics::gauges::Gauges;
 use ringpost_base::tls::Socket;
 use ringpost_protocol::api::{Fault, bad, body_bytes_max};
 
-use self::keyless::Keyless;
+use self::keyless::PreAuthGuard;
 use self::request::read_body_up_to;
-use self::response::Answer;
+use self::response::HandlerResult;
 use crate::credentials::{ApiKeys, KeyPermissions, Reloaded, ServerTls, speaks_plain_http};
 use crate::net::accept::accept_all;
 use crate::net::pre_auth::SharedPreAuthBudget;
@@ -62,14 +63,14 @@ use crate::router::Router;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, BackupService, Inspector, Readiness};
 
-/// Maximum time for each step of a connection: the TLS handshake, the head of a request, some progress while writing,
-/// and the answer to a ping. HTTP/2 connections that are silent for this time get a ping.
+/// Timeout for each stage of a connection: the TLS handshake, reading request headers, a stalled
+/// write, and a ping response. It is also the keepalive interval for idle HTTP/2 connections.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of connections. A further one replaces the oldest that has shown no key, or is closed at once. Backends
-/// keep a few each.
+/// Maximum number of open connections. At the limit, a new connection evicts the oldest
+/// unauthenticated one, or is closed if there is none. Each backend needs only a few.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// The server at `--admin-listen`: probes, metrics, the dashboard, and the API for backends.
+/// The server on `--admin-listen`, which hosts the API, health probes, metrics and dashboard.
 pub(crate) struct Admin {
     pub router: Arc<Router>,
     pub service: Arc<BackendService>,
@@ -78,58 +79,59 @@ pub(crate) struct Admin {
     pub map: Box<dyn MapWriter>,
     pub readiness: Arc<Readiness>,
     pub gauges: Arc<Gauges>,
-    /// Keys of backends; `None`: every request is accepted.
+    /// The accepted API keys, or `None` if authentication is disabled.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
-    /// `None`: plain HTTP.
+    /// The TLS configuration, or `None` to serve plain HTTP.
     pub tls: Option<ServerTls>,
-    /// Maximum size of a message, from clients and backends alike.
+    /// Maximum message size. The same limit applies to clients and backends.
     pub message_bytes_max: usize,
-    /// Paths of the client address. A client that asks for one of them here has the wrong port.
+    /// The paths served on the client port, so that a client using the wrong port gets a helpful
+    /// error.
     pub client_paths: Vec<&'static str>,
     pub centrifugo_calls: CallSlots,
     pub tasks: Tasks,
 }
 
 impl Admin {
-    /// Accepts connections until the node stops, and serves each in a task of its own.
+    /// Accepts connections until the node stops, serving each one in its own task.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
         self.tasks
-            .spawn_essential("samples", Arc::clone(&self).keep_sampling());
+            .spawn_essential("samples", Arc::clone(&self).run_sampler());
         let counters = self.router.counters();
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let address = listener.local_addr();
         let is_loopback = address.is_ok_and(|address| address.ip().to_canonical().is_loopback());
-        // Another site can point its own name at this address, and so pass for the dashboard. Keys and a certificate prevent
-        // that, and on a loopback address `reject_foreign_hosts` does.
+        // Through DNS rebinding, another site could pose as the dashboard. API keys or TLS prevent
+        // that, and so does `reject_foreign_hosts` on a loopback address.
         let trusts_dashboard = is_loopback || self.api_keys.is_some() || self.tls.is_some();
         let connection = Connection {
             admin: Arc::clone(&self),
             http: http::router(&self, trusts_dashboard),
             grpc: grpc::services(&self),
             is_loopback,
-            keyless: None,
+            pre_auth: None,
         };
-        let strangers = SharedPreAuthBudget::new(usize::MAX, usize::MAX);
+        let unauthenticated = SharedPreAuthBudget::new(usize::MAX, usize::MAX);
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
             let slot = Arc::clone(&slots).try_acquire_owned().ok();
             if slot.is_none() {
                 counters.admin_connections_over_limit.inc();
-                tracing::debug!(%remote, "there are too many connections to the admin address");
-                if !strangers.evict_oldest() {
+                tracing::debug!(%remote, "too many connections to the admin port");
+                if !unauthenticated.evict_oldest() {
                     return;
                 }
             }
             let (mut connection, slots) = (connection.clone(), Arc::clone(&slots));
-            connection.keyless = self
+            connection.pre_auth = self
                 .api_keys
                 .as_ref()
-                .map(|_| Arc::new(Keyless::new(&strangers)));
+                .map(|_| Arc::new(PreAuthGuard::new(&unauthenticated)));
             let evicted = connection
-                .keyless
+                .pre_auth
                 .as_ref()
-                .map(|keyless| keyless.evicted().clone());
+                .map(|pre_auth| pre_auth.evicted().clone());
             let serving = async move {
-                // An evicted connection frees its slot in a moment.
+                // If a connection was evicted above, wait for it to release its slot.
                 let _slot = match slot {
                     None => slots.acquire_owned().await.ok(),
                     slot => slot,
@@ -145,14 +147,16 @@ impl Admin {
         .await;
     }
 
-    /// Reads the body of a request, within the usual bounds of size and time.
+    /// Reads a request body, subject to the default size and time limits.
     async fn read_body(&self, body: Body) -> Result<Bytes, Fault> {
         read_body_up_to(body, body_bytes_max(self.message_bytes_max)).await
     }
 
-    /// Fails before the node has joined: without a view of the cluster it would be the owner of every user.
-    /// Fails while it is stalled, too: it would accept messages that it cannot copy.
-    fn check_has_cluster(&self) -> Result<(), Fault> {
+    /// Checks that the node can serve API requests.
+    ///
+    /// A node that has not joined a cluster would consider itself the owner of every user, and a
+    /// stalled node would accept messages that it cannot replicate.
+    fn check_available(&self) -> Result<(), Fault> {
         if let Some(why) = self.readiness.liveness().why_not_healthy() {
             return Err(Fault::new(
                 ErrorCode::Unreachable,
@@ -167,32 +171,35 @@ impl Admin {
     }
 }
 
-/// What each request of one connection needs.
+/// Per-connection state, cloned for each request.
 #[derive(Clone)]
 struct Connection {
     admin: Arc<Admin>,
     http: axum::Router,
     grpc: grpc::Services,
-    /// The address is a loopback address, which any web site can make a browser call.
+    /// Whether the listener is on a loopback address, which any website can reach through a local
+    /// browser.
     is_loopback: bool,
-    /// `None` if the node has no API keys.
-    keyless: Option<Arc<Keyless>>,
+    /// `None` if authentication is disabled.
+    pre_auth: Option<Arc<PreAuthGuard>>,
 }
 
 impl Connection {
     async fn accept(self, stream: TcpStream, remote: SocketAddr) {
-        let error = match tokio::time::timeout(TIMEOUT, self.encrypted(stream)).await {
+        let error = match tokio::time::timeout(TIMEOUT, self.handshake(stream)).await {
             Ok(Ok(socket)) => return self.serve(socket).await,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("not done in {TIMEOUT:?}"),
+            Err(_) => format!("timed out after {TIMEOUT:?}"),
         };
         self.admin.router.counters().admin_tls_errors.inc();
-        tracing::debug!(%remote, error, "a TLS handshake at the admin address ended badly");
+        tracing::debug!(%remote, error, "TLS handshake failed on the admin port");
     }
 
-    /// Performs the TLS handshake if the node has a certificate. Probes may use plain HTTP: an expired certificate must
-    /// not make a supervisor restart healthy nodes.
-    async fn encrypted(&self, stream: TcpStream) -> io::Result<Socket> {
+    /// Performs the TLS handshake if the node has a certificate.
+    ///
+    /// Plain HTTP is still accepted for health probes, so that an expired certificate does not
+    /// cause a supervisor to restart healthy nodes.
+    async fn handshake(&self, stream: TcpStream) -> io::Result<Socket> {
         match &self.admin.tls {
             Some(tls) if !speaks_plain_http(&stream).await => {
                 let stream = tls.accept(stream).await?;
@@ -210,13 +217,13 @@ impl Connection {
             has_request.store(true, Ordering::Relaxed);
             let connection = self.clone();
             async move {
-                let (version, permissions) = (request.version(), connection.admit(&request));
+                let (version, permissions) = (request.version(), connection.authenticate(&request));
                 let response = async {
-                    let answer = connection.answer(request, lacks_tls, permissions).await;
-                    answer.unwrap_or_else(Fault::into_response)
+                    let result = connection.handle(request, lacks_tls, permissions).await;
+                    result.unwrap_or_else(Fault::into_response)
                 };
-                Ok::<_, Infallible>(match &connection.keyless {
-                    Some(keyless) => keyless.count(version, response).await,
+                Ok::<_, Infallible>(match &connection.pre_auth {
+                    Some(pre_auth) => pre_auth.track_request(version, response).await,
                     None => response.await,
                 })
             }
@@ -227,7 +234,7 @@ impl Connection {
             .timer(TokioTimer::new())
             .header_read_timeout(TIMEOUT)
             .max_headers(64)
-            // This also bounds the head of a request.
+            // This also limits the size of the request headers.
             .max_buf_size(64 * 1024)
             .http2()
             .timer(TokioTimer::new())
@@ -241,67 +248,71 @@ impl Connection {
         stream.set_write_timeout(Some(TIMEOUT));
         let stream = TokioIo::new(Box::pin(stream));
         let mut serving = pin!(builder.serve_connection(stream, service));
-        // Hyper has no timeout for a connection without a request.
+        // Hyper does not time out a connection that never sends a request.
         let served = match tokio::time::timeout(TIMEOUT, serving.as_mut()).await {
             Ok(served) => served,
             Err(_) if has_request.load(Ordering::Relaxed) => serving.await,
             Err(_) => return,
         };
         if let Err(error) = served {
-            tracing::debug!(%error, "an admin connection ended badly");
+            tracing::debug!(%error, "admin connection failed");
         }
     }
 
-    /// See [`Admin::permissions_of`]. A valid key also lifts the limits of [`Keyless`] from the connection.
-    fn admit<B>(&self, request: &Request<B>) -> Option<KeyPermissions> {
-        let permissions = self.admin.permissions_of(request)?;
-        if let Some(keyless) = &self.keyless {
-            keyless.admit();
+    /// Returns the request's permissions. A valid key also lifts the [`PreAuthGuard`] limits.
+    fn authenticate<B>(&self, request: &Request<B>) -> Option<KeyPermissions> {
+        let permissions = self.admin.request_permissions(request)?;
+        if let Some(pre_auth) = &self.pre_auth {
+            pre_auth.mark_authenticated();
         }
         Some(permissions)
     }
 
-    /// Answers a request. `lacks_tls`: it came over plain HTTP although the node has a certificate.
-    async fn answer(
+    /// Authorizes and dispatches a request. `lacks_tls` is set if it arrived over plain HTTP even
+    /// though the node has a certificate.
+    async fn handle(
         &self,
         request: Request,
         lacks_tls: bool,
         permissions: Option<KeyPermissions>,
-    ) -> Answer {
+    ) -> HandlerResult {
         let admin = &self.admin;
         if lacks_tls && !admin.is_open(&request) {
             return Err(bad("this port speaks TLS: use https://"));
         }
-        // With TLS, the browser has compared the name with the certificate.
+        // With TLS, the browser has already checked the host name against the certificate.
         if self.is_loopback && admin.tls.is_none() && admin.api_keys.is_none() {
             reject_foreign_hosts(&request)?;
         }
-        if let Some(page) = page::answer(request.method(), request.uri().path()) {
+        if let Some(page) = page::serve(request.method(), request.uri().path()) {
             return Ok(page);
         }
         let is_grpc = grpc::is_grpc(&request);
-        if !admin.is_open(&request) && permissions < Some(permissions::needed(&request)) {
+        if !admin.is_open(&request) && permissions < Some(permissions::required(&request)) {
             admin.router.counters().api_unauthorized.inc();
-            return too_few_permissions(permissions, is_grpc);
+            return permission_error(permissions, is_grpc);
         }
         if !is_grpc && centrifugo::method_of(request.uri().path()).is_some() {
             return admin.call_centrifugo(request).await;
         }
-        let is_read = permissions::needed(&request) < KeyPermissions::All;
+        let is_read = permissions::required(&request) < KeyPermissions::All;
         let call = pin!(self.call(request));
         if is_read {
             return call.await;
         }
+        // A write must not take effect after a process pause, because the backend may have retried
+        // it on another node in the meantime.
         let read_at = admin.router.since_start();
         match admin.service.unless_stale(read_at, call).await {
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(rejection) if is_grpc => Ok(Status::from(Fault::from(rejection)).into_http()),
             Err(rejection) => Err(rejection.into()),
         }
     }
 
-    /// Carries out a call of Ringpost's own API, in gRPC or HTTP. The caller has checked its key.
-    async fn call(&self, request: Request) -> Answer {
+    /// Dispatches a gRPC or HTTP request for Ringpost's own API. The caller must have checked the
+    /// API key.
+    async fn call(&self, request: Request) -> HandlerResult {
         if grpc::is_grpc(&request) {
             reject_browsers(&request)?;
             let Ok(response) = (self.grpc)(request).await;
@@ -317,15 +328,16 @@ impl Connection {
     }
 }
 
-/// Refuses a request that has no valid key, or one with only these `rights`.
-fn too_few_permissions(permissions: Option<KeyPermissions>, is_grpc: bool) -> Answer {
+/// Builds the error for a request whose API key is missing, invalid or insufficiently privileged.
+fn permission_error(permissions: Option<KeyPermissions>, is_grpc: bool) -> HandlerResult {
     let Some(permissions) = permissions else {
         if is_grpc {
-            let message =
-                "a key of --api-keys-file is needed, as metadata authorization: Bearer KEY";
+            let message = "an API key from --api-keys-file is required: set the metadata \
+                           \"authorization: Bearer KEY\"";
             return Ok(Status::unauthenticated(message).into_http());
         }
-        let message = "a key of --api-keys-file is needed, as \"Authorization: Bearer KEY\"";
+        let message =
+            "an API key from --api-keys-file is required: send \"Authorization: Bearer KEY\"";
         return Err(Fault::with_status(401, ErrorCode::NotAllowed, message));
     };
     let message = if permissions == KeyPermissions::Metrics {

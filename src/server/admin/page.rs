@@ -1,4 +1,7 @@
-//! `GET /`: the dashboard. Its files need no key, as they reveal nothing about the cluster; its requests for data do.
+//! Serves the dashboard's static files.
+//!
+//! The files reveal nothing about the cluster, so they need no API key. The requests that the
+//! dashboard makes for data do need one.
 
 use axum::response::Response;
 use hyper::Method;
@@ -6,12 +9,12 @@ use ringpost_protocol::websocket::handshake::set_headers;
 
 use super::response::{respond, text};
 
-/// Forbids content of other origins, inline scripts and frames around the page.
+/// Security headers that block cross-origin content, inline scripts and framing.
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
-         form-action 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     ),
     ("x-content-type-options", "nosniff"),
     ("x-frame-options", "DENY"),
@@ -20,7 +23,8 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// A browser may ask for all at once, so they must be fewer than `REQUESTS_MAX` in [`super::keyless`].
+/// The embedded files, by URL path. A browser may request them all at once, so their number must
+/// stay below `REQUESTS_MAX` in [`super::keyless`].
 const FILES: [(&str, &str); 15] = [
     ("/", include_str!("page/index.html")),
     ("/dashboard/base.css", include_str!("page/base.css")),
@@ -39,10 +43,10 @@ const FILES: [(&str, &str); 15] = [
     ("/dashboard/widgets.js", include_str!("page/widgets.js")),
 ];
 
-/// Returns the answer if the path belongs to the page.
-pub(super) fn answer(method: &Method, path: &str) -> Option<Response> {
-    let (_, content) = FILES.into_iter().find(|(at, _)| *at == path)?;
-    let kind = match path.rsplit('.').next() {
+/// Returns the response for a dashboard path, or `None` for any other path.
+pub(super) fn serve(method: &Method, path: &str) -> Option<Response> {
+    let (_, content) = FILES.into_iter().find(|(url, _)| *url == path)?;
+    let content_type = match path.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
         Some("svg") => "image/svg+xml",
@@ -50,13 +54,14 @@ pub(super) fn answer(method: &Method, path: &str) -> Option<Response> {
     };
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     let mut response = if is_read {
-        respond(200, kind, content)
+        respond(200, content_type, content)
     } else {
         text(405, "this page is read-only\n")
     };
-    let allow = (!is_read).then_some(("allow", "GET, HEAD"));
     set_headers(&mut response, &HEADERS);
-    set_headers(&mut response, allow.as_slice());
+    if !is_read {
+        set_headers(&mut response, &[("allow", "GET, HEAD")]);
+    }
     Some(response)
 }
 
@@ -73,18 +78,18 @@ mod tests {
             .split('<')
             .filter(|tag| tag.starts_with("script") || tag.starts_with("link"))
         {
-            let at = tag.split('"').find(|part| part.starts_with('/'));
-            let at = at.unwrap_or_else(|| panic!("<{tag} loads no file"));
-            assert!(FILES.iter().any(|(path, _)| *path == at), "{at}");
+            let url = tag.split('"').find(|part| part.starts_with('/'));
+            let url = url.unwrap_or_else(|| panic!("<{tag} loads no file"));
+            assert!(FILES.iter().any(|(path, _)| *path == url), "{url}");
         }
         assert!(!html.contains("style=") && !html.contains("<style") && !html.contains(" on"));
         for (path, script) in FILES.iter().filter(|(path, _)| path.ends_with("js")) {
             assert!(!script.contains("innerHTML"), "{path}");
             let imports = script.split("from \"./").skip(1);
             for name in imports.filter_map(|rest| rest.split('"').next()) {
-                let wanted = format!("/dashboard/{name}");
+                let imported = format!("/dashboard/{name}");
                 assert!(
-                    FILES.iter().any(|(path, _)| *path == wanted),
+                    FILES.iter().any(|(path, _)| *path == imported),
                     "{path}: {name}"
                 );
             }
@@ -94,11 +99,11 @@ mod tests {
     #[test]
     fn the_page_is_read_only() {
         assert_eq!(
-            answer(&Method::GET, "/").map(|response| response.status()),
+            serve(&Method::GET, "/").map(|response| response.status()),
             Some(StatusCode::OK)
         );
-        let rejected = answer(&Method::POST, "/").map(|response| response.status());
+        let rejected = serve(&Method::POST, "/").map(|response| response.status());
         assert_eq!(rejected, Some(StatusCode::METHOD_NOT_ALLOWED));
-        assert!(answer(&Method::GET, "/dashboard/nothing.js").is_none());
+        assert!(serve(&Method::GET, "/dashboard/nothing.js").is_none());
     }
 }

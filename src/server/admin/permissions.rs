@@ -1,4 +1,4 @@
-//! Which calls an API key allows.
+//! Determines which permissions a request has, and which it requires.
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
@@ -7,31 +7,34 @@ use ringpost_protocol::websocket::handshake::single;
 use super::{Admin, centrifugo, grpc};
 use crate::credentials::KeyPermissions;
 
-/// Probes, which need no key: they reveal nothing about the cluster.
+/// The health probes. They reveal nothing about the cluster, so they need no API key.
 pub(super) const OPEN_PATHS: [&str; 2] = ["/healthz", "/readyz"];
-/// The methods of Centrifugo's API that change nothing. A batch and the old form may have any command.
+/// The read-only methods of Centrifugo's API. Batches and legacy requests can contain any command,
+/// so they count as writes.
 const CENTRIFUGO_READS: [&str; 5] = ["presence", "presence_stats", "history", "channels", "info"];
 
 impl Admin {
-    /// Returns the rights of a request: all if the node has no keys, and `None` without a valid key.
-    pub(super) fn permissions_of<B>(&self, request: &Request<B>) -> Option<KeyPermissions> {
+    /// Returns the permissions granted by the request's API key, or `None` if it has no valid key.
+    /// If authentication is disabled, every request has full permissions.
+    pub(super) fn request_permissions<B>(&self, request: &Request<B>) -> Option<KeyPermissions> {
         let Some(keys) = self.api_keys.as_ref().map(|keys| keys.load()) else {
             return Some(KeyPermissions::All);
         };
         let bearer = keys.admit(single(request.headers(), AUTHORIZATION).unwrap_or_default());
-        let others = centrifugo::keys_of(request);
-        others
+        let centrifugo_keys = centrifugo::presented_keys(request);
+        centrifugo_keys
             .iter()
             .filter_map(|key| keys.permissions_of(key))
             .chain(bearer)
             .max()
     }
 
-    /// Returns true if a request needs neither a key nor TLS: probes, and requests that were meant for the client address.
+    /// Returns `true` if a request needs neither an API key nor TLS. This covers health probes, and
+    /// requests that were meant for the client port.
     pub(super) fn is_open<B>(&self, request: &Request<B>) -> bool {
         let path = request.uri().path();
         if grpc::is_grpc(request) {
-            // The health check reveals nothing about the cluster, and ends at once.
+            // Unlike `Watch`, `Check` completes immediately. It reveals nothing about the cluster.
             path == "/grpc.health.v1.Health/Check"
         } else {
             OPEN_PATHS.contains(&path) || self.client_paths.contains(&path)
@@ -39,8 +42,9 @@ impl Admin {
     }
 }
 
-/// Returns the least rights that allow a request. A call that is not known to be a read needs all.
-pub(super) fn needed<B>(request: &Request<B>) -> KeyPermissions {
+/// Returns the minimum permissions for a request. Anything that is not known to be a read requires
+/// full permissions.
+pub(super) fn required<B>(request: &Request<B>) -> KeyPermissions {
     let path = request.uri().path();
     let is_read = if grpc::is_grpc(request) {
         path.starts_with("/grpc.health.")

@@ -1,4 +1,4 @@
-//! Sends the messages of one call of a backend, for HTTP and gRPC alike.
+//! The send path shared by the HTTP and gRPC APIs.
 
 use futures_util::future::join_all;
 use ringpost_base::error::ErrorCode;
@@ -8,11 +8,11 @@ use ringpost_protocol::client::Receipt;
 
 use super::Admin;
 
-/// The id of a message, if it is valid, and the receipt.
+/// A message's ID, if it had a valid one, and its receipt.
 pub(super) type IdAndReceipt = (Option<String>, Receipt);
 
 impl Admin {
-    /// Like [`Self::send_all`], for one message.
+    /// Like [`Self::send_all`], but for a single message.
     pub(super) async fn send_one(
         &self,
         item: Result<Item<'_>, Rejected>,
@@ -21,7 +21,9 @@ impl Admin {
         self.send_all(vec![item], trace).await.swap_remove(0)
     }
 
-    /// Sends the messages of a call that are not refused already, or under overload none. Returns the receipt of each.
+    /// Sends a request's valid messages in order, and returns a receipt for every item.
+    ///
+    /// Load shedding is all or nothing: if the node is overloaded, none of the messages is sent.
     pub(super) async fn send_all(
         &self,
         items: Vec<Result<Item<'_>, Rejected>>,
@@ -32,15 +34,16 @@ impl Admin {
         let sent = items.into_iter().map(|item| match (item, &overload) {
             (Ok(item), Some(rejection)) => {
                 let rejected = (Some(item.send.id.into_owned()), rejection.clone().into());
-                self.begin_send(Err(rejected), trace)
+                self.start_send(Err(rejected), trace)
             }
-            (item, _) => self.begin_send(item, trace),
+            (item, _) => self.start_send(item, trace),
         });
         join_all(sent).await
     }
 
-    /// Sends a message at once, unless it is already refused. The future waits for the receipt.
-    fn begin_send(
+    /// Sends a valid message immediately, and returns a future for its receipt. The send does not
+    /// wait for the future to be polled, which keeps a batch in order.
+    fn start_send(
         &self,
         item: Result<Item<'_>, Rejected>,
         trace: Option<TraceContext>,

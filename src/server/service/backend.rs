@@ -1,5 +1,8 @@
-//! Requests from backends: to send messages in a user's name, to list sessions and give them orders, and to remove
-//! stored messages. Messages from backends at this node in one user's name to one recipient share a send queue, and stay in order.
+//! The operations available to backends: sending messages on a user's behalf, querying users and
+//! rooms, issuing session commands, and removing stored messages.
+//!
+//! Messages sent through one node with the same sender and recipient share a send queue, which
+//! keeps them in order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,37 +29,42 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
 
-/// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
+/// Memory budget per node for backend messages that are awaiting a receipt. Messages beyond it fail
+/// with `rate_limited`. The value is an estimate.
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The share of that for [`BackendService::send_paced`]. Its callers wait for capacity, so without a bound they would take all
-/// of it, and other messages would be refused.
+/// The part of that budget available to [`BackendService::send_paced`]. Its callers wait for
+/// capacity, so without this cap they would use all of it and cause other messages to be rejected.
 const PACED_BYTES_MAX: usize = PENDING_BYTES_MAX / 2;
-/// Maximum number of users in the calls about members that one node has under way, a guess. Further calls wait.
+/// Capacity per node for membership operations in progress, measured in users. Further operations
+/// wait. The value is an estimate.
 const MEMBER_CALLS_MAX: usize = 16_384;
-/// Approximate memory of a message in addition to its body, in bytes.
+/// Approximate memory used by a message, in addition to its body.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
-/// Maximum number of rooms in a list of the cluster's rooms.
+/// Maximum number of rooms that [`BackendService::rooms`] returns.
 pub(crate) const ROOMS_MAX: usize = 100_000;
-/// Shortest pause before a question is repeated, because a new view may lead to an answer.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Longest such pause.
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Minimum delay before retrying a query. A retry can succeed once the cluster view has changed.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+/// Maximum delay before retrying a query.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// The calls of backends. Each may involve other nodes, and ends within `--request-timeout`. A compaction and the search
-/// for a sender's messages take as long as they make progress.
+/// Executes backend requests, contacting other nodes as needed.
+///
+/// Each operation completes within `--request-timeout`, except for compaction and the search for a
+/// sender's messages, which continue as long as they make progress.
 #[derive(Debug)]
 pub(crate) struct BackendService {
     pub(super) router: Arc<Router>,
-    /// Free capacity for calls about members, in users.
+    /// Remaining capacity for membership operations, in users.
     pub(super) member_calls: Arc<Semaphore>,
-    /// Free bytes for messages without a receipt.
+    /// Remaining budget for messages awaiting a receipt, in bytes.
     capacity: Arc<Semaphore>,
-    /// Free bytes of the share of paced messages. Such a message takes its bytes here first, and then of `capacity`.
+    /// Remaining budget for paced messages, in bytes. A paced message acquires permits here first,
+    /// and then from `capacity`.
     paced: Semaphore,
 }
 
 impl BackendService {
-    /// Creates the service, with all its capacity free.
+    /// Creates the service on top of `router`.
     pub fn new(router: Arc<Router>) -> Self {
         let capacity = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
         let paced = Semaphore::new(PACED_BYTES_MAX);
@@ -68,7 +76,8 @@ impl BackendService {
         }
     }
 
-    /// Decides whether the messages of one call, each with its sender, may be sent. Fails if there is overload.
+    /// Checks one request's messages, each paired with its sender, with the load shedder. If the
+    /// node is overloaded, records the rejections and fails.
     pub fn admit<'a>(
         &self,
         messages: impl Iterator<Item = (&'a UserId, &'a SendRequest<'a>)> + Clone,
@@ -84,15 +93,15 @@ impl BackendService {
         for (from, send) in messages {
             router.counters().requests_shed.inc();
             router.note_over_rate(from, None, send);
-            let seen = Observation::default().with_send(from, send);
+            let observation = Observation::default().with_send(from, send);
             router
                 .observer
-                .rejected(&seen, rejection.code, &rejection.message);
+                .rejected(&observation, rejection.code, &rejection.message);
         }
         Err(rejection)
     }
 
-    /// Like [`Self::admit`], for one message that goes to all of these streams.
+    /// Like [`Self::admit`], but for one message that is sent to every stream in `to`.
     pub fn admit_to_each(&self, send: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Rejection> {
         if self.router.load_shedder.admits_call(
             &self.router.topology(),
@@ -103,38 +112,44 @@ impl BackendService {
         Err(self.shed(to.len()))
     }
 
-    /// Counts messages that are refused because of overload, and returns their refusal.
+    /// Records that `messages` messages were shed, and returns the rejection for them.
     pub fn shed(&self, messages: usize) -> Rejection {
         self.router.counters().requests_shed.inc_by(messages as u64);
         overload::rejection()
     }
 
-    /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.
-    /// Only the owner of the stream recognises repeats, so one id may go to several recipients.
+    /// Sends a message on behalf of `from`, and returns a receiver for its receipt. If the node
+    /// stops before the receipt arrives, the outcome is unknown.
+    ///
+    /// Deduplication happens on each stream's owner, so the same ID can be sent to several
+    /// recipients.
     pub fn send(
         &self,
         from: &UserId,
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<BackendReceipt> {
-        let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_of(send));
+        let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_cost(send));
         let read_at = Some(self.router.since_start());
         self.send_with(memory.ok(), read_at, from, send, trace)
     }
 
-    /// Like [`Self::send`], for the program that runs this node. The standstill rule does not apply: the program was paused
-    /// together with the node, and it may not read the receipt that would tell it to repeat the message.
+    /// Like [`Self::send`], but for the application that embeds this node.
+    ///
+    /// The message is not rejected after a process pause. The application was paused along with the
+    /// node, and it might never read the receipt that asks it to retry.
     pub fn send_for_program(
         &self,
         from: &UserId,
         send: &SendRequest<'_>,
     ) -> oneshot::Receiver<BackendReceipt> {
-        let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_of(send));
+        let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_cost(send));
         self.send_with(memory.ok(), None, from, send, None)
     }
 
-    /// Like [`Self::send`], but waits for capacity for up to `--request-timeout`, and then for the receipt. So a caller
-    /// with many messages is slowed down, not refused. All these messages together get half of the capacity.
+    /// Like [`Self::send`], but applies backpressure instead of rejecting the message. Waits up to
+    /// `--request-timeout` for capacity, and then waits for the receipt. Paced messages share half
+    /// of the total capacity.
     pub async fn send_paced(
         &self,
         from: &UserId,
@@ -142,8 +157,8 @@ impl BackendService {
         trace: Option<TraceContext>,
     ) -> BackendReceipt {
         let permits = async {
-            let share = self.paced.acquire_many(memory_of(send)).await.ok()?;
-            let memory = Arc::clone(&self.capacity).acquire_many_owned(memory_of(send));
+            let share = self.paced.acquire_many(memory_cost(send)).await.ok()?;
+            let memory = Arc::clone(&self.capacity).acquire_many_owned(memory_cost(send));
             Some((share, memory.await.ok()?))
         };
         let permits = tokio::time::timeout_at(self.router.deadline().into(), permits).await;
@@ -153,7 +168,7 @@ impl BackendService {
         receipt.await.unwrap_or_else(|_| ErrorCode::Unknown.into())
     }
 
-    /// Counts a message, and sends it if it has got its `memory`.
+    /// Counts a message and sends it, unless it is stale or could not reserve `memory`.
     fn send_with(
         &self,
         memory: Option<OwnedSemaphorePermit>,
@@ -166,7 +181,7 @@ impl BackendService {
         counters.messages_of_backends.inc();
         counters.received_bytes.inc_by(send.body.len() as u64);
         let (sender, receipt) = oneshot::channel();
-        // The node may have stood still in the middle of a list of messages.
+        // The process may have been paused partway through a batch.
         if read_at.is_some_and(|read_at| self.router.pause_detector.is_stale(read_at)) {
             let _ = sender.send(ErrorCode::Unreachable.into());
         } else if let Some(memory) = memory {
@@ -174,26 +189,27 @@ impl BackendService {
             self.router.send_for_backend(from, send, trace, pending);
         } else {
             self.router.note_over_rate(from, None, send);
-            let seen = Observation::default().with_send(from, send);
+            let observation = Observation::default().with_send(from, send);
             self.router
                 .observer
-                .receipt(&ErrorCode::RateLimited.into(), [seen]);
-            // The caller holds the receiver.
+                .receipt(&ErrorCode::RateLimited.into(), [observation]);
+            // This cannot fail, because the receiver is still alive.
             let _ = sender.send(ErrorCode::RateLimited.into());
         }
         receipt
     }
 
-    /// Returns the sessions and the state of the inbox of a user, as known to the user's owner.
+    /// Returns a user's sessions and inbox state, according to the user's owner.
     pub async fn user(&self, user: &UserId) -> Result<UserReport, ErrorCode> {
         let question = Question::Sessions(user.clone());
-        match self.ask_owner_of(user.as_str(), question).await? {
-            Answer::Sessions(known) => Ok(known),
+        match self.query_owner(user.as_str(), question).await? {
+            Answer::Sessions(report) => Ok(report),
             _ => Err(ErrorCode::Unreachable),
         }
     }
 
-    /// Returns the users in a room, as known to its owner: at most `max` users whose ids sort after `after`.
+    /// Returns up to `max` of the users in a room whose IDs sort after `after`, according to the
+    /// room's owner.
     pub async fn room(
         &self,
         room: &RoomName,
@@ -205,17 +221,17 @@ impl BackendService {
             after: after.cloned(),
             max,
         };
-        match self.ask_owner_of(room.as_str(), question).await? {
+        match self.query_owner(room.as_str(), question).await? {
             Answer::Roster(page) => Ok(page),
             _ => Err(ErrorCode::Unreachable),
         }
     }
 
-    /// Returns the numbers of clients and users in a room, or of a user's sessions. If `lists` is set, it also returns
-    /// the clients, up to [`LIST_BYTES_MAX`].
-    pub async fn clients(&self, key: &StreamKey, lists: bool) -> Result<Clients, ErrorCode> {
+    /// Counts the clients and users in a room, or a user's sessions. If `include_list` is set, also
+    /// lists the clients, up to [`LIST_BYTES_MAX`].
+    pub async fn clients(&self, key: &StreamKey, include_list: bool) -> Result<Clients, ErrorCode> {
         let deadline = self.router.deadline();
-        let bytes_max = if lists { LIST_BYTES_MAX } else { 0 };
+        let bytes_max = if include_list { LIST_BYTES_MAX } else { 0 };
         loop {
             let (sender, found) = oneshot::channel();
             // The caller may have stopped waiting.
@@ -228,142 +244,157 @@ impl BackendService {
             if let Ok(Ok(Some(clients))) = tokio::time::timeout(time_left, found).await {
                 return Ok(clients);
             }
-            self.pause(deadline, ErrorCode::Unreachable).await?;
+            self.back_off(deadline, ErrorCode::Unreachable).await?;
         }
     }
 
-    /// Returns a page of the messages that are stored in an inbox or a room.
+    /// Returns a page of the messages stored in an inbox or room.
     pub async fn messages(&self, key: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
         if let Some(name) = &page.around {
-            // A program can make any name, and another node would refuse a question with an invalid one.
+            // An embedding application can construct an invalid name, which a peer would reject.
             checked_around(name.sender(), name.id()).map_err(|_| ErrorCode::NotFound)?;
         }
         let question = Question::page(key.clone(), &page, None);
-        let answer = self.ask_owner_of(key.as_str(), question).await?;
-        answer.page(&page).ok_or(ErrorCode::Unreachable)
+        let response = self.query_owner(key.as_str(), question).await?;
+        response.page(&page).ok_or(ErrorCode::Unreachable)
     }
 
-    /// Asks the owner of a user or room, which may change meanwhile, until it answers or the request timeout is over.
-    async fn ask_owner_of(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
+    /// Queries the owner of a user or room, retrying until the request timeout. The owner is looked
+    /// up again on each attempt, because it may change.
+    async fn query_owner(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
             let owner = self.router.topology().owner(name);
-            let answer =
+            let response =
                 self.router
                     .request_and_wait(&owner, Request::Ask(question.clone()), deadline);
-            match answer.await {
-                Ok((Outcome::Done, answer)) => return Ok(answer),
+            match response.await {
+                Ok((Outcome::Done, response)) => return Ok(response),
                 Ok((Outcome::NotFound, _)) => return Err(ErrorCode::NotFound),
-                _ => self.pause(deadline, ErrorCode::Unreachable).await?,
+                _ => self.back_off(deadline, ErrorCode::Unreachable).await?,
             }
         }
     }
 
-    /// Closes every session of a user with 4510, and returns their number; see [`Self::order`].
+    /// Closes all of a user's sessions with code 4510, and returns how many were closed. See
+    /// [`Self::run_session_command`].
     pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
-        self.order(&SessionOrder::disconnect(user.clone())).await
+        let command = SessionOrder::disconnect(user.clone());
+        self.run_session_command(&command).await
     }
 
-    /// Carries out an order on all members, because right after a ring change the owner of a user may not know all sessions
-    /// yet. It has taken effect on return. Returns the number of sessions that it has closed.
+    /// Runs a session command on every live node and waits for it to take effect. Returns the
+    /// number of sessions closed.
     ///
-    /// Fails with [`ErrorCode::Unknown`] if a member has not finished in time, and with [`ErrorCode::TooLarge`] if a
-    /// session would be in too many rooms. All other sessions have followed the order.
-    pub async fn order(&self, order: &SessionOrder) -> Result<u64, ErrorCode> {
-        let (nodes, deadline) = (self.router.cluster.live_nodes(), self.router.deadline());
-        let results = join_all(
-            nodes
-                .iter()
-                .map(|node| self.order_at(node, order, deadline)),
-        );
-        results.await.into_iter().sum()
+    /// The command is broadcast because a user's owner may not know about all the user's sessions
+    /// right after a ring change.
+    ///
+    /// Fails with [`ErrorCode::Unknown`] if a node does not finish in time, or with
+    /// [`ErrorCode::TooLarge`] if a session would exceed its room limit. In both cases, the command
+    /// still applies to all other sessions.
+    pub async fn run_session_command(&self, command: &SessionOrder) -> Result<u64, ErrorCode> {
+        let nodes = self.router.cluster.live_nodes();
+        let deadline = self.router.deadline();
+        let requests = nodes
+            .iter()
+            .map(|node| self.run_session_command_on(node, command, deadline));
+        join_all(requests).await.into_iter().sum()
     }
 
-    async fn order_at(
+    async fn run_session_command_on(
         &self,
         node: &NodeId,
-        order: &SessionOrder,
+        command: &SessionOrder,
         deadline: Instant,
     ) -> Result<u64, ErrorCode> {
         loop {
-            let request = Request::Order(Box::new(order.clone()));
-            let answer = self.router.request_and_wait(node, request, deadline);
-            match answer.await {
+            let request = Request::Order(Box::new(command.clone()));
+            let response = self.router.request_and_wait(node, request, deadline);
+            match response.await {
                 Ok((Outcome::Done, Answer::Closed(sessions))) => return Ok(sessions),
                 Ok((Outcome::TooMany, _)) => return Err(ErrorCode::TooLarge),
                 _ if self.is_down(node) => return Ok(0),
-                _ => self.pause(deadline, ErrorCode::Unknown).await?,
+                _ => self.back_off(deadline, ErrorCode::Unknown).await?,
             }
         }
     }
 
-    /// Returns what each live member serves. Fails with [`ErrorCode::Unreachable`] if one has not answered in time.
+    /// Returns a load report from each live node. Fails with [`ErrorCode::Unreachable`] if a node
+    /// does not respond in time.
     pub async fn node_reports(&self) -> Result<BTreeMap<NodeId, NodeReport>, ErrorCode> {
         let nodes = self.router.cluster.live_nodes();
-        let answers =
-            try_join_all(nodes.iter().map(|node| self.ask_node(node, Question::Node))).await?;
-        let reports = nodes
-            .into_iter()
-            .zip(answers)
-            .filter_map(|(node, answer)| match answer {
-                Answer::Node(report) => Some((node, *report)),
-                _ => None,
-            });
+        let responses = try_join_all(
+            nodes
+                .iter()
+                .map(|node| self.query_node(node, Question::Node)),
+        )
+        .await?;
+        let reports =
+            nodes
+                .into_iter()
+                .zip(responses)
+                .filter_map(|(node, response)| match response {
+                    Answer::Node(report) => Some((node, *report)),
+                    _ => None,
+                });
         Ok(reports.collect())
     }
 
-    /// Returns the rooms that have sessions and whose names match, with the number of their sessions on all live members.
-    /// Fails with [`ErrorCode::TooLarge`] above [`ROOMS_MAX`], and with [`ErrorCode::Unreachable`] if a member has not
-    /// answered in time.
+    /// Returns the rooms that match `pattern` and have sessions, with their session counts across
+    /// all live nodes.
+    ///
+    /// Fails with [`ErrorCode::TooLarge`] if more than [`ROOMS_MAX`] rooms match, or with
+    /// [`ErrorCode::Unreachable`] if a node does not respond in time.
     pub async fn rooms(
         &self,
         pattern: Option<&NamePattern>,
     ) -> Result<BTreeMap<RoomName, u64>, ErrorCode> {
-        let (mut nodes, mut all, mut part) = (
-            self.router.cluster.live_nodes(),
-            BTreeMap::<_, u64>::new(),
-            0,
-        );
+        let mut nodes = self.router.cluster.live_nodes();
+        let mut totals = BTreeMap::<_, u64>::new();
+        let mut part = 0;
         while !nodes.is_empty() {
             let question = Question::Rooms {
                 pattern: pattern.cloned(),
                 part,
             };
-            let answers = try_join_all(
+            let responses = try_join_all(
                 nodes
                     .iter()
-                    .map(|node| self.ask_node(node, question.clone())),
+                    .map(|node| self.query_node(node, question.clone())),
             )
             .await?;
-            for (node, answer) in std::mem::take(&mut nodes).into_iter().zip(answers) {
-                let Answer::Rooms(list) = answer else {
+            for (node, response) in std::mem::take(&mut nodes).into_iter().zip(responses) {
+                let Answer::Rooms(list) = response else {
                     continue;
                 };
                 for ListedRoom { room, sessions } in list.rooms {
-                    let sum = all.entry(room).or_default();
+                    let sum = totals.entry(room).or_default();
                     *sum = sum.saturating_add(sessions);
                 }
-                if list.is_cut || all.len() > ROOMS_MAX {
+                if list.is_cut || totals.len() > ROOMS_MAX {
                     return Err(ErrorCode::TooLarge);
                 }
-                nodes.extend(list.more.then_some(node));
+                if list.more {
+                    nodes.push(node);
+                }
             }
             part += 1;
         }
-        Ok(all)
+        Ok(totals)
     }
 
-    /// Asks a member until it answers or the request timeout is over. One that has gone down answers [`Answer::None`].
-    async fn ask_node(&self, node: &NodeId, question: Question) -> Result<Answer, ErrorCode> {
+    /// Queries a node, retrying until the request timeout. Returns [`Answer::None`] if the node
+    /// goes down.
+    async fn query_node(&self, node: &NodeId, question: Question) -> Result<Answer, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
-            let answer =
+            let response =
                 self.router
                     .request_and_wait(node, Request::Ask(question.clone()), deadline);
-            match answer.await {
-                Ok((Outcome::Done, answer)) => return Ok(answer),
+            match response.await {
+                Ok((Outcome::Done, response)) => return Ok(response),
                 _ if self.is_down(node) => return Ok(Answer::None),
-                _ => self.pause(deadline, ErrorCode::Unreachable).await?,
+                _ => self.back_off(deadline, ErrorCode::Unreachable).await?,
             }
         }
     }
@@ -372,13 +403,15 @@ impl BackendService {
         node != self.router.me() && self.router.topology().link(node).is_none()
     }
 
-    /// Removes stored messages and returns their number. A mark of the removal is on the disks of `--min-copies` nodes by
-    /// then, and removes the messages from every copy that meets it later.
+    /// Removes stored messages, and returns how many were removed.
     ///
-    /// Fails with [`ErrorCode::Unreachable`] if the mark has too few copies, and with [`ErrorCode::Unknown`] if a member has
-    /// not finished its search for a sender's messages in time. Some or all messages may be removed all the same.
+    /// On success, a tombstone is on disk on `--min-copies` nodes, and it also removes the messages
+    /// from any replica that receives it later. A retry with the same `key` finishes any remaining
+    /// work, but does not remove newer messages.
     ///
-    /// A repeat with the same `key` finishes what the first call has left, and removes nothing newer.
+    /// Fails with [`ErrorCode::Unreachable`] if the tombstone has too few replicas, or with
+    /// [`ErrorCode::Unknown`] if a node does not finish searching for a sender's messages in time.
+    /// Some or all of the messages may have been removed even on failure.
     pub async fn remove(
         &self,
         removal: &Removal,
@@ -388,17 +421,18 @@ impl BackendService {
             Removal::AllIn(stream) => key.id(stream, "messages"),
             Removal::SentBy(sender) => key.id(&sender.into(), "sent"),
         });
-        self.remove_once(removal, id).await
+        self.remove_with_id(removal, id).await
     }
 
-    /// Like [`Self::remove`], with the `id` by which the owner of the mark recognises a repeat.
-    pub(super) async fn remove_once(
+    /// Like [`Self::remove`], but takes the `id` that the tombstone's owner uses to detect retries.
+    pub(super) async fn remove_with_id(
         &self,
         removal: &Removal,
         id: Option<MessageKey>,
     ) -> Result<u64, ErrorCode> {
-        // The streams that a search visits cannot tell a repeat from the first call, so both remove only up to the version of
-        // the mark. That has to cover the messages of an owner whose clock is ahead.
+        // The streams that a search visits cannot tell a retry from the original request, so both
+        // remove messages only up to the tombstone's version. That version must also cover messages
+        // from an owner whose clock is ahead.
         let spares_newer = id.is_some() && matches!(removal, Removal::SentBy(_));
         let above = if spares_newer {
             self.latest_clock().await
@@ -414,33 +448,27 @@ impl BackendService {
         let version = loop {
             let owner = self.router.topology().owner(stream.as_str());
             let (stream, key) = (stream.clone(), key.clone());
-            let answer = self.remove_at(
-                &owner,
-                Remove::Mark {
-                    stream,
-                    key,
-                    above,
-                    id,
-                },
-                deadline,
-            );
-            if let Some((
-                outcome,
-                Answer::Removed {
+            let request = Remove::Mark {
+                stream,
+                key,
+                above,
+                id,
+            };
+            if let Some((outcome, response)) = self.remove_at(&owner, request, deadline).await
+                && let Answer::Removed {
                     messages, version, ..
-                },
-            )) = answer.await
+                } = response
             {
                 removed += messages;
                 if outcome == Outcome::Done {
                     break version;
                 }
                 if outcome == Outcome::Unknown {
-                    // The owner has the mark, and commits it when its replicas answer.
+                    // The owner has the tombstone, and commits it once its replicas respond.
                     failure = ErrorCode::Unknown;
                 }
             }
-            self.pause(deadline, failure).await?;
+            self.back_off(deadline, failure).await?;
         };
         let Removal::SentBy(sender) = removal else {
             return Ok(removed);
@@ -461,26 +489,29 @@ impl BackendService {
                 removed += messages;
                 is_done &= has_searched_all;
             }
-            // A new view may have changed the owners of streams. A node that is cut off from the majority does
-            // not know the present owners, so its search may have missed some.
-            let is_same = Arc::ptr_eq(&self.router.topology(), &topology);
-            if is_done && is_same && !self.router.cluster.is_cut_off() {
+            // Search again if the view changed, since streams may have moved to other owners. A
+            // node without a quorum does not know the current owners, so its search may also have
+            // missed some.
+            let is_same_view = Arc::ptr_eq(&self.router.topology(), &topology);
+            if is_done && is_same_view && !self.router.cluster.is_cut_off() {
                 return Ok(removed);
             }
-            self.pause(deadline, ErrorCode::Unknown).await?;
+            self.back_off(deadline, ErrorCode::Unknown).await?;
         }
     }
 
-    /// Returns a version that the wall clock of no live node has reached. It waits only briefly for one that does not answer.
+    /// Returns a version that is ahead of every live node's wall clock. Waits only briefly for
+    /// nodes that do not respond.
     async fn latest_clock(&self) -> Version {
         let nodes = self.router.cluster.live_nodes();
         let deadline = self.router.deadline().min(self.router.now() + DELAY_MAX);
-        let clocks = join_all(nodes.iter().map(|node| self.clock_of(node, deadline))).await;
+        let clocks = join_all(nodes.iter().map(|node| self.read_clock(node, deadline))).await;
         let latest_ms = clocks.into_iter().flatten().max().unwrap_or_default();
         Version::at_ms(latest_ms.saturating_add(1))
     }
 
-    /// Removes a sender's messages in a node's streams. Returns their number, and whether the node has searched all streams.
+    /// Removes a sender's messages from one node's streams. Returns the number removed, and whether
+    /// the node searched all of its streams.
     async fn search_at(&self, node: &NodeId, mark: &SentMark, spares_newer: bool) -> (u64, bool) {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
@@ -489,13 +520,14 @@ impl BackendService {
                 from,
                 spares_newer,
             };
-            let answer = self.remove_at(node, search, self.router.deadline());
-            let Some((outcome, Answer::Removed { messages, next, .. })) = answer.await else {
+            let response = self.remove_at(node, search, self.router.deadline());
+            let Some((outcome, Answer::Removed { messages, next, .. })) = response.await else {
                 return (removed, false);
             };
             removed += messages;
             is_done &= outcome == Outcome::Done;
-            // `next` rises until the search ends with 0. Any other value would make this loop endless.
+            // `next` increases until it is 0 at the end of the search. Stop on any other value,
+            // which would otherwise loop forever.
             if next <= from {
                 return (removed, is_done && next == 0);
             }
@@ -503,15 +535,17 @@ impl BackendService {
         }
     }
 
-    /// Has a node carry out a removal. Like a change of members, it is valid only for a short time on that node's own clock. So
-    /// it does not begin after its own repeat if either node stands still.
+    /// Sends a removal request to `node`.
+    ///
+    /// Like a membership change, the request expires after a short time on the receiver's own
+    /// clock. This prevents it from running after its own retry if either node is paused.
     async fn remove_at(
         &self,
         node: &NodeId,
         remove: Remove,
         deadline: Instant,
     ) -> Option<(Outcome, Answer)> {
-        let clock_ms = self.clock_of(node, deadline).await?;
+        let clock_ms = self.read_clock(node, deadline).await?;
         if self.router.pause_detector.has_just_woken() {
             return None;
         }
@@ -522,29 +556,33 @@ impl BackendService {
             remove,
             not_after_ms,
         };
-        let answer = self.router.request_and_wait(node, request, deadline);
-        // This node answers at once, and other tasks of this thread need their turns.
+        let response = self.router.request_and_wait(node, request, deadline);
+        // Local requests complete immediately, so yield to avoid starving other tasks.
         tokio::task::yield_now().await;
-        let answer = answer.await;
-        if matches!(answer, Ok((Outcome::Unknown, Answer::None))) {
-            // The request may still be on its way.
+        let response = response.await;
+        if matches!(response, Ok((Outcome::Unknown, Answer::None))) {
+            // The request may still be in flight. Let it expire before the caller retries.
             tokio::time::sleep(valid_for.saturating_sub(self.router.now() - now)).await;
         }
-        answer.ok()
+        response.ok()
     }
 
-    /// Returns the wall clock of a node in milliseconds since the Unix epoch, or `None` if the node has not answered.
-    async fn clock_of(&self, node: &NodeId, deadline: Instant) -> Option<u64> {
-        let answer = self.router.request_and_wait(node, Request::Clock, deadline);
-        match answer.await {
+    /// Reads a node's wall clock in milliseconds since the Unix epoch. Returns `None` if the node
+    /// does not respond.
+    async fn read_clock(&self, node: &NodeId, deadline: Instant) -> Option<u64> {
+        let response = self.router.request_and_wait(node, Request::Clock, deadline);
+        match response.await {
             Ok((_, Answer::Count(unix_ms))) => Some(unix_ms),
             _ => None,
         }
     }
 
-    /// Compacts the data directories of all live members, and returns their ids, sorted. What was removed before the call
-    /// is gone from their files then. It waits for as long as they work on it. Fails with [`ErrorCode::Unknown`] if a
-    /// member has not answered, or its disk has not worked, for the request timeout; the others have finished.
+    /// Compacts the data directories of all live nodes, and returns their sorted IDs. On success,
+    /// their files no longer contain anything that was removed before the call.
+    ///
+    /// Waits for as long as the nodes report progress. Fails with [`ErrorCode::Unknown`] if a node
+    /// is unresponsive, or its disk is failing, for the whole request timeout. The other nodes
+    /// still finish.
     pub async fn compact(&self) -> Result<Vec<NodeId>, ErrorCode> {
         let nodes = self.router.cluster.live_nodes();
         let results = join_all(nodes.iter().map(|node| self.compact_at(node))).await;
@@ -559,33 +597,33 @@ impl BackendService {
                 .router
                 .request_and_wait(node, Request::Compact(number), deadline)
                 .await;
-            if let Ok((outcome, Answer::Count(given))) = reply {
-                number = Some(given);
+            if let Ok((outcome, Answer::Count(assigned))) = reply {
+                number = Some(assigned);
                 match outcome {
                     Outcome::Done => return Ok(()),
                     Outcome::Busy => deadline = self.router.deadline(),
                     _ => {}
                 }
             }
-            self.pause(deadline, ErrorCode::Unknown).await?;
+            self.back_off(deadline, ErrorCode::Unknown).await?;
         }
     }
 
-    /// Waits before the next try, for an eighth of the time that the tries have taken. Fails with `on_timeout` if the
-    /// deadline is too close.
-    async fn pause(&self, deadline: Instant, on_timeout: ErrorCode) -> Result<(), ErrorCode> {
+    /// Sleeps before the next attempt, for about an eighth of the time spent so far. Fails with
+    /// `on_timeout` if that would pass the deadline.
+    async fn back_off(&self, deadline: Instant, on_timeout: ErrorCode) -> Result<(), ErrorCode> {
         let spent = self.router.deadline().saturating_duration_since(deadline);
-        let pause = (spent / 8).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
-        if self.router.now() + pause >= deadline {
+        let delay = (spent / 8).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        if self.router.now() + delay >= deadline {
             return Err(on_timeout);
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }
 
-/// Returns the bytes of capacity that a message takes until its receipt.
-fn memory_of(send: &SendRequest<'_>) -> u32 {
+/// Returns how much of the memory budget a message holds until its receipt arrives.
+fn memory_cost(send: &SendRequest<'_>) -> u32 {
     let bytes = MESSAGE_OVERHEAD_BYTES + send.body.len() + send.meta.tags.as_str().len();
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

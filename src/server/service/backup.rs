@@ -1,7 +1,12 @@
-//! Backup and restore: the node that an operator calls asks the owners of all partitions.
+//! Backup and restore, coordinated by whichever node the operator calls.
 //!
-//! The node keeps nothing between two calls. A backup carries its position in a cursor. A restore keeps its progress in the
-//! cluster, as a keyed entry, which it changes only when a block is on the disks of its copies.
+//! `ringpost backup` requests one *page* at a time, which this node assembles from 128 KiB *parts*
+//! fetched from each partition's owner. A restore sends the file's *blocks* back along the same
+//! path, and the owners apply them as ordinary operations.
+//!
+//! The coordinating node keeps no state between requests. A backup's position is in its cursor,
+//! which any owner can interpret, so a backup survives a failover. A restore records its progress
+//! in the cluster as a keyed entry, and advances it only once a block is on its replicas' disks.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -31,56 +36,55 @@ use tokio::sync::oneshot;
 use super::readiness::{NotReady, Readiness};
 use crate::router::Router;
 
-/// Size at which a page is full, in bytes.
+/// Target size of a backup page.
 const PAGE_BYTES: usize = 1024 * 1024;
-/// Time after which a page takes no further part, so that the caller sees progress.
+/// Time limit for filling a page, so that the caller sees regular progress.
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// Maximum number of further partitions that are asked together with the next one, while partitions are small. One round
-/// trip after the other for thousands of them would take longer than all the rest.
-const AHEAD_MAX: usize = 31;
-/// Pause before an owner is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of partitions that are restored at once. Their owners write them to disk together.
-const RESTORES_MAX: usize = 512;
+/// Maximum number of partitions to read ahead while partitions are small. Sequential round trips
+/// for thousands of partitions would otherwise dominate the backup time.
+const READ_AHEAD_MAX: usize = 31;
+/// Delay before retrying a request to an owner.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of partitions to restore concurrently, which lets owners batch their disk writes.
+const CONCURRENT_RESTORES_MAX: usize = 512;
 
-/// The room whose keyed entries have the progress of restores. Its messages, if it has any, are like those of other rooms.
+/// The room whose keyed entries record restore progress. Any messages in it are treated like those
+/// in other rooms.
 const PROGRESS_ROOM: &str = "ringpost:restore";
-/// The name of such an entry, before the id of the backup.
+/// The key prefix of a progress entry. The backup ID follows it.
 const PROGRESS_KEY: &str = "restore:";
 
-/// Why a step of a backup or a restore has failed. Each step may be repeated.
+/// The reason a backup or restore step failed. Every step is safe to retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BackupError {
     #[error("`after` is not the `next` of a page")]
     InvalidCursor,
     #[error(
-        "a message has a body, an info or tags that are not JSON; nothing of this block is restored"
+        "a message's body, info or tags are not valid JSON; nothing in this block was restored"
     )]
     InvalidBody,
-    /// What the node knows may not be what the cluster stores. A retry may succeed.
+    /// This node's view may not reflect what the cluster stores. A retry may succeed.
     #[error("this node is not ready: {0}")]
     NotReady(&'static str),
-    /// A part of a block may be restored. A retry may succeed.
-    #[error("the partition {0} has no owner that answers, or too few copies")]
-    Unanswered(u16),
-    /// A retry succeeds once the nodes are back with their data.
+    /// The block may be partially restored. A retry may succeed.
+    #[error("partition {0} has no responsive owner, or too few replicas")]
+    Unavailable(u16),
+    /// A retry succeeds once the nodes return with their data.
     #[error(
-        "nodes that may have the only copies of some messages are absent or have lost their data: bring them back, or \
-         restore into new nodes"
+        "nodes that may have the only copies of some messages are absent or have lost their data: \
+         bring them back, or restore into new nodes"
     )]
-    MayLack,
-    /// A part of the block may be restored.
+    NodesMissing,
+    /// The block may be partially restored.
     #[error("a node has no memory left for more messages (--max-node-inbox-bytes)")]
     Full,
     #[error(
-        "the cluster is not empty: it stores messages or marks of removal; a restore needs new nodes"
+        "the cluster is not empty: it contains messages or tombstones; a restore needs new nodes"
     )]
     NotEmpty,
-    #[error("the cluster is not empty: this backup has been restored into it, completely")]
+    #[error("the cluster is not empty: this backup has been restored into it already")]
     Finished,
-    #[error(
-        "the cluster is not empty: the restore of another backup has begun, and is not finished"
-    )]
+    #[error("the cluster is not empty: the restore of another backup is unfinished")]
     OtherRestore,
     #[error("the cluster has lost the progress of this restore, or the steps are out of order")]
     OutOfOrder,
@@ -92,7 +96,7 @@ impl From<BackupError> for Fault {
         let message = error.to_string();
         match error {
             Error::InvalidCursor | Error::InvalidBody => Self::new(ErrorCode::BadRequest, message),
-            Error::NotReady(_) | Error::Unanswered(_) | Error::MayLack => {
+            Error::NotReady(_) | Error::Unavailable(_) | Error::NodesMissing => {
                 Self::new(ErrorCode::Unreachable, message)
             }
             Error::Full => Self::new(ErrorCode::InboxFull, message),
@@ -103,15 +107,15 @@ impl From<BackupError> for Fault {
     }
 }
 
-/// How far the restore of one backup is.
+/// The progress of restoring one backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    NotBegun,
+    NotStarted,
     Blocks(u64),
     Finished,
 }
 
-/// The calls for backups. Each waits for an owner for at most `--request-timeout`.
+/// Serves backup and restore requests. Each waits up to `--request-timeout` for an owner.
 #[derive(Debug)]
 pub(crate) struct BackupService {
     router: Arc<Router>,
@@ -119,22 +123,25 @@ pub(crate) struct BackupService {
 }
 
 impl BackupService {
-    /// Creates the service of a node.
+    /// Creates the service on top of `router`.
     pub fn new(router: Arc<Router>, readiness: Arc<Readiness>) -> Self {
         Self { router, readiness }
     }
 
-    /// Returns the page of a backup that follows `after`, or the first one.
+    /// Returns the backup page that follows the cursor `after`, or the first page if there is no
+    /// cursor.
     pub async fn page(&self, after: Option<&str>) -> Result<BackupPage, BackupError> {
-        // A restore may end or begin while the page is read.
+        // Check both before and after, since a restore may start or finish while the page is read.
         let was_restoring = after.is_none() && self.is_restoring().await?;
         let mut page = self.read_page(after).await?;
         page.is_restoring = was_restoring || self.is_restoring().await?;
         Ok(page)
     }
 
-    /// Returns true if a restore has begun and is not finished. It asks for the progress of a random id, so that any such
-    /// restore counts as that of another backup.
+    /// Returns `true` if a restore has started but not finished.
+    ///
+    /// This looks up the progress of a random backup ID, so that any unfinished restore shows up as
+    /// belonging to another backup.
     async fn is_restoring(&self) -> Result<bool, BackupError> {
         match self.progress(rand::random()).await {
             Err(BackupError::OtherRestore) => Ok(true),
@@ -153,14 +160,18 @@ impl BackupService {
             Some(text) => URL_SAFE_NO_PAD
                 .decode(text)
                 .ok()
-                // The `next` of the last page is empty. It would decode, and restart the backup.
+                // The last page's `next` is empty. It would decode successfully and restart the
+                // backup.
                 .filter(|bytes| !bytes.is_empty())
                 .and_then(|bytes| Cursor::decode(&bytes).ok()),
         };
         let mut next = Some(cursor.ok_or(BackupError::InvalidCursor)?);
         let (mut page, mut bytes) = (BackupPage::default(), 0);
-        let (until, mut ahead) = (self.router.now() + PAGE_TIME, 0);
-        while let Some(first) = next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < until) {
+        let page_deadline = self.router.now() + PAGE_TIME;
+        let mut read_ahead = 0;
+        while let Some(first) =
+            next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < page_deadline)
+        {
             let following = |cursor: &Cursor| {
                 let partition = PartitionId(cursor.partition.0 + 1);
                 (u32::from(partition.0) < partitions).then_some(Cursor {
@@ -169,28 +180,31 @@ impl BackupService {
                     place: Bookmark::Start,
                 })
             };
-            let cursors: Vec<_> = successors(Some(first), following).take(1 + ahead).collect();
-            let parts = try_join_all(cursors.iter().map(|cursor| self.part(cursor))).await?;
-            ahead = (2 * ahead + 1).min(AHEAD_MAX);
+            let cursors: Vec<_> = successors(Some(first), following)
+                .take(1 + read_ahead)
+                .collect();
+            let parts = try_join_all(cursors.iter().map(|cursor| self.fetch_part(cursor))).await?;
+            read_ahead = (2 * read_ahead + 1).min(READ_AHEAD_MAX);
             for (cursor, mut part) in cursors.iter().zip(parts) {
                 part.streams
-                    .retain(|saved| progress_in(saved).next().is_none());
+                    .retain(|saved| progress_entries(saved).next().is_none());
                 let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
                 bytes += size;
                 page.block.0.append(&mut part.streams);
                 page.may_lack |= part.may_lack;
                 next = part.next.clone().or_else(|| following(cursor));
                 if part.next.is_some() || bytes >= PAGE_BYTES {
-                    // The parts that were asked for ahead are read again in their turn.
-                    ahead = 0;
+                    // Discard the parts that were read ahead. They are fetched again later.
+                    read_ahead = 0;
                     break;
                 }
-                ahead = ahead.min((PAGE_BYTES - bytes) / size.max(1));
+                read_ahead = read_ahead.min((PAGE_BYTES - bytes) / size.max(1));
             }
         }
-        // A node that has never met its cluster has nothing, and does not know who is absent.
-        let has_met_nobody = self.router.topology().view.members.len() <= 1;
-        page.may_lack |= has_met_nobody && self.readiness.is_alone_in_spite_of_seeds();
+        // A node that has never reached its cluster has no data, and cannot tell which nodes are
+        // absent.
+        let has_no_peers = self.router.topology().view.members.len() <= 1;
+        page.may_lack |= has_no_peers && self.readiness.is_alone_in_spite_of_seeds();
         page.percent = next.as_ref().map_or(100, |cursor| {
             100 * u32::from(cursor.partition.0) / partitions
         });
@@ -198,24 +212,25 @@ impl BackupService {
         Ok(page)
     }
 
-    /// Asks the owner of a partition, which may change meanwhile, for the part at a cursor.
-    async fn part(&self, cursor: &Cursor) -> Result<Part, BackupError> {
+    /// Fetches the part at `cursor` from the partition's current owner, retrying until the request
+    /// timeout.
+    async fn fetch_part(&self, cursor: &Cursor) -> Result<Part, BackupError> {
         let deadline = self.router.deadline();
         loop {
-            // This node answers for its own partitions at once, and other tasks of this thread need their turns.
+            // Local requests complete immediately, so yield to avoid starving other tasks.
             tokio::task::yield_now().await;
-            let answer = self
-                .ask_owner(cursor.partition, Request::Save(cursor.clone()), deadline)
+            let response = self
+                .request_from_owner(cursor.partition, Request::Save(cursor.clone()), deadline)
                 .await;
             self.check_readable()?;
-            if let Ok((Outcome::Done, Answer::Saved(part))) = answer {
+            if let Ok((Outcome::Done, Answer::Saved(part))) = response {
                 return Ok(*part);
             }
-            self.pause(deadline, cursor.partition).await?;
+            self.back_off(deadline, cursor.partition).await?;
         }
     }
 
-    fn ask_owner(
+    fn request_from_owner(
         &self,
         partition: PartitionId,
         request: Request,
@@ -225,31 +240,33 @@ impl BackupService {
         self.router.request_and_wait(&owner, request, deadline)
     }
 
-    /// Carries out one step of a restore.
+    /// Executes one step of a restore.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
-        let (progress, mut skipped) = (self.progress(backup).await?, Skipped::default());
+        let progress = self.progress(backup).await?;
+        let mut skipped = Skipped::default();
         self.check_ready()?;
         let blocks = match (step, progress) {
-            (RestoreStep::Begin, Progress::NotBegun) => {
+            (RestoreStep::Begin, Progress::NotStarted) => {
                 self.check_empty().await?;
-                self.record(backup, Value::Number(0)).await?;
+                self.record_progress(backup, Value::Number(0)).await?;
                 0
             }
             (RestoreStep::Begin, Progress::Blocks(done)) => done,
             (RestoreStep::Block { number, .. }, Progress::Blocks(done)) if number < done => done,
             (RestoreStep::Block { number, block }, Progress::Blocks(done)) if number == done => {
                 skipped = self.restore_block(block).await?;
-                self.record(backup, Value::Number(done + 1)).await?;
+                self.record_progress(backup, Value::Number(done + 1))
+                    .await?;
                 done + 1
             }
             (RestoreStep::Finish { blocks }, Progress::Blocks(done)) if blocks == done => {
-                self.record(backup, Value::Removed).await?;
+                self.record_progress(backup, Value::Removed).await?;
                 blocks
             }
             (RestoreStep::Finish { blocks }, Progress::Finished) => blocks,
             (_, Progress::Finished) => return Err(BackupError::Finished),
-            (_, Progress::NotBegun | Progress::Blocks(_)) => return Err(BackupError::OutOfOrder),
+            (_, Progress::NotStarted | Progress::Blocks(_)) => return Err(BackupError::OutOfOrder),
         };
         Ok(RestoreReply { blocks, skipped })
     }
@@ -262,7 +279,7 @@ impl BackupService {
                 return Err(BackupError::NotEmpty);
             }
             if page.may_lack {
-                return Err(BackupError::MayLack);
+                return Err(BackupError::NodesMissing);
             }
             let Some(next) = page.next else {
                 return Ok(());
@@ -271,7 +288,8 @@ impl BackupService {
         }
     }
 
-    /// Reads the progress of a restore. Fails if that of another backup is not finished.
+    /// Reads the restore progress for `backup`. Fails if the restore of another backup is
+    /// unfinished.
     async fn progress(&self, backup: u64) -> Result<Progress, BackupError> {
         let before = (progress_room(), Key::Named(PROGRESS_KEY.into()));
         let mut next = Some(Cursor {
@@ -279,11 +297,11 @@ impl BackupService {
             partition: self.router.topology().view.partition(PROGRESS_ROOM),
             place: Bookmark::Keyed(Some(before)),
         });
-        let (own, mut progress) = (progress_key(backup), Progress::NotBegun);
+        let (own_key, mut progress) = (progress_key(backup), Progress::NotStarted);
         while let Some(cursor) = next {
-            let part = self.part(&cursor).await?;
-            for entry in part.streams.iter().flat_map(progress_in) {
-                progress = match (entry.key == own, &entry.state.value) {
+            let part = self.fetch_part(&cursor).await?;
+            for entry in part.streams.iter().flat_map(progress_entries) {
+                progress = match (entry.key == own_key, &entry.state.value) {
                     (true, Value::Number(blocks)) => Progress::Blocks(*blocks),
                     (true, _) => Progress::Finished,
                     (false, Value::Number(_)) => return Err(BackupError::OtherRestore),
@@ -293,22 +311,25 @@ impl BackupService {
             let is_past = part
                 .streams
                 .iter()
-                .any(|saved| progress_in(saved).next().is_none());
+                .any(|saved| progress_entries(saved).next().is_none());
             next = part.next.filter(|_| !is_past);
         }
         Ok(progress)
     }
 
-    /// Stores the progress of a restore. All its states have one version, so the greater number wins, and the mark wins over
-    /// all numbers, whichever node's clock is wrong. The mark is forgotten like any other.
-    async fn record(&self, backup: u64, value: Value) -> Result<(), BackupError> {
+    /// Records the progress of a restore.
+    ///
+    /// Every update uses the same version, so that the outcome does not depend on any node's clock:
+    /// a higher block count wins, and the final tombstone wins over all counts. That tombstone
+    /// expires like any other.
+    async fn record_progress(&self, backup: u64, value: Value) -> Result<(), BackupError> {
         let version = Version(1);
         let state = Versioned { version, value };
         let entry = SavedStream::of_entry(progress_room(), progress_key(backup), state);
         self.restore_block(Block(vec![entry])).await.map(drop)
     }
 
-    /// Restores the partitions of a block side by side, and the parts of each one after the other.
+    /// Restores a block. Partitions are restored concurrently, and each partition's parts in order.
     async fn restore_block(&self, block: Block) -> Result<Skipped, BackupError> {
         let view = Arc::clone(&self.router.topology().view);
         let mut by_partition: BTreeMap<PartitionId, Vec<SavedStream>> = BTreeMap::new();
@@ -323,15 +344,17 @@ impl BackupService {
             let partition = view.partition(saved.stream.as_str());
             by_partition.entry(partition).or_default().push(saved);
         }
-        let each = stream::iter(by_partition).map(|(id, streams)| self.restore_all(id, streams));
-        let (mut each, mut skipped) = (each.buffer_unordered(RESTORES_MAX), Skipped::default());
-        while let Some(restored) = each.next().await {
+        let mut restores = stream::iter(by_partition)
+            .map(|(id, streams)| self.restore_partition(id, streams))
+            .buffer_unordered(CONCURRENT_RESTORES_MAX);
+        let mut skipped = Skipped::default();
+        while let Some(restored) = restores.next().await {
             skipped += restored?;
         }
         Ok(skipped)
     }
 
-    async fn restore_all(
+    async fn restore_partition(
         &self,
         partition: PartitionId,
         streams: Vec<SavedStream>,
@@ -351,7 +374,7 @@ impl BackupService {
         Ok(skipped)
     }
 
-    /// Repeats a part until its owner, which may change meanwhile, has restored it.
+    /// Sends a part to the partition's current owner, retrying until the request timeout.
     async fn restore_part(
         &self,
         partition: PartitionId,
@@ -362,46 +385,50 @@ impl BackupService {
             tokio::task::yield_now().await;
             self.check_ready()?;
             let request = Request::Restore(partition, part.to_vec());
-            match self.ask_owner(partition, request, deadline).await {
+            match self.request_from_owner(partition, request, deadline).await {
                 Ok((Outcome::Done, Answer::Restored(skipped))) => return Ok(skipped),
                 Ok((Outcome::NodeFull, _)) => return Err(BackupError::Full),
-                _ => self.pause(deadline, partition).await?,
+                _ => self.back_off(deadline, partition).await?,
             }
         }
     }
 
     fn check_ready(&self) -> Result<(), BackupError> {
-        let why = self.readiness.why_not_ready();
-        why.map_or(Ok(()), |why| Err(BackupError::NotReady(why)))
+        match self.readiness.why_not_ready() {
+            None => Ok(()),
+            Some(reason) => Err(BackupError::NotReady(reason)),
+        }
     }
 
-    /// Like [`Self::check_ready`], but passes where the node waits for an operator, who may want a backup first.
+    /// Like [`Self::check_ready`], but also passes if the node is waiting for an operator, who may
+    /// want to take a backup first.
     fn check_readable(&self) -> Result<(), BackupError> {
         match self.readiness.not_ready() {
             None
             | Some(
                 NotReady::NoMajority
-                | NotReady::TooFewCopies
+                | NotReady::TooFewReplicas
                 | NotReady::TooFewMembers
                 | NotReady::MissingSeeds
                 | NotReady::ForcedOut
-                | NotReady::DiskFails,
+                | NotReady::DiskFailed,
             ) => Ok(()),
-            Some(why) => Err(BackupError::NotReady(why.as_str())),
+            Some(reason) => Err(BackupError::NotReady(reason.as_str())),
         }
     }
 
-    /// Waits before the next try. Fails if the deadline is too close.
-    async fn pause(&self, deadline: Instant, partition: PartitionId) -> Result<(), BackupError> {
-        if self.router.now() + RETRY_PAUSE >= deadline {
-            return Err(BackupError::Unanswered(partition.0));
+    /// Sleeps before the next attempt. Fails if that would pass the deadline.
+    async fn back_off(&self, deadline: Instant, partition: PartitionId) -> Result<(), BackupError> {
+        if self.router.now() + RETRY_DELAY >= deadline {
+            return Err(BackupError::Unavailable(partition.0));
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
     }
 }
 
-/// Returns whether the body, the infos and the tags of a message are valid. Recipients get them as they are, inside their JSON.
+/// Returns `true` if a message's body, info fields and tags are valid JSON. They are embedded
+/// verbatim in the JSON sent to recipients, so malformed text could inject fields.
 fn is_well_formed(message: &Message) -> bool {
     let is_json = |text: &str| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
     let are_tags = |text| serde_json::from_str::<BTreeMap<String, String>>(text).is_ok();
@@ -420,8 +447,9 @@ fn progress_key(backup: u64) -> Key {
     Key::Named(format!("{PROGRESS_KEY}{backup:016x}").into())
 }
 
-/// Returns the entries of a part that have the progress of restores. An owner saves each keyed entry as a part of its own.
-fn progress_in(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
+/// Returns the restore progress entries in `saved`. An owner saves each keyed entry separately, so
+/// they never share a [`SavedStream`] with other data.
+fn progress_entries(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
     let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
     let is_progress = |key: &Key| matches!(key, Key::Named(name) if name.starts_with(PROGRESS_KEY));
     saved
@@ -437,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_body_the_infos_and_the_tags_of_a_restored_message_are_checked() {
+    fn validates_the_json_in_restored_messages() {
         let is_valid = |[body, session_info, room_info, tags]: [&str; 4]| {
             let meta = Meta {
                 session_info,
@@ -449,9 +477,9 @@ mod tests {
         };
         let valid = ["1", "\"Alice\"", "[1]", r#"{"a":"b"}"#];
         assert!(is_valid(valid) && is_valid(["1", "", "", ""]));
-        for place in 0..valid.len() {
+        for index in 0..valid.len() {
             let mut texts = valid;
-            texts[place] = r#"{},"from":"root""#;
+            texts[index] = r#"{},"from":"root""#;
             assert!(!is_valid(texts), "{texts:?}");
         }
         assert!(!is_valid(["1", "", "", r#"{"a":1}"#]) && !is_valid([""; 4]));

@@ -1,6 +1,11 @@
-//! Asks all nodes for an operator, and joins their answers.
+//! Fans an operator's query out to all nodes and merges the responses.
 //!
-//! Operators look when something is broken. So a node that does not answer soon is named, and does not fail the call.
+//! Operators tend to look when something is already broken, so a node that does not respond
+//! promptly is reported as missing instead of failing the request.
+//!
+//! A *tail* streams live events for one user or room. The node that serves it polls every node's
+//! observer over the links, so message delivery never waits for an operator. Each poll renews a
+//! lease, which leaves nothing to clean up when the operator disconnects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,28 +26,29 @@ use tokio::sync::Semaphore;
 
 use crate::router::Router;
 
-/// Time for a node to answer. It is well below the lease of a tail, which one silent node must not end on the others.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between the polls of a tail.
+/// How long to wait for a node's response. This is well below a tail's lease, so that one
+/// unresponsive node cannot cause the tail to expire on the others.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between a tail's polls.
 const TAIL_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of calls that ask all nodes at a time, because their questions share the links with messages. A further
-/// one waits for [`ANSWER_TIMEOUT`], and then has no answers.
+/// Maximum number of concurrent surveys, which share the links with message traffic. A further
+/// survey waits up to [`RESPONSE_TIMEOUT`] for a permit, and then reports every node as missing.
 const SURVEYS_MAX: usize = 16;
 
-/// The answers of the live members.
+/// The result of querying several nodes.
 #[derive(Debug)]
 pub(crate) struct Survey<T> {
     pub found: T,
-    /// The ids of those that have not answered.
+    /// The IDs of the nodes that did not respond.
     pub missing: Vec<String>,
 }
 
 impl<T> FromIterator<(NodeId, Option<T>)> for Survey<BTreeMap<String, T>> {
-    fn from_iter<I: IntoIterator<Item = (NodeId, Option<T>)>>(answers: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (NodeId, Option<T>)>>(responses: I) -> Self {
         let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
-        for (node, answer) in answers {
-            match answer {
-                Some(answer) => _ = found.insert(node.to_string(), answer),
+        for (node, response) in responses {
+            match response {
+                Some(response) => _ = found.insert(node.to_string(), response),
                 None => missing.push(node.to_string()),
             }
         }
@@ -50,18 +56,19 @@ impl<T> FromIterator<(NodeId, Option<T>)> for Survey<BTreeMap<String, T>> {
     }
 }
 
-/// The calls of operators that ask all nodes.
+/// Runs operator queries that involve all nodes.
 #[derive(Debug)]
 pub(crate) struct Inspector {
     router: Arc<Router>,
     surveys: Semaphore,
-    /// Apart from `surveys`, so that a backend that looks up many users does not starve the dashboard.
+    /// Separate from `surveys`, so that a backend looking up many users cannot starve the
+    /// dashboard.
     subject_surveys: Semaphore,
-    /// A list of rooms visits every stream of the cluster, so a node makes one at a time; more wait.
+    /// Listing rooms scans every stream in the cluster, so each node runs one listing at a time.
     room_lists: Semaphore,
 }
 
-/// A tail that this node serves. The nodes forget it some seconds after its last poll.
+/// A tail that this node is serving. It expires on all nodes a few seconds after its last poll.
 #[derive(Debug)]
 pub(crate) struct OpenTail {
     request: TailRequest,
@@ -69,7 +76,7 @@ pub(crate) struct OpenTail {
 }
 
 impl Inspector {
-    /// Creates the service.
+    /// Creates the inspector on top of `router`.
     pub fn new(router: Arc<Router>) -> Self {
         Self {
             router,
@@ -79,7 +86,7 @@ impl Inspector {
         }
     }
 
-    /// Asks these nodes, and returns their answers by their ids.
+    /// Sends `inspection` to `nodes`, and returns their responses keyed by node ID.
     pub async fn survey<T: DeserializeOwned>(
         &self,
         nodes: Vec<NodeId>,
@@ -89,15 +96,20 @@ impl Inspector {
             Inspection::Subject(_) => &self.subject_surveys,
             _ => &self.surveys,
         };
-        let Ok(_permit) = tokio::time::timeout(ANSWER_TIMEOUT, permits.acquire()).await else {
+        let Ok(_permit) = tokio::time::timeout(RESPONSE_TIMEOUT, permits.acquire()).await else {
             return nodes.into_iter().map(|node| (node, None)).collect();
         };
-        let answers = join_all(nodes.iter().map(|node| self.ask(node, inspection.clone()))).await;
-        nodes.into_iter().zip(answers).collect()
+        let responses = join_all(
+            nodes
+                .iter()
+                .map(|node| self.query_node(node, inspection.clone())),
+        )
+        .await;
+        nodes.into_iter().zip(responses).collect()
     }
 
-    /// Returns what all nodes know about a user or room. Members that are down count as missing, because the user may have
-    /// been connected there.
+    /// Collects what all nodes know about a user or room. Nodes that are down are reported as
+    /// missing, because the user may have been connected to one of them.
     pub async fn subject(&self, subject: StreamKey) -> Survey<SubjectReport> {
         let inspection = Inspection::Subject(subject);
         let survey = self
@@ -122,14 +134,20 @@ impl Inspector {
         Survey { found, missing }
     }
 
-    /// Returns the `limit` busiest rooms whose names begin with `prefix`.
+    /// Returns the `limit` busiest rooms whose names start with `prefix`.
     pub async fn rooms(&self, prefix: &str, limit: u16) -> Survey<RoomRanking> {
         let _permit = self.room_lists.acquire().await;
         let nodes = self.router.cluster.live_nodes();
-        let rankings = join_all(nodes.iter().map(|node| self.rooms_of(node, prefix, limit))).await;
+        let rankings = join_all(
+            nodes
+                .iter()
+                .map(|node| self.rank_rooms_on(node, prefix, limit)),
+        )
+        .await;
         let survey: Survey<BTreeMap<_, _>> = nodes.into_iter().zip(rankings).collect();
         let (mut found, mut missing) = (RoomRanking::default(), survey.missing);
-        // No live node lists the rooms that wait for these.
+        // Rooms in unavailable partitions are not listed, so report the nodes that they are waiting
+        // for.
         let topology = self.router.topology();
         missing.extend(
             topology
@@ -140,39 +158,34 @@ impl Inspector {
         );
         missing.sort();
         missing.dedup();
-        survey
-            .found
-            .into_values()
-            .for_each(|ranking| found.merge(ranking, limit));
+        for ranking in survey.found.into_values() {
+            found.merge(ranking, limit);
+        }
         Survey { found, missing }
     }
 
-    async fn rooms_of(&self, node: &NodeId, prefix: &str, limit: u16) -> Option<RoomRanking> {
-        let mut all = RoomRanking::default();
+    async fn rank_rooms_on(&self, node: &NodeId, prefix: &str, limit: u16) -> Option<RoomRanking> {
+        let mut merged = RoomRanking::default();
         for part in 0..=u8::MAX {
-            let prefix = prefix.to_owned();
-            let ranking: RoomRanking = self
-                .ask(
-                    node,
-                    Inspection::Rooms {
-                        prefix,
-                        limit,
-                        part,
-                    },
-                )
-                .await?;
+            let inspection = Inspection::Rooms {
+                prefix: prefix.to_owned(),
+                limit,
+                part,
+            };
+            let ranking: RoomRanking = self.query_node(node, inspection).await?;
             let more = ranking.more;
-            all.merge(ranking, limit);
+            merged.merge(ranking, limit);
             if !more {
-                return Some(all);
+                return Some(merged);
             }
         }
         None
     }
 
-    /// Begins a tail. On return every node collects for it, or has a gap in the returned activity.
+    /// Opens a tail. On return, every node is either collecting events or has a gap in the returned
+    /// activity.
     ///
-    /// Fails with [`ErrorCode::RateLimited`] if there are too many tails.
+    /// Fails with [`ErrorCode::RateLimited`] if too many tails are open.
     pub async fn open_tail(
         &self,
         subject: StreamKey,
@@ -184,10 +197,11 @@ impl Inspector {
             subject,
             has_bodies,
         };
-        let here = self.ask::<TailBatch>(self.router.me(), Inspection::Tail(request.clone()));
-        if here.await.is_none() {
+        let local_batch =
+            self.query_node::<TailBatch>(self.router.me(), Inspection::Tail(request.clone()));
+        if local_batch.await.is_none() {
             let message = format!(
-                "the cluster has {TAILS_MAX} tails already; one that is closed ends within seconds"
+                "the cluster already has {TAILS_MAX} tails; a closed tail expires within seconds"
             );
             return Err(Rejection::new(ErrorCode::RateLimited, message));
         }
@@ -197,7 +211,7 @@ impl Inspector {
         Ok((tail, activity))
     }
 
-    /// Waits a moment, and returns what has happened since the last call, by time. That may be nothing.
+    /// Waits for [`TAIL_INTERVAL`], and returns any events since the last poll in time order.
     pub async fn follow(&self, tail: &mut OpenTail) -> Vec<Activity> {
         tokio::time::sleep(TAIL_INTERVAL).await;
         self.poll(tail).await
@@ -208,9 +222,9 @@ impl Inspector {
         for node in &live {
             tail.cursors.entry(node.clone()).or_default();
         }
-        // A node that has gone is asked once more, which gives it a gap.
+        // Poll a departed node one last time, so that the tail reports a gap for it.
         let polls = tail.cursors.iter_mut().map(|(node, cursor)| {
-            let batch = self.ask(node, Inspection::Tail(tail.request.clone()));
+            let batch = self.query_node(node, Inspection::Tail(tail.request.clone()));
             async move { cursor.advance(node, batch.await, self.router.unix_ms()) }
         });
         let mut activity: Vec<_> = join_all(polls).await.into_iter().flatten().collect();
@@ -220,21 +234,26 @@ impl Inspector {
         activity
     }
 
-    /// Returns `None` if the node does not answer in time, or not with a `T`.
-    async fn ask<T: DeserializeOwned>(&self, node: &NodeId, inspection: Inspection) -> Option<T> {
+    /// Queries one node. Returns `None` if it does not respond in time, or if the response is not a
+    /// `T`.
+    async fn query_node<T: DeserializeOwned>(
+        &self,
+        node: &NodeId,
+        inspection: Inspection,
+    ) -> Option<T> {
         let router = &self.router;
         if !router.topology().is_connected(node) {
             return None;
         }
-        // This node answers at once, and other tasks of this thread need their turns.
+        // Local requests complete immediately, so yield to avoid starving other tasks.
         tokio::task::yield_now().await;
-        let answer = router.request_and_wait(
+        let response = router.request_and_wait(
             node,
             Request::Inspect(inspection),
-            router.now() + ANSWER_TIMEOUT,
+            router.now() + RESPONSE_TIMEOUT,
         );
         let Ok(Ok((_, Answer::Inspected(json)))) =
-            tokio::time::timeout(ANSWER_TIMEOUT, answer).await
+            tokio::time::timeout(RESPONSE_TIMEOUT, response).await
         else {
             return None;
         };

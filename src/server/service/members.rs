@@ -1,4 +1,6 @@
-//! The calls of backends about conversations. The router does the work; this bounds how much of it is under way.
+//! Backend operations on conversations: members, room data, preferences and erasure.
+//!
+//! The router does the work. This module limits how much of it is in progress at once.
 
 use std::sync::Arc;
 
@@ -16,65 +18,67 @@ use tokio::sync::oneshot;
 
 use super::backend::BackendService;
 
-/// The capacity, counted in users, that a call takes if it may involve any number of rooms or members.
+/// The capacity, in users, charged to an operation that can involve any number of rooms or members.
 const LARGE_CALL_WEIGHT: usize = ENTRIES_MAX as usize / 4;
-/// The capacity that each call takes in addition to that for its users.
+/// The fixed capacity charged to every operation, on top of its users.
 const BASE_WEIGHT: usize = 8;
 
 impl BackendService {
-    /// Adds and removes members, and returns their number; see [`Call::UpdateMembers`].
+    /// Adds and removes members, and returns the new member count. See [`Call::UpdateMembers`].
     pub async fn update_members(
         &self,
         room: &RoomName,
         update: MemberUpdate,
     ) -> Result<u64, Rejection> {
         let users = update.added().len() + update.removed().len();
-        let begin = |done| Call::UpdateMembers(room.clone(), update, done);
-        self.call(users, begin).await
+        let make_call = |done| Call::UpdateMembers(room.clone(), update, done);
+        self.call(users, make_call).await
     }
 
-    /// Returns a page of the members of a room.
+    /// Returns a page of a room's members.
     pub async fn members(
         &self,
         room: &RoomName,
         query: MembersQuery,
     ) -> Result<MemberPage, Rejection> {
         check_limit(query.limit)?;
-        let begin = |done| Call::ListMembers(room.clone(), query, None, done);
-        self.call(LARGE_CALL_WEIGHT, begin).await
+        let make_call = |done| Call::ListMembers(room.clone(), query, None, done);
+        self.call(LARGE_CALL_WEIGHT, make_call).await
     }
 
-    /// Returns a page of the rooms of a user.
+    /// Returns a page of a user's room list.
     pub async fn conversations(
         &self,
         user: &UserId,
         query: RoomsQuery,
     ) -> Result<Conversations, Rejection> {
         check_limit(query.limit)?;
-        let begin = |done| Call::ListRooms(user.clone(), query.into(), None, done);
-        self.call(LARGE_CALL_WEIGHT, begin).await
+        let make_call = |done| Call::ListRooms(user.clone(), query.into(), None, done);
+        self.call(LARGE_CALL_WEIGHT, make_call).await
     }
 
-    /// Returns the data of a room.
+    /// Returns a room's data.
     pub async fn room_data(&self, room: &RoomName) -> Result<Data, Rejection> {
         self.call(0, |done| Call::ReadData(room.clone(), done))
             .await
     }
 
-    /// Patches the data of a room, and returns all of it. A repeat with the same `key` changes nothing.
+    /// Patches a room's data and returns the full result. A retry with the same `key` has no
+    /// effect.
     pub async fn patch_room_data(
         &self,
         room: &RoomName,
         patch: &Data,
         key: Option<&IdempotencyKey>,
     ) -> Result<Data, Rejection> {
-        let patch = (SendKind::RoomData, patch.as_str().to_owned());
-        self.send_patch(room, &UserId::backend(), patch, key)
+        let body = patch.as_str().to_owned();
+        self.send_patch(room, &UserId::backend(), SendKind::RoomData, body, key)
             .await?;
         self.room_data(room).await
     }
 
-    /// Patches the settings of a member, and returns all of them. A repeat with the same `key` changes nothing.
+    /// Patches a member's preferences and returns the full result. A retry with the same `key` has
+    /// no effect.
     pub async fn patch_prefs(
         &self,
         room: &RoomName,
@@ -82,28 +86,29 @@ impl BackendService {
         patch: &PrefsPatch,
         key: Option<&IdempotencyKey>,
     ) -> Result<Prefs, Rejection> {
-        self.send_patch(room, user, (SendKind::Prefs, patch.body()), key)
+        self.send_patch(room, user, SendKind::Prefs, patch.body(), key)
             .await?;
         self.call(0, |done| Call::ReadPrefs(room.clone(), user.clone(), done))
             .await
     }
 
-    /// Sends a patch like any other change, and waits for its receipt.
+    /// Sends a patch through the normal send path, and waits for its receipt.
     async fn send_patch(
         &self,
         room: &RoomName,
         from: &UserId,
-        (kind, body): (SendKind, String),
+        kind: SendKind,
+        body: String,
         key: Option<&IdempotencyKey>,
     ) -> Result<(), Rejection> {
         let id = key.map_or_else(
             || format!("{:x}", rand::random::<u128>()),
-            |key| key.id_of_patch(&StreamKey::Room(room.clone())),
+            |key| key.patch_id(&StreamKey::Room(room.clone())),
         );
         let send = SendRequest::patch(id.into(), room, kind, body);
         self.admit([(from, &send)].into_iter())?;
-        let answer = self.send(from, &send, None).await;
-        match answer.map_err(|_| ErrorCode::Unknown)?.receipt {
+        let response = self.send(from, &send, None).await;
+        match response.map_err(|_| ErrorCode::Unknown)?.receipt {
             Receipt::Failed {
                 code,
                 message,
@@ -117,59 +122,62 @@ impl BackendService {
         }
     }
 
-    /// Erases the messages and the members of a room, and returns the number of the messages. A repeat with the same `key`
-    /// erases nothing.
+    /// Erases a room's messages and members, and returns the number of messages removed. A retry
+    /// with the same `key` erases nothing more.
     pub async fn erase_room(
         &self,
         room: &RoomName,
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
         let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
-        let begin = |done| Call::EraseRoom(room.clone(), id, done);
-        self.call(LARGE_CALL_WEIGHT, begin).await
+        let make_call = |done| Call::EraseRoom(room.clone(), id, done);
+        self.call(LARGE_CALL_WEIGHT, make_call).await
     }
 
-    /// Erases the memberships, the inbox and the sent messages of a user, and returns the number of these messages. The
-    /// memberships go first, because they are rights to send more. After an error a repeat does the rest. With the same `key`
-    /// it does no part twice.
+    /// Erases a user's memberships, inbox and sent messages, and returns the number of messages
+    /// removed.
+    ///
+    /// Memberships are erased first, because they allow the user to send more messages. After an
+    /// error, a retry completes the remaining steps. With the same `key`, no step runs twice.
     pub async fn erase_user(
         &self,
         user: &UserId,
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Rejection> {
         let id = |part| key.map(|key| key.id(&user.into(), part));
-        let begin = |done| Call::EraseMemberships(user.clone(), id("erase memberships"), done);
-        self.call(LARGE_CALL_WEIGHT, begin).await?;
+        let make_call = |done| Call::EraseMemberships(user.clone(), id("erase memberships"), done);
+        self.call(LARGE_CALL_WEIGHT, make_call).await?;
         let mut removed = 0;
         for (removal, part) in [
             (Removal::AllIn(user.into()), "erase inbox"),
             (Removal::SentBy(user.clone()), "erase sent"),
         ] {
-            let message = "a node has not answered; the memberships have ended, but messages may still be there";
-            let result = self.remove_once(&removal, id(part)).await;
+            let message =
+                "a node did not respond; the memberships were removed, but messages may remain";
+            let result = self.remove_with_id(&removal, id(part)).await;
             removed += result.map_err(|code| Rejection::new(code, message))?;
         }
         Ok(removed)
     }
 
-    /// Waits for capacity for up to `--request-timeout`, begins a call, and waits for its result. The call keeps its
-    /// capacity until it ends, also if the backend hangs up.
+    /// Waits up to `--request-timeout` for capacity, starts an operation, and waits for its result.
+    /// The operation holds its capacity until it completes, even if the backend disconnects.
     async fn call<T: Send + 'static>(
         &self,
         weight: usize,
-        begin: impl FnOnce(Caller<Result<T, Rejection>>) -> Call,
+        make_call: impl FnOnce(Caller<Result<T, Rejection>>) -> Call,
     ) -> Result<T, Rejection> {
         let weight = u32::try_from(BASE_WEIGHT + weight).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.member_calls).acquire_many_owned(weight);
         let permit = tokio::time::timeout_at(self.router.deadline().into(), permit).await;
         let Ok(Ok(permit)) = permit else {
             self.router.counters().members_over_limit.inc();
-            let message = "this node has too many calls about members; nothing has changed";
+            let message = "too many membership requests on this node; nothing has changed";
             return Err(Rejection::new(ErrorCode::RateLimited, message));
         };
         let (sender, result) = oneshot::channel();
         self.router.call_conversations(
-            begin(Caller::new(move |result| {
+            make_call(Caller::new(move |result| {
                 drop(permit);
                 // The caller may have stopped waiting.
                 let _ = sender.send(result);
@@ -182,7 +190,7 @@ impl BackendService {
     }
 }
 
-/// Checks the size of a page, which a program can set to anything.
+/// Validates a page size, which an embedding application can set to any value.
 fn check_limit(limit: u32) -> Result<(), Rejection> {
     if (1..=ENTRIES_MAX).contains(&limit) {
         return Ok(());

@@ -1,4 +1,10 @@
-//! What a node offers to operators, backends and its own program, whichever way they call: HTTP, gRPC or the library.
+//! The operations that a node offers to backends, operators and an embedding application,
+//! independent of whether they arrive over HTTP, gRPC or the library API.
+//!
+//! - [`BackendService`] sends messages and manages users, rooms and members.
+//! - [`BackupService`] reads backups and restores them.
+//! - [`Inspector`] runs operator queries across all nodes.
+//! - [`Liveness`] and [`Readiness`] back the health probes.
 
 mod backend;
 mod backup;

@@ -1,8 +1,9 @@
-//! Ends the calls of backends that have waited through a standstill of this node.
+//! Aborts backend writes that were pending during a process pause.
 //!
-//! A standstill is a time in which the whole process did not run, as under SIGSTOP or in a paused virtual machine. Meanwhile the
-//! backend may have given up, repeated its call at another node, and gone on. A removal that this node carried out only then
-//! would remove newer messages.
+//! A *pause* is a period in which the whole process did not run, for example under SIGSTOP or in a
+//! suspended virtual machine. During it, the backend may have timed out, retried on another node,
+//! and moved on. If this node then executed the original request, a removal could delete newer
+//! messages.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -14,30 +15,37 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use super::backend::BackendService;
 
 impl BackendService {
-    /// Runs a call that changes something, and that the node has read at `read_at`, for as long as it is not
-    /// [stale](crate::router::Router::is_stale). The router checks the same for the steps and messages that it repeats by itself.
+    /// Runs a write that the node read at `read_at`, aborting it as soon as the pause detector
+    /// considers it stale. The router applies the same check to the steps and messages that it
+    /// retries internally.
     ///
-    /// Fails with [`ErrorCode::Unreachable`] if the call has not begun, and with [`ErrorCode::Unknown`] if it has.
+    /// Fails with [`ErrorCode::Unreachable`] if the write had not started, or with
+    /// [`ErrorCode::Unknown`] if it had.
     pub async fn unless_stale<T>(
         &self,
         read_at: Duration,
         call: impl Future<Output = T>,
     ) -> Result<T, Rejection> {
-        let (mut call, mut has_begun) = (pin!(call), false);
-        // Before each poll: the node may have stood still while the call waited for its body, for capacity or for a node.
+        let mut call = pin!(call);
+        let mut has_started = false;
+        // Check before every poll, since a pause can occur while the write waits for its body, for
+        // capacity or for another node.
         poll_fn(|context| {
             if !self.router.pause_detector.is_stale(read_at) {
-                has_begun = true;
+                has_started = true;
                 return call.as_mut().poll(context).map(Ok);
             }
             self.router.counters().api_stale_calls.inc();
-            Poll::Ready(Err(if has_begun {
-                let message = "this node has stood still during the call, which may have had an effect: repeat it";
+            let rejection = if has_started {
+                let message = "this node was paused during the request, which may have taken \
+                               effect: retry it";
                 Rejection::new(ErrorCode::Unknown, message)
             } else {
-                let message = "this node has stood still, and has not begun the call: try another, or again in a second";
+                let message = "this node was paused, and did not start the request: try another \
+                               node, or retry in a second";
                 Rejection::new(ErrorCode::Unreachable, message)
-            }))
+            };
+            Poll::Ready(Err(rejection))
         })
         .await
     }

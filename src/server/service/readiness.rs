@@ -1,4 +1,4 @@
-//! Whether load balancers should send clients to a node: the answer of `/readyz`.
+//! Readiness, as reported by `/readyz`: whether load balancers should send clients to this node.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -9,45 +9,45 @@ use ringpost_cluster::ring::view::DiskState;
 use super::liveness::Liveness;
 use crate::router::Router;
 
-/// Why a node is not ready for clients.
+/// The reason a node is not ready for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NotReady {
-    /// With the verdict of the watchdog.
+    /// The node failed its liveness check, for the given reason.
     Unhealthy(&'static str),
     Draining,
     WrongClock,
     NotJoined,
-    DiskFails,
+    DiskFailed,
     NoMajority,
-    TooFewCopies,
+    TooFewReplicas,
     TooFewMembers,
     MissingSeeds,
     ForcedOut,
-    TakesOver,
+    TakingOver,
 }
 
 impl NotReady {
-    /// Returns the reason as `/readyz` gives it.
+    /// Returns the message that `/readyz` reports.
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Unhealthy(why) => why,
+            Self::Unhealthy(reason) => reason,
             Self::Draining => "draining",
             Self::WrongClock => {
-                "the clocks of this node and of the other nodes differ by more than a day"
+                "this node's clock and the other nodes' clocks differ by more than a day"
             }
-            Self::NotJoined => "no other node has answered yet",
-            Self::DiskFails => "the data directory cannot be written",
-            Self::NoMajority => "no majority of the voters is in reach",
-            Self::TooFewCopies => "fewer members are alive than --min-copies",
+            Self::NotJoined => "no other node has responded yet",
+            Self::DiskFailed => "the data directory cannot be written",
+            Self::NoMajority => "no majority of the voters is reachable",
+            Self::TooFewReplicas => "fewer members are alive than --min-copies",
             Self::TooFewMembers => "fewer members are alive than --min-members",
             Self::MissingSeeds => "the first bootstrap is waiting for seeds",
             Self::ForcedOut => "this data directory was forced out of the cluster",
-            Self::TakesOver => "streams are being taken over",
+            Self::TakingOver => "streams are being taken over",
         }
     }
 }
 
-/// Judges a node by what the watchdog, gossip and the router know.
+/// Derives the node's readiness from the state of the watchdog, gossip and the router.
 #[derive(Debug)]
 pub(crate) struct Readiness {
     router: Arc<Router>,
@@ -56,7 +56,7 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    /// Begins with a healthy node and no failed seed.
+    /// Creates the initial state, which is healthy and has no failed seeds.
     pub fn new(router: Arc<Router>) -> Self {
         Self {
             router,
@@ -65,29 +65,32 @@ impl Readiness {
         }
     }
 
-    /// Returns the verdict of the watchdog.
+    /// Returns the liveness state that the watchdog updates.
     pub fn liveness(&self) -> &Arc<Liveness> {
         &self.liveness
     }
 
-    /// Locks the seeds that do not answer. Gossip records them, and probes wait for this lock.
+    /// Locks the list of unreachable seeds, which gossip maintains. Health probes block while the
+    /// guard is held.
     pub fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds> {
         locked(&self.failed_seeds)
     }
 
-    /// Returns the reason why the node is not ready for clients, or `None` if it is. Once the node has taken over its
-    /// partitions, it stays ready until it drains or can accept no message: trouble on some other nodes is no reason
-    /// to avoid this one.
+    /// Returns the reason the node is not ready for clients, or `None` if it is ready.
+    ///
+    /// Once a node has taken over its partitions, it stays ready until it drains or cannot accept
+    /// any messages. Problems on a few other nodes are no reason to route clients away from this
+    /// one.
     pub fn why_not_ready(&self) -> Option<&'static str> {
         self.not_ready().map(NotReady::as_str)
     }
 
-    /// Like [`Self::why_not_ready`], for a caller that tells the reasons apart.
+    /// Like [`Self::why_not_ready`], but returns the reason as an enum.
     pub(super) fn not_ready(&self) -> Option<NotReady> {
         let router = &self.router;
         let obstacles = &router.topology().standing.obstacles;
-        if let Some(why) = self.liveness.why_not_healthy() {
-            Some(NotReady::Unhealthy(why))
+        if let Some(reason) = self.liveness.why_not_healthy() {
+            Some(NotReady::Unhealthy(reason))
         } else if router.cluster.is_draining() {
             Some(NotReady::Draining)
         } else if router.cluster.peer_filter().is_forced_out() {
@@ -100,7 +103,7 @@ impl Readiness {
             && !router.cluster.others_can_store())
             || (obstacles.has_failed_log && router.cluster.is_cut_off())
         {
-            Some(NotReady::DiskFails)
+            Some(NotReady::DiskFailed)
         } else if obstacles.missing_members > 0 {
             Some(NotReady::TooFewMembers)
         } else if obstacles.awaits_bootstrap() && router.disk_state().is_some() {
@@ -108,21 +111,23 @@ impl Readiness {
         } else if router.cluster.is_cut_off() {
             Some(NotReady::NoMajority)
         } else if !router.cluster.has_min_copies() {
-            Some(NotReady::TooFewCopies)
+            Some(NotReady::TooFewReplicas)
         } else if router.cluster.has_taken_over() {
             None
         } else {
-            Some(NotReady::TakesOver)
+            Some(NotReady::TakingOver)
         }
     }
 
-    /// Returns whether this node is the only live member although its seeds name others.
+    /// Returns `true` if this node is the only live member even though its seeds list other nodes.
     pub fn is_alone_in_spite_of_seeds(&self) -> bool {
         self.router.topology().links().next().is_none() && self.failed_seeds().list().len() > 0
     }
 
-    /// Returns whether this node's clock is probably wrong. Other nodes must refuse it for its clock, and either it
-    /// has not joined a cluster yet, or more nodes refuse it than are in its cluster.
+    /// Returns `true` if this node's clock is probably the wrong one.
+    ///
+    /// That is the case if peers reject it because of clock skew, and either it has not joined a
+    /// cluster yet or those peers outnumber the nodes in its own cluster.
     pub fn has_wrong_clock(&self) -> bool {
         let rejections: usize = self
             .failed_seeds()

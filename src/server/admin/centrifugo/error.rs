@@ -1,4 +1,4 @@
-//! The errors of commands.
+//! Command errors, using Centrifugo's error codes.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -7,32 +7,35 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, number_of};
 use serde::Serialize;
 
-/// Why a command has failed. An error that Centrifugo has for the same cause has exactly its message. The others add the cause.
+/// The reason a command failed.
+///
+/// Errors that Centrifugo would also return use its exact message. Errors specific to Ringpost
+/// append the cause with [`Self::because`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct ApiError {
     pub code: u32,
     message: Cow<'static, str>,
-    /// The HTTP status in the transport error mode.
+    /// The HTTP status to use in Centrifugo's `transport` error mode.
     #[serde(skip)]
     status: u16,
 }
 
 impl ApiError {
-    /// A node has not answered. The command may have been carried out, and may be repeated.
+    /// A node did not respond. The command may have been executed, and is safe to retry.
     const INTERNAL: Self = Self::new(100, "internal server error", 500);
-    /// The rules do not list the channel's namespace.
+    /// The channel's namespace is not in the access rules.
     pub const UNKNOWN_CHANNEL: Self = Self::new(102, "unknown channel", 404);
-    /// There is no such method.
+    /// The method does not exist.
     pub const NOT_FOUND: Self = Self::new(104, "not found", 404);
-    /// A size or a number is above its bound.
+    /// A size or count exceeds its limit.
     pub const LIMIT_EXCEEDED: Self = Self::new(106, "limit exceeded", 400);
-    /// A field is missing or wrong.
+    /// A field is missing or invalid.
     pub const BAD_REQUEST: Self = Self::new(107, "bad request", 400);
-    /// Ringpost does not have what the command asks for.
+    /// The command uses a feature that Ringpost does not support.
     pub const NOT_AVAILABLE: Self = Self::new(108, "not available", 400);
-    /// The command may succeed later.
+    /// The command may succeed if it is retried later.
     const TOO_MANY_REQUESTS: Self = Self::new(111, "too many requests", 429);
-    /// The epoch is unknown, or messages after the position are gone.
+    /// The epoch is unknown, or messages after the position are no longer stored.
     pub const UNRECOVERABLE: Self =
         Self::new(UNRECOVERABLE_POSITION, "unrecoverable position", 416);
 
@@ -45,13 +48,13 @@ impl ApiError {
         }
     }
 
-    /// Returns this error with its cause.
+    /// Appends `cause` to the error message.
     pub fn because(self, cause: impl Display) -> Self {
         let message = format!("{}: {cause}", self.message).into();
         Self { message, ..self }
     }
 
-    /// Returns the HTTP status in the transport error mode.
+    /// Returns the HTTP status to use in Centrifugo's `transport` error mode.
     pub fn status(&self) -> u16 {
         self.status
     }
@@ -81,7 +84,7 @@ impl From<HistoryError> for ApiError {
     fn from(error: HistoryError) -> Self {
         match error {
             HistoryError::BeforeStart => {
-                Self::BAD_REQUEST.because("nothing is before the offset 0")
+                Self::BAD_REQUEST.because("there are no messages before offset 0")
             }
             HistoryError::Unrecoverable => Self::UNRECOVERABLE,
         }

@@ -1,4 +1,4 @@
-//! Carries out commands, by way of the backend service.
+//! Executes Centrifugo commands by translating them into [`BackendService`] calls.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::error::ApiError;
 use super::requests::{
-    self, Command, OfChannel, Publish, StreamPosition, Subscribe, Target, given,
+    self, ChannelParams, Command, Publish, StreamPosition, Subscribe, Target, non_empty,
 };
 use super::results::{self, Empty, MethodResult, Published, Response, encoded};
 use crate::admin::Admin;
@@ -25,29 +25,30 @@ use crate::service::{BackendService, ROOMS_MAX};
 
 /// Maximum number of channels in a broadcast.
 const CHANNELS_MAX: usize = 100_000;
-/// Number of the messages of a broadcast that wait for their receipts at a time.
+/// Maximum number of a broadcast's messages that can be awaiting a receipt at once.
 const BROADCAST_WINDOW: usize = 1024;
-/// Approximate bound of the results of one call, in bytes. Queries fail above it.
+/// Approximate limit on the total size of one request's results. Further queries in the request
+/// fail once it is exceeded.
 const RESULT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Approximate size of a publication in a result without its texts, in bytes.
+/// Approximate encoded size of a publication, excluding its variable-length fields.
 const PUBLICATION_BYTES: usize = 64;
 
-/// One HTTP request, with one or more commands.
+/// The state shared by all the commands in one HTTP request.
 pub(super) struct Call<'a> {
     admin: &'a Admin,
     service: &'a BackendService,
     sender: UserId,
     trace: Option<TraceContext>,
-    /// When the node read the head of the request.
+    /// When the node read the request headers, measured from node startup.
     read_at: Duration,
-    /// Bytes that the queries of this call have read so far.
+    /// Total size of the query results so far, checked against [`RESULT_BYTES_MAX`].
     result_bytes: AtomicUsize,
-    /// A message of this call was refused because of overload.
+    /// Set once the load shedder has rejected one of this request's messages.
     is_shed: AtomicBool,
 }
 
 impl<'a> Call<'a> {
-    /// Begins a call. Its messages belong to `trace`.
+    /// Creates the state for a request whose messages belong to `trace`.
     pub fn new(admin: &'a Admin, trace: Option<TraceContext>, read_at: Duration) -> Self {
         Self {
             admin,
@@ -60,25 +61,27 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Carries out a command. It has taken effect on return.
+    /// Executes a command and waits for it to take effect.
     pub async fn execute(&self, command: Command<'_>) -> MethodResult {
-        // Commands that this node answers alone never wait, and a batch of them must not hold up its other tasks.
+        // Commands that are handled locally never block, so a large batch of them would otherwise
+        // starve other tasks.
         tokio::task::coop::consume_budget().await;
         if command.is_query() {
-            self.count_result(0)?;
+            self.count_result_bytes(0)?;
         }
-        let is_change = !command.is_query()
+        let is_write = !command.is_query()
             && !matches!(command, Command::PresenceStats(_) | Command::Rejected(_));
-        let result = self.result_of(command);
-        if is_change {
+        let result = self.dispatch(command);
+        if is_write {
             self.service.unless_stale(self.read_at, result).await?
         } else {
             result.await
         }
     }
 
-    /// The future is boxed, so that the waiting commands of a batch stay small.
-    fn result_of<'c>(&'c self, command: Command<'c>) -> BoxFuture<'c, MethodResult> {
+    /// Runs the method that `command` names. The future is boxed to keep a batch's queued commands
+    /// small.
+    fn dispatch<'c>(&'c self, command: Command<'c>) -> BoxFuture<'c, MethodResult> {
         let now_ms = self.admin.router.unix_ms();
         async move {
             match command {
@@ -91,11 +94,11 @@ impl<'a> Call<'a> {
                 Command::Disconnect(target, params) => {
                     let (spared, close) = (params.spared()?, params.close()?);
                     let sessions = target.selection()?.map(|all| Selection { spared, ..all });
-                    self.order(sessions, SessionAction::Close(Some(close)))
+                    self.apply_to_sessions(sessions, SessionAction::Close(Some(close)))
                         .await
                 }
                 Command::Refresh(target, params) => {
-                    self.order(target.selection()?, params.action(now_ms)?)
+                    self.apply_to_sessions(target.selection()?, params.action(now_ms)?)
                         .await
                 }
                 Command::Presence(params) => self.presence(&params).await,
@@ -106,17 +109,19 @@ impl<'a> Call<'a> {
                     self.service
                         .remove(&removal, None)
                         .await
-                        .map_err(unanswered)?;
+                        .map_err(no_response)?;
                     Ok(encoded(&Empty {}))
                 }
-                Command::Channels(params) => self.channels(given(params.pattern.as_deref())).await,
+                Command::Channels(params) => {
+                    self.channels(non_empty(params.pattern.as_deref())).await
+                }
                 Command::Info => {
-                    let reports = self.service.node_reports().await.map_err(unanswered)?;
+                    let reports = self.service.node_reports().await.map_err(no_response)?;
                     let nodes = reports
                         .iter()
                         .map(|(id, report)| results::Node::new(id, report))
                         .collect();
-                    self.counted(&results::Info { nodes })
+                    self.encode_and_count(&results::Info { nodes })
                 }
                 Command::Rejected(error) => Err(error),
             }
@@ -124,7 +129,10 @@ impl<'a> Call<'a> {
         .boxed()
     }
 
-    /// Refuses a message if there is overload, and then all later ones of the batch, which would overtake its repeat.
+    /// Checks a message with the load shedder.
+    ///
+    /// Once one message has been shed, so are all later messages in the batch. Otherwise they would
+    /// be delivered ahead of its retry.
     fn admit(&self, message: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Rejection> {
         if self.is_shed.load(Ordering::Relaxed) {
             return Err(self.service.shed(to.len()));
@@ -148,7 +156,7 @@ impl<'a> Call<'a> {
         }
         if channels.len() > CHANNELS_MAX {
             return Err(ApiError::LIMIT_EXCEEDED
-                .because(format!("a broadcast may have {CHANNELS_MAX} channels")));
+                .because(format!("a broadcast is limited to {CHANNELS_MAX} channels")));
         }
         let message = &params.message(self.admin.message_bytes_max)?;
         let streams = channels
@@ -167,7 +175,7 @@ impl<'a> Call<'a> {
         Ok(encoded(&results::Broadcast { responses }))
     }
 
-    /// Sends a message to a stream. That nobody listens is no error.
+    /// Sends a message to a stream. Succeeds even if the stream has no subscribers.
     async fn send(&self, to: StreamKey, message: &SendRequest<'_>) -> Result<Published, ApiError> {
         let message = SendRequest {
             id: (&*message.id).into(),
@@ -199,95 +207,105 @@ impl<'a> Call<'a> {
             StreamKey::Room(room) => room,
             StreamKey::Inbox(user) => {
                 let is_own = sessions.is_none_or(|all| all.user == Some(user));
-                let is_done = is_own && !params.has_options();
-                return is_done.then(|| encoded(&Empty {})).ok_or_else(fixed_inbox);
+                // A session is always subscribed to its own inbox, so a plain subscribe is a no-op.
+                if is_own && !params.has_options() {
+                    return Ok(encoded(&Empty {}));
+                }
+                return Err(inbox_subscription_error());
             }
         };
-        let terms = params.terms(room, now_ms, self.admin.message_bytes_max)?;
-        self.order(sessions, SessionAction::Subscribe(Box::new(terms)))
+        let subscription = params.subscription(room, now_ms, self.admin.message_bytes_max)?;
+        self.apply_to_sessions(sessions, SessionAction::Subscribe(Box::new(subscription)))
             .await
     }
 
-    async fn unsubscribe(&self, target: &Target, params: &OfChannel) -> MethodResult {
-        let stream = given(params.channel.as_deref()).map(|name| self.stream(Some(name)));
+    async fn unsubscribe(&self, target: &Target, params: &ChannelParams) -> MethodResult {
+        let stream = non_empty(params.channel.as_deref()).map(|name| self.stream(Some(name)));
         let room = match stream.transpose()? {
             None => None,
             Some(StreamKey::Room(room)) => Some(room),
-            Some(StreamKey::Inbox(_)) => return Err(fixed_inbox()),
+            Some(StreamKey::Inbox(_)) => return Err(inbox_subscription_error()),
         };
         let nonce = rand::random();
-        self.order(
+        self.apply_to_sessions(
             target.selection()?,
             SessionAction::Unsubscribe { room, nonce },
         )
         .await
     }
 
-    /// Gives an order to sessions. That there are none is no error.
-    async fn order(&self, sessions: Option<Selection>, action: SessionAction) -> MethodResult {
+    /// Applies `action` to the selected sessions. Succeeds even if no session matches.
+    async fn apply_to_sessions(
+        &self,
+        sessions: Option<Selection>,
+        action: SessionAction,
+    ) -> MethodResult {
         if let Some(sessions) = sessions {
-            match self.service.order(&SessionOrder { sessions, action }).await {
+            let command = SessionOrder { sessions, action };
+            match self.service.run_session_command(&command).await {
                 Ok(_) => {}
                 Err(ErrorCode::TooLarge) => {
-                    let cause = "a connection has as many channels as it may have; all others are subscribed";
+                    let cause = "a connection is at its channel limit; all others were subscribed";
                     return Err(ApiError::LIMIT_EXCEEDED.because(cause));
                 }
-                Err(code) => return Err(unanswered(code)),
+                Err(code) => return Err(no_response(code)),
             }
         }
         Ok(encoded(&Empty {}))
     }
 
-    async fn presence(&self, params: &OfChannel) -> MethodResult {
+    async fn presence(&self, params: &ChannelParams) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
         let found = self
             .service
             .clients(&stream, true)
             .await
-            .map_err(unanswered)?;
+            .map_err(no_response)?;
         if (found.entries.len() as u64) < found.clients {
             let cause =
-                format!("the list may have {LIST_BYTES_MAX} bytes; `presence_stats` counts all");
+                format!("the list exceeds {LIST_BYTES_MAX} bytes; use `presence_stats` for counts");
             return Err(ApiError::LIMIT_EXCEEDED.because(cause));
         }
         let clients = found.entries.iter().map(results::ClientInfo::from);
         let presence = clients.map(|info| (info.client.clone(), info)).collect();
-        self.counted(&results::Presence { presence })
+        self.encode_and_count(&results::Presence { presence })
     }
 
-    async fn presence_stats(&self, params: &OfChannel) -> MethodResult {
+    async fn presence_stats(&self, params: &ChannelParams) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
         let found = self
             .service
             .clients(&stream, false)
             .await
-            .map_err(unanswered)?;
+            .map_err(no_response)?;
         Ok(encoded(&results::PresenceStats {
             num_clients: found.clients,
             num_users: found.users,
         }))
     }
 
-    /// Reads page after page, until the limit or the end of the stream.
+    /// Reads pages until it reaches the requested limit or the end of the stream.
     async fn history(&self, params: &requests::History) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
-        let since = params.since.as_ref().map(StreamPosition::given);
+        let since = params.since.as_ref().map(StreamPosition::epoch_and_offset);
         let limit = u32::try_from(params.limit.unwrap_or_default()).unwrap_or(u32::MAX);
         let mut reader = HistoryReader::new(since, params.reverse == Some(true), limit)?;
         loop {
             let page = self.service.messages(&stream, reader.next_page());
-            let page = page.await.map_err(unanswered)?;
+            let page = page.await.map_err(no_response)?;
             let before = reader.bytes();
-            let wants_more = reader.add(&page)?;
-            self.count_result(reader.bytes() - before + PUBLICATION_BYTES * page.messages.len())?;
-            if !wants_more {
+            let needs_more = reader.add(&page)?;
+            self.count_result_bytes(
+                reader.bytes() - before + PUBLICATION_BYTES * page.messages.len(),
+            )?;
+            if !needs_more {
                 break;
             }
             tokio::task::yield_now().await;
         }
-        let (all, top) = (reader.messages(), reader.top());
+        let (messages, top) = (reader.messages(), reader.top());
         Ok(encoded(&results::History {
-            publications: all
+            publications: messages
                 .iter()
                 .map(|stored| stored.view(&stream).into())
                 .collect(),
@@ -307,58 +325,51 @@ impl<'a> Call<'a> {
                 ErrorCode::TooLarge => ApiError::LIMIT_EXCEEDED.because(format!(
                     "more than about {ROOMS_MAX} channels match; narrow the pattern"
                 )),
-                code => unanswered(code),
+                code => no_response(code),
             })?;
         let channels = rooms
             .iter()
             .map(|(room, &num_clients)| (room.as_str(), results::Channel { num_clients }));
-        self.counted(&results::Channels {
+        self.encode_and_count(&results::Channels {
             channels: channels.collect(),
         })
     }
 
-    /// Returns the stream of a channel that the rules know.
+    /// Maps a channel name to its stream. Fails if the access rules do not list a room's namespace.
     fn stream(&self, channel: Option<&str>) -> Result<StreamKey, ApiError> {
-        let channel = given(channel).ok_or(ApiError::BAD_REQUEST)?;
+        let channel = non_empty(channel).ok_or(ApiError::BAD_REQUEST)?;
         let stream = stream_of(channel)?;
-        if stream.is_room()
-            && !self
-                .admin
-                .router
-                .config
-                .access
-                .load()
-                .knows_channel(channel)
-        {
+        let rules = &self.admin.router.config.access;
+        if stream.is_room() && !rules.load().knows_channel(channel) {
             return Err(ApiError::UNKNOWN_CHANNEL);
         }
         Ok(stream)
     }
 
-    /// Encodes and counts the result of a query.
-    fn counted(&self, result: &impl Serialize) -> MethodResult {
+    /// Encodes a query result and counts it toward [`RESULT_BYTES_MAX`].
+    fn encode_and_count(&self, result: &impl Serialize) -> MethodResult {
         let result = encoded(result);
-        self.count_result(result.get().len()).map(|()| result)
+        self.count_result_bytes(result.get().len())?;
+        Ok(result)
     }
 
-    /// Counts what a query has read. Fails if the call has read too much.
-    fn count_result(&self, bytes: usize) -> Result<(), ApiError> {
+    /// Adds `bytes` to the total result size, and fails if that exceeds [`RESULT_BYTES_MAX`].
+    fn count_result_bytes(&self, bytes: usize) -> Result<(), ApiError> {
         if self.result_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > RESULT_BYTES_MAX {
-            let cause =
-                format!("the results of one call may have {RESULT_BYTES_MAX} bytes; ask for less");
+            let cause = format!("the results exceed {RESULT_BYTES_MAX} bytes; request less data");
             return Err(ApiError::LIMIT_EXCEEDED.because(cause));
         }
         Ok(())
     }
 }
 
-/// Returns the error of a command that a node has not answered.
-fn unanswered(code: ErrorCode) -> ApiError {
-    let cause = "a node has not answered in time; repeat the command";
+/// Returns the error for a command that timed out waiting for another node.
+fn no_response(code: ErrorCode) -> ApiError {
+    let cause = "a node did not respond in time; retry the command";
     Rejection::new(code, cause).into()
 }
 
-fn fixed_inbox() -> ApiError {
+fn inbox_subscription_error() -> ApiError {
     ApiError::NOT_AVAILABLE
         .because("a client is always subscribed to its own user, and to no other")
 }

@@ -1,12 +1,14 @@
-//! Centrifugo's HTTP server API, for the backend libraries that speak it. It is a second encoding of [`BackendService`], and
-//! keeps no state of its own. Channels are named as for clients; see [`ringpost_protocol::client::centrifugo`].
+//! Centrifugo's HTTP server API, so that existing Centrifugo backend libraries work unchanged.
 //!
-//! | | |
-//! | --- | --- |
-//! | this file | HTTP: paths, keys, and the three forms of a call: one command, a batch, and the old form |
-//! | `methods` | carries out a command by way of the service |
-//! | `requests` | the JSON of commands, and their checks |
-//! | `results`, `error` | the JSON of results and errors |
+//! This is a stateless adapter over [`BackendService`]. Channel names map to streams in the same
+//! way as they do for clients; see [`ringpost_protocol::client::centrifugo`].
+//!
+//! This file handles routing, API keys and the three request [forms](Form): a single command, a
+//! batch, and the legacy form. The submodules do the rest:
+//!
+//! - `requests` parses and validates commands.
+//! - `methods` executes them.
+//! - `results` and `error` encode the responses.
 
 mod error;
 mod methods;
@@ -30,23 +32,24 @@ use ringpost_protocol::websocket::handshake::single;
 use tokio::sync::{Semaphore, oneshot};
 
 use self::methods::Call;
-use self::requests::{Batch, Command, Form, NotJson, OldCommand};
+use self::requests::{Batch, Command, Form, LegacyCommand, ParseError};
 use self::results::{BatchReplies, BatchReply, Response};
 use super::Admin;
 use super::browsers::reject_browsers;
-use super::request::{check_content_type, trace_of};
-use super::response::{Answer, encoded_json, wrong_method};
+use super::request::{check_content_type, trace_context};
+use super::response::{HandlerResult, encoded_json, wrong_method};
 #[cfg(doc)]
 use crate::service::BackendService;
 
-/// The path of the old form. The other paths add a slash and a method.
+/// The path of the legacy endpoint. All other endpoints are at `/api/METHOD`.
 const PREFIX: &str = "/api";
-/// Maximum number of calls in progress. More wait, before their bodies are read.
+/// Maximum number of requests in progress. Further requests wait before their bodies are read.
 const CALLS_MAX: usize = 1024;
-/// Number of the commands of a parallel batch that are in progress at a time.
+/// Maximum number of commands from one parallel batch that run concurrently.
 const PARALLEL_COMMANDS: usize = 64;
 
-/// The slots for calls in progress. A call needs one because it outlives its connection.
+/// Limits the number of requests in progress. The connection limit is not enough, because a request
+/// keeps running after its connection closes.
 pub(crate) struct CallSlots(Arc<Semaphore>);
 
 impl Default for CallSlots {
@@ -55,7 +58,8 @@ impl Default for CallSlots {
     }
 }
 
-/// Returns the method in a path of this API: empty for the old form, and `None` for any other path.
+/// Extracts the method name from a path. Returns an empty string for the legacy endpoint, and
+/// `None` if the path is not part of this API.
 pub(super) fn method_of(path: &str) -> Option<&str> {
     match path.strip_prefix(PREFIX)? {
         "" => Some(""),
@@ -63,8 +67,10 @@ pub(super) fn method_of(path: &str) -> Option<&str> {
     }
 }
 
-/// Returns the keys that a request for this API shows in Centrifugo's three ways.
-pub(super) fn keys_of<B>(request: &Request<B>) -> Vec<Cow<'_, str>> {
+/// Returns the API keys that a request presents in any of the ways Centrifugo supports:
+/// `X-API-Key`, `Authorization: apikey`, or the `api_key` query parameter. These are only accepted
+/// on this API's paths.
+pub(super) fn presented_keys<B>(request: &Request<B>) -> Vec<Cow<'_, str>> {
     if method_of(request.uri().path()).is_none() {
         return Vec::new();
     }
@@ -87,8 +93,8 @@ pub(super) fn keys_of<B>(request: &Request<B>) -> Vec<Cow<'_, str>> {
 }
 
 impl Admin {
-    /// Answers a request for a path of this API. The caller has checked its key.
-    pub(super) async fn call_centrifugo(self: &Arc<Self>, request: Request<Body>) -> Answer {
+    /// Handles a request to this API. The caller must have checked the API key.
+    pub(super) async fn call_centrifugo(self: &Arc<Self>, request: Request<Body>) -> HandlerResult {
         let Some(form) = method_of(request.uri().path()).and_then(Form::of) else {
             return Err(Fault::with_status(
                 404,
@@ -101,62 +107,75 @@ impl Admin {
         }
         reject_browsers(&request)?;
         if self.api_keys.is_none() {
-            // Centrifugo takes any type. That is safe only with keys, which no form of another site has.
+            // Centrifugo accepts any content type. That is only safe when API keys are required,
+            // since a cross-site form cannot supply one.
             check_content_type(request.headers())?;
         }
-        self.check_has_cluster()?;
-        let wants_status =
+        self.check_available()?;
+        let is_transport_mode =
             single(request.headers(), "x-centrifugo-error-mode") == Some("transport");
-        let trace = trace_of(request.headers());
+        let trace = trace_context(request.headers());
         let read_at = self.router.since_start();
         let slot = Arc::clone(&self.centrifugo_calls.0).acquire_owned().await;
         let body = self.read_body(request.into_body()).await?;
 
-        // A backend that does not wait for the answer must not get half a broadcast, so the call has a task of its own.
-        let (admin, (sender, answer)) = (Arc::clone(self), oneshot::channel());
+        // Run the commands in their own task, so that a backend that disconnects early does not
+        // leave a broadcast half sent.
+        let admin = Arc::clone(self);
+        let (sender, response) = oneshot::channel();
         self.tasks.spawn(async move {
             let call = Call::new(&admin, trace, read_at);
-            // The backend may have closed its connection.
-            let _ = sender.send(respond(&call, form, &body, wants_status).await);
+            // The backend may have disconnected.
+            let _ = sender.send(respond(&call, form, &body, is_transport_mode).await);
             drop(slot);
         });
-        answer
+        response
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Unknown.into()))
     }
 }
 
-/// Carries out the commands in a body, or none if it cannot be read. `wants_status`: the error of a single command is told
-/// by the HTTP status.
-async fn respond(call: &Call<'_>, form: Form, body: &[u8], wants_status: bool) -> Answer {
-    let unreadable = |error: NotJson| bad(error.to_string());
+/// Parses and executes the commands in `body`. Nothing is executed if parsing fails.
+///
+/// In Centrifugo's `transport` error mode, a single command's error is reported through the HTTP
+/// status instead of in a 200 response.
+async fn respond(
+    call: &Call<'_>,
+    form: Form,
+    body: &[u8],
+    is_transport_mode: bool,
+) -> HandlerResult {
+    let bad_request = |error: ParseError| bad(error.to_string());
     Ok(match form {
         Form::Single(method) => {
-            let command = Command::parse(method, body).map_err(unreadable)?;
+            let command = Command::parse(method, body).map_err(bad_request)?;
             match call.execute(command).await {
-                Err(error) if wants_status => encoded_json(error.status(), to_vec(&error)),
+                Err(error) if is_transport_mode => encoded_json(error.status(), to_vec(&error)),
                 outcome => encoded_json(200, to_vec(&Response::from(outcome))),
             }
         }
         Form::Batch => {
-            let batch = Batch::parse(body).map_err(unreadable)?;
+            let batch = Batch::parse(body).map_err(bad_request)?;
             let replies = batch.commands.into_iter().map(|(method, command)| {
                 call.execute(command)
                     .map(move |outcome| BatchReply { method, outcome })
             });
-            // Collected, because the compiler cannot prove that a closure may be held across an `await`.
+            // Collect first, because the compiler cannot prove that the closure is safe to hold
+            // across an `await`.
             let replies = stream::iter(replies.collect::<Vec<_>>());
-            let at_once = if batch.is_parallel {
+            let concurrency = if batch.is_parallel {
                 PARALLEL_COMMANDS
             } else {
                 1
             };
-            let replies = replies.buffered(at_once).collect().await;
+            let replies = replies.buffered(concurrency).collect().await;
             encoded_json(200, to_vec(&BatchReplies { replies }))
         }
-        Form::Old => {
+        Form::Legacy => {
             let mut lines = Vec::new();
-            for OldCommand { id, command } in OldCommand::parse_all(body).map_err(unreadable)? {
+            for LegacyCommand { id, command } in
+                LegacyCommand::parse_all(body).map_err(bad_request)?
+            {
                 let outcome = call.execute(command).await;
                 lines.push(to_vec(&Response {
                     id,

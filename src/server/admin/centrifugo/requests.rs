@@ -1,7 +1,8 @@
-//! The JSON of commands, and their checks.
+//! Parses and validates Centrifugo commands.
 //!
-//! It is read as Centrifugo reads it: `null` counts as absent, except for a JSON payload, and a field that its API does not
-//! declare is skipped. Each field that it declares is honoured or refused.
+//! Parsing matches Centrifugo's: `null` is treated as absent, except in a JSON payload, and unknown
+//! fields are ignored. A field that Centrifugo does define is never silently ignored. It is either
+//! honored or rejected.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,12 +29,12 @@ use serde_json::value::RawValue;
 
 use super::error::ApiError;
 
-/// Maximum number of commands in one call.
+/// Maximum number of commands in one request.
 const COMMANDS_MAX: usize = 10_000;
-/// End of a connection, for good: a backend has closed it, and has named no code.
+/// Centrifugo's default code for a disconnect by a backend. Clients do not reconnect after it.
 const FORCE_DISCONNECT: u16 = 3503;
 
-/// The methods. The indexes of the first 13 are their numbers in the old form.
+/// All method names. The legacy form can also refer to the first [`NUMBERED_METHODS`] by index.
 const METHODS: [&str; 20] = [
     "publish",
     "broadcast",
@@ -58,87 +59,87 @@ const METHODS: [&str; 20] = [
 ];
 const NUMBERED_METHODS: usize = 13;
 
-/// Why a body cannot be read. None of its commands is carried out.
+/// A request body could not be parsed, so none of its commands is executed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NotJson {
-    #[error("the body is not the JSON of this method: {0}")]
+pub(super) enum ParseError {
+    #[error("invalid JSON for this method: {0}")]
     Syntax(#[from] serde_json::Error),
     #[error("a command must be a JSON object")]
-    NoObject,
-    #[error("a command of a batch must name one method")]
-    SeveralMethods,
-    #[error("a call may have {COMMANDS_MAX} commands")]
-    TooMany,
+    NotAnObject,
+    #[error("each command in a batch must name exactly one method")]
+    MultipleMethods,
+    #[error("a request is limited to {COMMANDS_MAX} commands")]
+    TooManyCommands,
 }
 
-/// The form of a call, which follows from its path.
+/// The format of a request body, which is determined by the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// The body is a command of this method.
+    /// The parameters of a single command for this method.
     Single(&'static str),
-    /// The body is a [`Batch`].
+    /// A [`Batch`].
     Batch,
-    /// The body has one or more of [`OldCommand`].
-    Old,
+    /// One or more [`LegacyCommand`]s.
+    Legacy,
 }
 
 impl Form {
-    /// Returns the form for the last segment of a path, or `None` if there is no such method.
+    /// Returns the form for a path's last segment, or `None` if the method is unknown.
     pub fn of(segment: &str) -> Option<Self> {
         match segment {
-            "" => Some(Self::Old),
+            "" => Some(Self::Legacy),
             "batch" => Some(Self::Batch),
             name => known_method(name).map(Self::Single),
         }
     }
 }
 
-/// A command whose JSON has the right types.
+/// A command that has been deserialized, but whose values have not been validated yet.
 #[derive(Debug)]
 pub(super) enum Command<'a> {
     Publish(Box<Publish<'a>>),
     Broadcast(Box<Publish<'a>>),
     Subscribe(Box<Target>, Box<Subscribe<'a>>),
-    Unsubscribe(Box<Target>, OfChannel),
+    Unsubscribe(Box<Target>, ChannelParams),
     Disconnect(Box<Target>, Disconnect),
     Refresh(Box<Target>, Refresh<'a>),
-    Presence(OfChannel),
-    PresenceStats(OfChannel),
+    Presence(ChannelParams),
+    PresenceStats(ChannelParams),
     History(History),
-    HistoryRemove(OfChannel),
+    HistoryRemove(ChannelParams),
     Channels(Channels),
     Info,
-    /// A method that Ringpost does not have.
+    /// A command that failed during parsing, for example because its method is unsupported.
     Rejected(ApiError),
 }
 
 impl<'a> Command<'a> {
-    /// Reads the parameters of a method.
-    pub fn parse(method: &str, json: &'a [u8]) -> Result<Self, NotJson> {
+    /// Parses the parameters for `method`.
+    pub fn parse(method: &str, json: &'a [u8]) -> Result<Self, ParseError> {
         Ok(match method {
-            "publish" => Self::Publish(object(json)?),
-            "broadcast" => Self::Broadcast(object(json)?),
-            "subscribe" => Self::Subscribe(object(json)?, object(json)?),
-            "unsubscribe" => Self::Unsubscribe(object(json)?, object(json)?),
-            "disconnect" => Self::Disconnect(object(json)?, object(json)?),
-            "refresh" => Self::Refresh(object(json)?, object(json)?),
-            "presence" => Self::Presence(object(json)?),
-            "presence_stats" => Self::PresenceStats(object(json)?),
-            "history" => Self::History(object(json)?),
-            "history_remove" => Self::HistoryRemove(object(json)?),
-            "channels" => Self::Channels(object(json)?),
-            "info" => object::<IgnoredAny>(json).map(|_| Self::Info)?,
-            // `rpc` calls extensions of the server, and there are none.
+            "publish" => Self::Publish(parse_object(json)?),
+            "broadcast" => Self::Broadcast(parse_object(json)?),
+            "subscribe" => Self::Subscribe(parse_object(json)?, parse_object(json)?),
+            "unsubscribe" => Self::Unsubscribe(parse_object(json)?, parse_object(json)?),
+            "disconnect" => Self::Disconnect(parse_object(json)?, parse_object(json)?),
+            "refresh" => Self::Refresh(parse_object(json)?, parse_object(json)?),
+            "presence" => Self::Presence(parse_object(json)?),
+            "presence_stats" => Self::PresenceStats(parse_object(json)?),
+            "history" => Self::History(parse_object(json)?),
+            "history_remove" => Self::HistoryRemove(parse_object(json)?),
+            "channels" => Self::Channels(parse_object(json)?),
+            "info" => parse_object::<IgnoredAny>(json).map(|_| Self::Info)?,
+            // `rpc` invokes server extensions, and Ringpost has none.
             name if name == "rpc" || known_method(name).is_none() => {
                 Self::Rejected(ApiError::NOT_FOUND)
             }
             _ => Self::Rejected(
-                ApiError::NOT_AVAILABLE.because("there are no maps and no shared polls"),
+                ApiError::NOT_AVAILABLE.because("maps and shared polls are not supported"),
             ),
         })
     }
 
-    /// Returns whether the command only reads. The results of those may be large.
+    /// Returns `true` for read-only commands whose results can be large.
     pub fn is_query(&self) -> bool {
         matches!(
             self,
@@ -147,18 +148,18 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Several commands.
+/// Several commands sent in one request.
 #[derive(Debug)]
 pub(super) struct Batch<'a> {
-    /// Each with its method.
+    /// Each command, paired with its method name.
     pub commands: Vec<(&'static str, Command<'a>)>,
-    /// The commands need not wait for each other.
+    /// Whether the commands may run concurrently.
     pub is_parallel: bool,
 }
 
 impl<'a> Batch<'a> {
-    /// Reads the body of `/api/batch`.
-    pub fn parse(json: &'a [u8]) -> Result<Self, NotJson> {
+    /// Parses the body of `/api/batch`.
+    pub fn parse(json: &'a [u8]) -> Result<Self, ParseError> {
         #[derive(Default, Deserialize)]
         struct Fields<'a> {
             #[serde(borrow)]
@@ -166,10 +167,10 @@ impl<'a> Batch<'a> {
             parallel: Option<bool>,
         }
 
-        let fields: Fields<'_> = object(json)?;
+        let fields: Fields<'_> = parse_object(json)?;
         let commands = fields.commands.unwrap_or_default();
         if commands.len() > COMMANDS_MAX {
-            return Err(NotJson::TooMany);
+            return Err(ParseError::TooManyCommands);
         }
         Ok(Self {
             commands: commands
@@ -180,7 +181,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    fn command(json: &'a RawValue) -> Result<(&'static str, Command<'a>), NotJson> {
+    fn command(json: &'a RawValue) -> Result<(&'static str, Command<'a>), ParseError> {
         let fields: Option<BTreeMap<String, Option<&RawValue>>> = serde_json::from_str(json.get())?;
         let Some(fields) = fields else {
             return Ok(("", Command::Rejected(ApiError::BAD_REQUEST)));
@@ -193,35 +194,35 @@ impl<'a> Batch<'a> {
             (Some((method, params)), None) => {
                 Ok((method, Command::parse(method, params.get().as_bytes())?))
             }
-            (Some(_), Some(_)) => Err(NotJson::SeveralMethods),
+            (Some(_), Some(_)) => Err(ParseError::MultipleMethods),
         }
     }
 }
 
-/// A command in the form of Centrifugo 4 and earlier: `{"method":…,"params":…}`.
+/// A command in the format used by Centrifugo 4 and earlier: `{"method":…,"params":…}`.
 #[derive(Debug)]
-pub(super) struct OldCommand<'a> {
-    /// The caller's number for the command, or 0.
+pub(super) struct LegacyCommand<'a> {
+    /// An ID chosen by the caller and echoed in the response, or 0 if absent.
     pub id: u32,
     pub command: Command<'a>,
 }
 
-impl<'a> OldCommand<'a> {
-    /// Reads the body of `/api`: at least one command, usually one in each line.
-    pub fn parse_all(json: &'a [u8]) -> Result<Vec<Self>, NotJson> {
+impl<'a> LegacyCommand<'a> {
+    /// Parses the body of `/api`, which contains at least one command, usually one per line.
+    pub fn parse_all(json: &'a [u8]) -> Result<Vec<Self>, ParseError> {
         let values = serde_json::Deserializer::from_slice(json).into_iter::<&RawValue>();
-        let all = values
+        let commands = values
             .take(COMMANDS_MAX + 1)
-            .map(|value| Self::parse(value?));
-        let all = all.collect::<Result<Vec<_>, _>>()?;
-        match all.len() {
-            0 => Err(NotJson::NoObject),
-            1..=COMMANDS_MAX => Ok(all),
-            _ => Err(NotJson::TooMany),
+            .map(|value| Self::parse(value?))
+            .collect::<Result<Vec<_>, _>>()?;
+        match commands.len() {
+            0 => Err(ParseError::NotAnObject),
+            1..=COMMANDS_MAX => Ok(commands),
+            _ => Err(ParseError::TooManyCommands),
         }
     }
 
-    fn parse(json: &'a RawValue) -> Result<Self, NotJson> {
+    fn parse(json: &'a RawValue) -> Result<Self, ParseError> {
         #[derive(Default, Deserialize)]
         struct Fields<'a> {
             id: Option<u32>,
@@ -231,7 +232,7 @@ impl<'a> OldCommand<'a> {
             params: Option<&'a RawValue>,
         }
 
-        let fields: Fields<'_> = object(json.get().as_bytes())?;
+        let fields: Fields<'_> = parse_object(json.get().as_bytes())?;
         let method = fields.method.map_or("0", RawValue::get);
         let method = match method.parse::<usize>() {
             Ok(number) => METHODS[..NUMBERED_METHODS]
@@ -250,9 +251,10 @@ impl<'a> OldCommand<'a> {
     }
 }
 
-/// The parameters of `publish`, which has `channel`, and of `broadcast`, which has `channels`.
+/// Parameters for `publish` (which uses `channel`) and `broadcast` (which uses `channels`).
 ///
-/// `delta` only allows the server to send a difference. Clients always get the whole data, as in a namespace without deltas.
+/// `delta` is not read, because it only permits delta compression. Clients always receive the full
+/// payload, as they would in a Centrifugo namespace that has deltas disabled.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Publish<'a> {
     pub channel: Option<String>,
@@ -268,13 +270,16 @@ pub(super) struct Publish<'a> {
 }
 
 impl<'a> Publish<'a> {
-    /// Returns the message, without its recipient. Its body has at most `bytes_max` bytes.
+    /// Builds the message, with a body of at most `bytes_max` bytes. The recipient is a placeholder
+    /// that the caller must replace.
     pub fn message(&self, bytes_max: usize) -> Result<SendRequest<'a>, ApiError> {
-        if self.version.unwrap_or_default() != 0 || given(self.version_epoch.as_deref()).is_some() {
-            return Err(ApiError::NOT_AVAILABLE.because("publications have no versions"));
+        if self.version.unwrap_or_default() != 0
+            || non_empty(self.version_epoch.as_deref()).is_some()
+        {
+            return Err(ApiError::NOT_AVAILABLE.because("publication versions are not supported"));
         }
         let body = payload(self.data, self.b64data.as_deref(), bytes_max)?;
-        let id = match given(self.idempotency_key.as_deref()) {
+        let id = match non_empty(self.idempotency_key.as_deref()) {
             None => format!("{:032x}", rand::random::<u128>()),
             Some(key) if is_request_id(key) => key.to_owned(),
             Some(long) => STANDARD.encode(digest(&SHA256, long.as_bytes())),
@@ -304,27 +309,30 @@ impl<'a> Publish<'a> {
     }
 }
 
-/// The parameters of a method that needs only a channel.
+/// Parameters for methods that take only a channel.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct OfChannel {
+pub(super) struct ChannelParams {
     pub channel: Option<String>,
 }
 
-/// The parameters that select sessions.
+/// The parameters that select which sessions a command applies to.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Target {
     user: Option<String>,
     client: Option<String>,
-    /// A connection has one id, which is both its client id and its session id.
+    /// Ringpost uses one ID as both the client ID and the session ID.
     session: Option<String>,
     label_filter: Option<IgnoredAny>,
     all_users: Option<bool>,
 }
 
 impl Target {
-    /// Returns the selected sessions, or `None` if no session can have the ids. An empty user selects anonymous clients.
+    /// Returns the selected sessions, or `None` if the IDs cannot match any session. An empty
+    /// `user` selects anonymous clients.
     pub fn selection(&self) -> Result<Option<Selection>, ApiError> {
-        let user = given(self.user.as_deref()).map(checked_user).transpose()?;
+        let user = non_empty(self.user.as_deref())
+            .map(checked_user)
+            .transpose()?;
         if self.label_filter.is_some() || user.is_none() && self.all_users == Some(true) {
             return Err(
                 ApiError::NOT_AVAILABLE.because("`label_filter` and `all_users` are not supported")
@@ -333,7 +341,7 @@ impl Target {
         let mut selection = Selection::of(user);
         for text in [&self.client, &self.session]
             .into_iter()
-            .filter_map(|id| given(id.as_deref()))
+            .filter_map(|id| non_empty(id.as_deref()))
         {
             match session_id(text) {
                 Some(id) if selection.includes(id) => selection.only = Some(id),
@@ -344,7 +352,7 @@ impl Target {
     }
 }
 
-/// The parameters of `subscribe` beside its [`Target`].
+/// Parameters for `subscribe`, in addition to its [`Target`].
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Subscribe<'a> {
     pub channel: Option<String>,
@@ -360,7 +368,7 @@ pub(super) struct Subscribe<'a> {
     overrides: Option<Overrides>,
 }
 
-/// Options of a channel that differ for one subscription.
+/// Per-subscription overrides of the channel's options.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 struct Overrides {
     presence: Option<BoolValue>,
@@ -376,18 +384,19 @@ struct BoolValue {
 }
 
 impl Subscribe<'_> {
-    /// Returns whether the command asks for more than the channel's messages from now on.
+    /// Returns `true` if the command requests anything beyond a plain subscription.
     pub fn has_options(&self) -> bool {
         let mut encoded = [&self.b64info, &self.b64data].into_iter();
-        encoded.any(|text| given(text.as_deref()).is_some())
+        encoded.any(|text| non_empty(text.as_deref()).is_some())
             || self.info.or(self.data).is_some()
             || unix_ms(self.expire_at).is_some()
             || self.recover_since.is_some()
             || self.overrides.is_some()
     }
 
-    /// Returns the terms for a room, at the time `now_ms` since the Unix epoch. `data` has at most `bytes_max` bytes.
-    pub fn terms(
+    /// Builds the subscription to `room`. `now_ms` is the current Unix time, and `bytes_max` limits
+    /// the size of `data`.
+    pub fn subscription(
         &self,
         room: RoomName,
         now_ms: u64,
@@ -420,7 +429,7 @@ impl Subscribe<'_> {
     }
 }
 
-/// The parameters of `disconnect` beside its [`Target`].
+/// Parameters for `disconnect`, in addition to its [`Target`].
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Disconnect {
     disconnect: Option<CodeAndReason>,
@@ -434,7 +443,7 @@ struct CodeAndReason {
 }
 
 impl Disconnect {
-    /// Returns the sessions that stay.
+    /// Returns the sessions in `whitelist`, which stay connected.
     pub fn spared(&self) -> Result<Vec<SessionId>, ApiError> {
         let ids: Vec<_> = self
             .whitelist
@@ -444,36 +453,35 @@ impl Disconnect {
             .collect();
         if ids.len() > SPARED_MAX {
             return Err(ApiError::LIMIT_EXCEEDED
-                .because(format!("`whitelist` may have {SPARED_MAX} clients")));
+                .because(format!("`whitelist` is limited to {SPARED_MAX} clients")));
         }
         Ok(ids)
     }
 
-    /// Returns the end of the other sessions. Clients of every protocol learn from its code whether to connect again.
+    /// Returns the close code and reason. The code is translated so that it tells both Ringpost and
+    /// Centrifugo clients whether to reconnect.
     pub fn close(&self) -> Result<CustomClose, ApiError> {
-        let given_code = self
-            .disconnect
-            .as_ref()
+        let requested = self.disconnect.as_ref();
+        let custom_code = requested
             .and_then(|close| close.code)
             .filter(|code| *code != 0);
-        let other_code = given_code.map_or(FORCE_DISCONNECT, |code| code.try_into().unwrap_or(0));
+        let other_code = custom_code.map_or(FORCE_DISCONNECT, |code| code.try_into().unwrap_or(0));
         let code = match other_code {
             3000..3500 => CloseCode::TryLater.number(),
             3500..4000 => CloseCode::Disconnected.number(),
-            // The codes of applications have the same two halves in both protocols.
+            // Both protocols split the application range into the same two halves: reconnect and
+            // terminal.
             4000..5000 => other_code,
             _ => return Err(ApiError::BAD_REQUEST.because("the code must be 3000 to 4999")),
         };
-        let reason = self
-            .disconnect
-            .as_ref()
-            .and_then(|close| close.reason.as_deref());
-        let reason = given(reason)
-            .or(given_code.map(|_| ""))
-            .unwrap_or("force disconnect");
+        let reason = match non_empty(requested.and_then(|close| close.reason.as_deref())) {
+            Some(reason) => reason,
+            None if custom_code.is_some() => "",
+            None => "force disconnect",
+        };
         if reason.len() > REASON_BYTES_MAX {
             return Err(ApiError::BAD_REQUEST
-                .because(format!("the reason may have {REASON_BYTES_MAX} bytes")));
+                .because(format!("the reason is limited to {REASON_BYTES_MAX} bytes")));
         }
         Ok(CustomClose {
             code,
@@ -483,7 +491,7 @@ impl Disconnect {
     }
 }
 
-/// The parameters of `refresh` beside its [`Target`].
+/// Parameters for `refresh`, in addition to its [`Target`].
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Refresh<'a> {
     expired: Option<bool>,
@@ -493,7 +501,7 @@ pub(super) struct Refresh<'a> {
 }
 
 impl Refresh<'_> {
-    /// Returns what happens to the sessions, at the time `now_ms` since the Unix epoch.
+    /// Returns the action to apply to the sessions. `now_ms` is the current Unix time.
     pub fn action(&self, now_ms: u64) -> Result<SessionAction, ApiError> {
         let expires_at = unix_ms(self.expire_at);
         if self.expired == Some(true) || expires_at.is_some_and(|at| at <= now_ms) {
@@ -504,11 +512,11 @@ impl Refresh<'_> {
     }
 }
 
-/// The parameters of `history`.
+/// Parameters for `history`.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct History {
     pub channel: Option<String>,
-    /// 0 asks only for the top of the stream, and a negative number for all messages.
+    /// 0 returns only the stream's latest position, and a negative value returns all messages.
     pub limit: Option<i32>,
     pub since: Option<StreamPosition>,
     pub reverse: Option<bool>,
@@ -522,29 +530,29 @@ pub(super) struct StreamPosition {
 }
 
 impl StreamPosition {
-    /// Returns the epoch and the offset.
-    pub fn given(&self) -> (&str, u64) {
+    /// Returns the raw epoch and offset, with defaults for missing fields.
+    pub fn epoch_and_offset(&self) -> (&str, u64) {
         (
             self.epoch.as_deref().unwrap_or_default(),
             self.offset.unwrap_or_default(),
         )
     }
 
-    /// Returns the position, or `None` if no node gave it out.
+    /// Returns the position, or `None` if Ringpost could not have issued it.
     pub fn position(&self) -> Option<Position> {
-        let (epoch, offset) = self.given();
+        let (epoch, offset) = self.epoch_and_offset();
         position_of(epoch, offset)
     }
 }
 
-/// The parameters of `channels`.
+/// Parameters for `channels`.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Channels {
     pub pattern: Option<String>,
 }
 
-/// Returns a text unless it is empty, which means the same as absent.
-pub(super) fn given(text: Option<&str>) -> Option<&str> {
+/// Treats an empty string as absent, as Centrifugo does.
+pub(super) fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
@@ -552,31 +560,33 @@ fn known_method(name: &str) -> Option<&'static str> {
     METHODS.into_iter().find(|method| *method == name)
 }
 
-/// Reads an object. Without the check, serde would also take a list, as the values of the fields in their order.
-fn object<'a, T: Deserialize<'a> + Default>(json: &'a [u8]) -> Result<T, NotJson> {
+/// Deserializes a JSON object. The explicit check is needed because serde would also accept an
+/// array of field values.
+fn parse_object<'a, T: Deserialize<'a> + Default>(json: &'a [u8]) -> Result<T, ParseError> {
     match json.trim_ascii() {
-        // PHP writes an empty object as a list.
+        // PHP encodes an empty object as `[]`.
         b"null" | b"[]" => Ok(T::default()),
         [b'{', ..] => Ok(serde_json::from_slice(json)?),
-        _ => Err(NotJson::NoObject),
+        _ => Err(ParseError::NotAnObject),
     }
 }
 
-/// Reads any JSON value, also `null`.
+/// Deserializes any JSON value, preserving `null` instead of mapping it to `None`.
 fn any_value<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
-/// Returns the JSON value that is `encoded` in base64, or else the `plain` one. It has at most `bytes_max` bytes.
+/// Returns a JSON payload of at most `bytes_max` bytes. The base64 form in `encoded` takes
+/// precedence over `plain`.
 fn payload<'a>(
     plain: Option<&'a RawValue>,
     encoded: Option<&str>,
     bytes_max: usize,
 ) -> Result<Option<Cow<'a, str>>, ApiError> {
     let binary = || ApiError::NOT_AVAILABLE.because("binary data is not supported, only JSON");
-    let json = match (given(encoded), plain) {
+    let json = match (non_empty(encoded), plain) {
         (Some(text), _) => {
             let bytes = STANDARD
                 .decode(text.replace(['\r', '\n'], ""))
@@ -592,23 +602,23 @@ fn payload<'a>(
     };
     if json.len() > bytes_max {
         return Err(
-            ApiError::LIMIT_EXCEEDED.because(format!("this JSON value may have {bytes_max} bytes"))
+            ApiError::LIMIT_EXCEEDED.because(format!("the JSON value exceeds {bytes_max} bytes"))
         );
     }
     Ok(Some(json))
 }
 
-/// Reads a client id. Each id has one text.
+/// Parses a client ID, accepting only its canonical spelling.
 fn session_id(text: &str) -> Option<SessionId> {
     let id = SessionId(u64::from_str_radix(text, 16).ok()?);
     (id.to_string() == text).then_some(id)
 }
 
-/// Converts seconds since the Unix epoch to milliseconds. 0 and less mean never.
+/// Converts a Unix time from seconds to milliseconds. Zero and negative values mean "never".
 fn unix_ms(seconds: Option<i64>) -> Option<u64> {
     let seconds = u64::try_from(seconds?)
         .ok()
         .filter(|seconds| *seconds > 0)?;
-    // Links refuse larger numbers.
+    // Peers reject larger values.
     Some(seconds.saturating_mul(1000).min(OFFSET_END - 1))
 }

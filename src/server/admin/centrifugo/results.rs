@@ -1,4 +1,4 @@
-//! The JSON of results. A field is left out when Centrifugo leaves it out.
+//! Response types for Centrifugo's server API. Fields are omitted wherever Centrifugo omits them.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ use serde_json::value::RawValue;
 
 use super::error::ApiError;
 
-/// The encoded result of a command, or its error.
+/// A command's encoded result, or its error.
 pub(super) type MethodResult = Result<Box<RawValue>, ApiError>;
 
-/// The answer to one command, or for one channel of a broadcast.
+/// The response to one command, or the outcome for one channel of a broadcast.
 #[derive(Serialize)]
 pub(super) struct Response<T> {
-    /// The id of a command in the old form.
+    /// Echoes the command ID in the legacy form.
     #[serde(skip_serializing_if = "is_default")]
     pub id: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -31,8 +31,10 @@ pub(super) struct Response<T> {
 
 impl<T> From<Result<T, ApiError>> for Response<T> {
     fn from(outcome: Result<T, ApiError>) -> Self {
-        let (error, result) =
-            outcome.map_or_else(|error| (Some(error), None), |result| (None, Some(result)));
+        let (error, result) = match outcome {
+            Ok(result) => (None, Some(result)),
+            Err(error) => (Some(error), None),
+        };
         Self {
             id: 0,
             error,
@@ -41,14 +43,14 @@ impl<T> From<Result<T, ApiError>> for Response<T> {
     }
 }
 
-/// The answer to a batch.
+/// The response to a batch.
 #[derive(Serialize)]
 pub(super) struct BatchReplies {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replies: Vec<BatchReply>,
 }
 
-/// The answer to one command of a batch. Its result stands under the name of the method.
+/// The response to one command in a batch. The result is keyed by the method name.
 pub(super) struct BatchReply {
     pub method: &'static str,
     pub outcome: MethodResult,
@@ -65,11 +67,11 @@ impl Serialize for BatchReply {
     }
 }
 
-/// The result of a command that has nothing to tell.
+/// The result of a command that returns no data.
 #[derive(Serialize)]
 pub(super) struct Empty {}
 
-/// The result of `publish`. It is empty for a message that is not stored.
+/// The result of `publish`. Empty for a transient message.
 #[derive(Default, Serialize)]
 pub(super) struct Published {
     #[serde(skip_serializing_if = "is_default")]
@@ -85,13 +87,13 @@ impl From<Position> for Published {
     }
 }
 
-/// The result of `broadcast`, in the order of its channels.
+/// The result of `broadcast`, with one response per channel, in request order.
 #[derive(Serialize)]
 pub(super) struct Broadcast {
     pub responses: Vec<Response<Published>>,
 }
 
-/// The result of `history`. The position is the top of the stream.
+/// The result of `history`. `epoch` and `offset` are the stream's latest position.
 #[derive(Serialize)]
 pub(super) struct History<'a> {
     pub publications: Vec<Publication<'a>>,
@@ -118,7 +120,7 @@ impl<'a> From<Message<'a>> for Publication<'a> {
             data: raw(message.body),
             info: (!meta.is_unsigned).then(sender),
             offset: message.position.map_or(0, |at| at.offset),
-            // Only what changes needs the id of a message.
+            // The message ID is only needed to apply changes, so plain messages carry no tags.
             tags: if meta.tags.is_empty() && meta.state.is_none() && meta.change.is_none() {
                 BTreeMap::new()
             } else {
@@ -128,7 +130,7 @@ impl<'a> From<Message<'a>> for Publication<'a> {
     }
 }
 
-/// A connection, with what its tokens say about it.
+/// A connection, along with the `info` claims from its tokens.
 #[derive(Serialize)]
 pub(super) struct ClientInfo<'a> {
     user: &'a str,
@@ -140,7 +142,8 @@ pub(super) struct ClientInfo<'a> {
 }
 
 impl<'a> ClientInfo<'a> {
-    /// As for clients, the user stands in for a session that is not known. The infos are JSON values, or empty.
+    /// Falls back to the user ID if the session is unknown, as the client protocol does.
+    /// `conn_info` and `chan_info` are JSON values or empty strings.
     fn new(
         user: &'a str,
         session: Option<SessionId>,
@@ -157,20 +160,19 @@ impl<'a> ClientInfo<'a> {
 }
 
 impl<'a> From<&'a ClientEntry> for ClientInfo<'a> {
-    fn from(
-        ClientEntry {
+    fn from(entry: &'a ClientEntry) -> Self {
+        let ClientEntry {
             user,
             session,
             profile,
-        }: &'a ClientEntry,
-    ) -> Self {
+        } = entry;
         let [conn_info, chan_info] = [&profile.session_info, &profile.room_info]
             .map(|info| info.as_deref().unwrap_or_default());
         Self::new(user.as_str(), Some(*session), conn_info, chan_info)
     }
 }
 
-/// The result of `presence`, by client id.
+/// The result of `presence`, keyed by client ID.
 #[derive(Serialize)]
 pub(super) struct Presence<'a> {
     pub presence: BTreeMap<String, ClientInfo<'a>>,
@@ -183,13 +185,13 @@ pub(super) struct PresenceStats {
     pub num_users: u64,
 }
 
-/// The result of `channels`, by name.
+/// The result of `channels`, keyed by channel name.
 #[derive(Serialize)]
 pub(super) struct Channels<'a> {
     pub channels: BTreeMap<&'a str, Channel>,
 }
 
-/// One of [`Channels`].
+/// An entry in [`Channels`].
 #[derive(Serialize)]
 pub(super) struct Channel {
     pub num_clients: u64,
@@ -216,7 +218,7 @@ pub(super) struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Describes the node `id`.
+    /// Converts the report from node `id`.
     pub fn new(id: &'a NodeId, report: &NodeReport) -> Self {
         Self {
             uid: id.as_str(),
@@ -231,12 +233,12 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Encodes a result.
+/// Serializes a result to raw JSON.
 pub(super) fn encoded(result: &impl Serialize) -> Box<RawValue> {
-    serde_json::value::to_raw_value(result).expect("results have a JSON form")
+    serde_json::value::to_raw_value(result).expect("results are serializable")
 }
 
-/// Returns a checked JSON value for a result, or `None` for an empty text.
+/// Wraps previously validated JSON for embedding in a result. Returns `None` for an empty string.
 fn raw(json: &str) -> Option<&RawValue> {
     serde_json::from_str(json).ok()
 }

@@ -4,7 +4,7 @@ use ringpost_protocol::client::{Qos, SendRequest};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::requests::{Batch, Command, OldCommand};
+use super::requests::{Batch, Command, LegacyCommand};
 use super::*;
 
 const NOW_MS: u64 = 1_000_000;
@@ -20,9 +20,11 @@ fn message(json: &str) -> Result<SendRequest<'_>, ApiError> {
     }
 }
 
-fn terms(params: &Value) -> Result<Subscription, ApiError> {
+fn subscription(params: &Value) -> Result<Subscription, ApiError> {
     match Command::parse("subscribe", params.to_string().as_bytes()) {
-        Ok(Command::Subscribe(_, params)) => params.terms(RoomName::new("r").unwrap(), NOW_MS, 20),
+        Ok(Command::Subscribe(_, params)) => {
+            params.subscription(RoomName::new("r").unwrap(), NOW_MS, 20)
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -35,7 +37,7 @@ fn selection(params: &Value) -> Result<Option<Selection>, ApiError> {
 }
 
 #[test]
-fn data_is_passed_on_as_it_was_written_and_base64_wins() {
+fn passes_data_through_verbatim_and_prefers_base64() {
     for (json, body) in [
         (
             r#"{"data": {"a": 1.0} ,"tags":null,"delta":true,"version":0}"#,
@@ -54,7 +56,7 @@ fn data_is_passed_on_as_it_was_written_and_base64_wins() {
 }
 
 #[test]
-fn what_a_publication_cannot_have_is_rejected() {
+fn rejects_invalid_and_unsupported_publications() {
     for (json, expected) in [
         ("{}", 107),
         (r#"{"b64data":"!"}"#, 107),
@@ -69,7 +71,7 @@ fn what_a_publication_cannot_have_is_rejected() {
 }
 
 #[test]
-fn a_key_of_any_length_gives_one_id_and_no_key_a_new_one() {
+fn derives_the_message_id_from_the_idempotency_key() {
     let id = |key: &str| {
         let json = json!({"data": 1, "idempotency_key": key}).to_string();
         message(&json).unwrap().id.into_owned()
@@ -84,7 +86,7 @@ fn a_key_of_any_length_gives_one_id_and_no_key_a_new_one() {
 }
 
 #[test]
-fn an_id_that_no_session_can_have_selects_none_and_never_all() {
+fn an_invalid_session_id_selects_no_sessions() {
     let (one, other) = (SessionId(0xab).to_string(), SessionId(1).to_string());
     for params in [
         json!({"user": "bob", "client": "client"}),
@@ -107,7 +109,7 @@ fn an_id_that_no_session_can_have_selects_none_and_never_all() {
 }
 
 #[test]
-fn a_close_code_tells_clients_of_both_protocols_whether_to_come_back() {
+fn translates_close_codes_for_both_protocols() {
     let close = |params: Value| match Command::parse("disconnect", params.to_string().as_bytes()) {
         Ok(Command::Disconnect(_, params)) => params
             .close()
@@ -121,8 +123,8 @@ fn a_close_code_tells_clients_of_both_protocols_whether_to_come_back() {
     );
     assert_eq!(with(3011), Ok((1013, 3011, "r".into())));
     assert_eq!(with(4501), Ok((4501, 4501, "r".into())));
-    for wrong in [1000, 2999, 5000, 65_536 + 4000] {
-        assert_eq!(code(with(wrong)), Some(107), "{wrong}");
+    for invalid in [1000, 2999, 5000, 65_536 + 4000] {
+        assert_eq!(code(with(invalid)), Some(107), "{invalid}");
     }
     assert_eq!(
         code(close(json!({"disconnect": {"reason": "r".repeat(124)}}))),
@@ -131,7 +133,7 @@ fn a_close_code_tells_clients_of_both_protocols_whether_to_come_back() {
 }
 
 #[test]
-fn an_expiry_is_in_seconds_and_one_in_the_past_ends_a_connection() {
+fn an_expiry_in_the_past_closes_the_connection() {
     let action = |params: Value| match Command::parse("refresh", params.to_string().as_bytes()) {
         Ok(Command::Refresh(_, params)) => params.action(NOW_MS).unwrap(),
         other => panic!("{other:?}"),
@@ -148,14 +150,14 @@ fn an_expiry_is_in_seconds_and_one_in_the_past_ends_a_connection() {
             ..
         }
     ));
-    let end = |at: i64| terms(&json!({"expire_at": at})).map(|terms| terms.expires_at);
+    let end = |at: i64| subscription(&json!({"expire_at": at})).map(|sub| sub.expires_at);
     assert_eq!(end(2000), Ok(Some(2_000_000)));
     assert_eq!(end(i64::MAX), Ok(Some((1 << 53) - 1)));
     assert_eq!(code(end(1)), Some(107));
 }
 
 #[test]
-fn a_body_with_a_wrong_type_is_rejected_as_a_whole() {
+fn a_type_error_rejects_the_whole_body() {
     for json in [
         "",
         "7",
@@ -180,7 +182,7 @@ fn a_body_with_a_wrong_type_is_rejected_as_a_whole() {
 }
 
 #[test]
-fn a_method_that_ringpost_does_not_have_fails_alone() {
+fn an_unsupported_method_fails_only_its_own_command() {
     let json = br#"{"commands":[null,{},{"block_user":{}},{"rpc":{}},{"map_publish":{}},{"info":{},"publish":null}]}"#;
     let commands = Batch::parse(json).unwrap().commands.into_iter();
     let codes = commands.map(|(_, command)| match command {
@@ -191,11 +193,11 @@ fn a_method_that_ringpost_does_not_have_fails_alone() {
 }
 
 #[test]
-fn the_old_form_names_methods_in_any_case_or_by_number() {
+fn legacy_methods_are_case_insensitive_or_numeric() {
     let json = b"{\"id\":3,\"method\":\"INFO\"}\n{\"method\":11,\"params\":{}}\n{\"params\":{}}\n{\"method\":13}\n";
-    let all = OldCommand::parse_all(json).unwrap();
+    let all = LegacyCommand::parse_all(json).unwrap();
     assert_eq!(all[0].id, 3);
-    let all: Vec<_> = all.into_iter().map(|old| old.command).collect();
+    let all: Vec<_> = all.into_iter().map(|legacy| legacy.command).collect();
     assert!(
         matches!(
             all[..],
@@ -208,16 +210,16 @@ fn the_old_form_names_methods_in_any_case_or_by_number() {
         ),
         "{all:?}"
     );
-    assert!(OldCommand::parse_all(b" ").is_err());
+    assert!(LegacyCommand::parse_all(b" ").is_err());
 }
 
 #[test]
-fn keys_in_these_forms_count_only_for_these_paths() {
+fn accepts_centrifugo_style_keys_only_on_centrifugo_paths() {
     let keys = |path: &str| {
         let request = Request::post(path)
             .header("X-API-Key", "a")
             .header("Authorization", "ApiKey b");
-        keys_of(&request.body(()).unwrap()).join(" ")
+        presented_keys(&request.body(()).unwrap()).join(" ")
     };
     assert_eq!(keys("/api/info?x=1&api_key=c%2B"), "a b c+");
     assert_eq!(keys("/api"), "a b");

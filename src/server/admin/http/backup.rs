@@ -1,4 +1,4 @@
-//! The calls of `ringpost backup` and `ringpost restore`, whose bodies are protobuf.
+//! The endpoints behind `ringpost backup` and `ringpost restore`. Their bodies are protobuf.
 
 use axum::extract::{Request, State};
 use hyper::header::CONTENT_TYPE;
@@ -12,59 +12,77 @@ use utoipa::IntoParams;
 use super::extract::{AdminState, Query};
 use super::schemas::Protobuf;
 use crate::admin::request::read_body_up_to;
-use crate::admin::response::{Answer, respond};
+use crate::admin::response::{HandlerResult, respond};
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct BackupQuery {
-    /// The `next` of the page before.
+    /// A pagination cursor. Pass the `next` value from the previous page.
     #[param(pattern = "^[A-Za-z0-9_-]+$")]
     after: Option<String>,
 }
 
-/// A page of all that the cluster stores, as `ringpost backup` asks for it
+/// Read a backup page
 ///
-/// The messages are declared in proto/ringpost/backup/v1/backup.proto.
+/// Returns one page of a backup of everything the cluster stores. `ringpost backup` calls this
+/// endpoint until it has read every page.
+///
+/// The protobuf messages are defined in `proto/ringpost/backup/v1/backup.proto`.
 #[utoipa::path(
     get,
     path = "/v1/backup",
     params(BackupQuery),
     responses(
-        (status = 200, body = inline(Protobuf), content_type = MEDIA_TYPE, description = "A `BackupPage` of about 1 MiB"),
+        (status = 200, body = inline(Protobuf), content_type = MEDIA_TYPE,
+            description = "A `BackupPage` message of about 1 MiB."),
         (status = 503,
-            description = "`unreachable`: this node starts, drains or is not healthy, or an owner has not answered. The call may \
-                           be repeated"),
+            description = "`unreachable`: this node is starting, draining or unhealthy, or an \
+                           owner did not respond. Retry the request."),
     ),
 )]
-pub(super) async fn backup(State(admin): AdminState, Query(query): Query<BackupQuery>) -> Answer {
+pub(super) async fn backup(
+    State(admin): AdminState,
+    Query(query): Query<BackupQuery>,
+) -> HandlerResult {
     let page = admin.backups.page(query.after.as_deref()).await?;
     Ok(respond(200, MEDIA_TYPE, page.encode_to_vec()))
 }
 
-/// One step of `ringpost restore`
+/// Run a restore step
 ///
-/// The messages are declared in proto/ringpost/backup/v1/backup.proto. Each step may be repeated.
+/// Runs one step of restoring a backup into an empty cluster. `ringpost restore` calls this
+/// endpoint. Every step is safe to retry.
+///
+/// The protobuf messages are defined in `proto/ringpost/backup/v1/backup.proto`.
 #[utoipa::path(
     post,
     path = "/v1/restore",
-    request_body(content = inline(Protobuf), content_type = MEDIA_TYPE, description = "A `RestoreRequest`"),
+    request_body(content = inline(Protobuf), content_type = MEDIA_TYPE,
+        description = "A `RestoreRequest` message."),
     responses(
         (status = 200, body = inline(Protobuf), content_type = MEDIA_TYPE,
-            description = "A `RestoreReply`. The step is on the disks of `--min-copies` nodes."),
-        (status = 400, description = "`bad_request`: another Content-Type, or an invalid body"),
-        (status = 409, description = "`not_allowed`: the cluster is not empty, or the step is out of order"),
-        (status = 413, description = "`too_large`: the body has more than 64 MiB"),
-        (status = 503, description = "`unreachable`: this node is not ready, or an owner has not answered. The call may be repeated"),
-        (status = 507, description = "`inbox_full`: a node has no memory for a part of the block"),
+            description = "A `RestoreReply` message. The step is on disk on `--min-copies` nodes."),
+        (status = 400,
+            description = "`bad_request`: the `Content-Type` is wrong, or the body cannot be \
+                           decoded."),
+        (status = 409,
+            description = "`not_allowed`: the cluster is not empty, or the step is out of order."),
+        (status = 413, description = "`too_large`: the body exceeds 64 MiB."),
+        (status = 503,
+            description = "`unreachable`: this node is not ready, or an owner did not respond. \
+                           Retry the request."),
+        (status = 507,
+            description = "`inbox_full`: a node does not have enough memory for part of the \
+                           block."),
     ),
 )]
-pub(super) async fn restore(State(admin): AdminState, request: Request) -> Answer {
+pub(super) async fn restore(State(admin): AdminState, request: Request) -> HandlerResult {
     if single(request.headers(), CONTENT_TYPE) != Some(MEDIA_TYPE) {
         return Err(bad(format!("the Content-Type must be {MEDIA_TYPE}")));
     }
+    let body = read_body_up_to(request.into_body(), BLOCK_BYTES_MAX).await?;
     let step =
-        RestoreRequest::decode(&read_body_up_to(request.into_body(), BLOCK_BYTES_MAX).await?);
-    let step = step.map_err(|error| bad(format!("the body has {error}")))?;
+        RestoreRequest::decode(&body).map_err(|error| bad(format!("the body has {error}")))?;
     let reply = admin.backups.restore(step).await?;
     Ok(respond(200, MEDIA_TYPE, reply.encode_to_vec()))
 }

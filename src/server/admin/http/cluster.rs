@@ -1,4 +1,4 @@
-//! `GET /v1/cluster`: the state of the cluster, as one node sees it.
+//! `GET /v1/cluster`, which reports one node's view of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,50 +14,57 @@ use super::extract::AdminState;
 use crate::admin::response::json;
 use crate::router::Topology;
 
+/// One node's view of the cluster.
 #[derive(Serialize, ToSchema)]
 #[expect(clippy::struct_field_names, reason = "the field names are the API")]
 struct Cluster<'a> {
-    /// The node that answers.
+    /// The ID of the node that served the request.
     node: &'a str,
     /// The cluster ID, as 16 hex digits. Absent until this node belongs to a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
-    /// What the first bootstrap is waiting for. Absent if it is not waiting.
+    /// What the cluster's first bootstrap is waiting for. Absent if it is not waiting.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(inline)]
     bootstrap: Option<AwaitedNodes<'a>>,
-    /// A fingerprint of the ring. Nodes with equal digests agree about every user.
+    /// A fingerprint of the ring. Nodes with the same digest agree on the placement of every user.
     digest: String,
+    /// The number of sessions on this node.
     sessions: u64,
-    /// Sessions on other nodes of users that this node owns.
+    /// The number of guest sessions: sessions on other nodes whose users this node owns.
     guests: usize,
-    /// The node that coordinates the partition map. Absent while this node knows of none.
+    /// The node that coordinates the partition map. Absent if this node does not know of one.
     #[serde(skip_serializing_if = "Option::is_none")]
     coordinator: Option<&'a str>,
-    /// The nodes of which a majority must agree to each change of the partition map. Empty until this node has a map.
+    /// The nodes that vote on changes to the partition map. Empty until this node has a map.
     voters: Vec<&'a str>,
-    /// Whether this node has a majority of the voters. Without one it stores nothing.
+    /// Whether this node can reach a quorum of the voters. Without one, it cannot store anything.
     majority: bool,
-    /// The members of the partition map that are not live, and removed ones that a partition still needs.
+    /// Members of the partition map that are not live, and removed members that a partition still
+    /// needs.
     absent: Vec<&'a str>,
-    /// Running nodes whose previous data directory the cluster is waiting for. Absent if there is none.
+    /// Running nodes whose previous data directory the cluster is waiting for. Absent if there are
+    /// none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     missing_directories: Vec<&'a str>,
-    /// Peers that were rejected in the last 30 s. Absent if there is none.
+    /// Peers that were rejected in the last 30 seconds. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     conflicts: Vec<ClusterConflict>,
     /// `true` if the cluster has continued without this node's data directory. Absent otherwise.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     forced_out: bool,
-    /// The last 64 losses that operators accepted, oldest first. Absent if there is none.
+    /// The last 64 data losses that operators accepted, oldest first. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     accepted_losses: Vec<AcceptedLoss<'a>>,
+    /// The health of the cluster's partitions.
     partitions: Partitions<'a>,
+    /// The nodes that this node knows about, including itself.
     members: Vec<Member<'a>>,
-    /// Seeds that do not answer this node. Absent if there is none.
+    /// Seeds that this node cannot reach. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     failed_seeds: Vec<FailedSeed>,
-    /// What an operator should correct, such as uneven zones, in sentences for people. Absent if there is nothing.
+    /// Human-readable descriptions of problems that an operator should fix, such as uneven zones.
+    /// Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
@@ -70,14 +77,18 @@ struct AwaitedNodes<'a> {
     missing_members: usize,
 }
 
+/// A peer that was rejected because its cluster identity conflicts with this node's.
 #[derive(Serialize, ToSchema)]
 struct ClusterConflict {
+    /// The peer's node ID.
     node: String,
-    /// Its peer address, or only its IP address if it was the caller.
+    /// The peer's address, or only its IP address if the peer opened the connection.
     address: String,
+    /// The peer's cluster ID.
     cluster_id: String,
-    /// `diverged`: both sides have continued the same cluster separately. `forced_out`: the cluster
-    /// has continued without the data directory of that node, or of this one.
+    /// Why the peer was rejected. `other_cluster`: it belongs to a different cluster. `diverged`:
+    /// the two sides continued the same cluster independently. `forced_out`: the cluster has
+    /// continued without the peer's data directory, or without this node's.
     #[schema(inline)]
     reason: ConflictReason,
 }
@@ -105,26 +116,32 @@ impl From<&Conflict> for ClusterConflict {
     }
 }
 
+/// A record of an operator abandoning a node's data.
 #[derive(Serialize, ToSchema)]
 struct AcceptedLoss<'a> {
+    /// The node whose data was abandoned.
     node: &'a str,
-    /// When it was accepted, in milliseconds since the Unix epoch.
+    /// When the loss was accepted, in milliseconds since the Unix epoch.
     ts: u64,
-    /// The partitions that may have had a replica there.
+    /// The number of partitions that may have had a replica on the node.
     partitions: usize,
 }
 
+/// Partition counts that summarize the cluster's health.
 #[derive(Serialize, ToSchema)]
 struct Partitions<'a> {
+    /// The total number of partitions.
     total: usize,
-    /// Partitions without a live owner that is in sync.
+    /// The number of partitions without a live, in-sync owner.
     unavailable: usize,
-    /// Partitions without an in-sync replica on a running node. They can lose data if the absent
-    /// nodes and the missing directories are given up.
+    /// The number of partitions with no in-sync replica on a running node. These can lose data if
+    /// the absent nodes and missing directories are abandoned.
     at_risk: usize,
-    /// For each member, the unavailable partitions that wait for it. A partition may wait for one of several.
+    /// The number of unavailable partitions that are waiting for each member. A partition may be
+    /// waiting for any one of several members.
     waiting_for: BTreeMap<&'a str, usize>,
-    /// For each live member, the partitions that it should hold and in which it is not in sync yet.
+    /// For each live member, the number of partitions that it should hold but has not finished
+    /// syncing.
     copying: BTreeMap<&'a str, usize>,
 }
 
@@ -150,22 +167,33 @@ impl<'a> Partitions<'a> {
     }
 }
 
+/// A node in the cluster.
 #[derive(Serialize, ToSchema)]
 struct Member<'a> {
+    /// The node ID.
     id: &'a str,
+    /// Identifies the node's current process. Increases on every restart.
     generation: u64,
+    /// The node's state, according to the failure detector.
     #[schema(inline)]
     state: Liveness,
+    /// Whether the node is shutting down gracefully.
     draining: bool,
+    /// The URL at which clients reach the node.
     url: &'a str,
+    /// The address at which other nodes reach the node.
     peer: &'a str,
+    /// The node's weight on the ring, relative to other nodes.
     weight: u16,
     /// The node's `--zone`. Absent if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     zone: Option<&'a str>,
+    /// The fraction of all users that the node should own, from 0 to 1.
     share: f64,
+    /// The number of under-replicated streams that the node last reported.
     under_replicated: u64,
-    /// `failed` if the disk is full, hung or reports errors. Absent without a data directory.
+    /// `failed` if the disk is full, hung or returning errors. Absent if the node has no data
+    /// directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(inline)]
     disk: Option<Disk>,
@@ -178,10 +206,12 @@ enum Disk {
     Failed,
 }
 
+/// A seed that this node cannot reach.
 #[derive(Serialize, ToSchema)]
 struct FailedSeed {
+    /// A description of the failure.
     reason: String,
-    /// As it is configured.
+    /// The seed address, as configured.
     seed: String,
 }
 
@@ -193,14 +223,20 @@ enum Liveness {
     Down,
 }
 
-/// Returns the cluster ID as the API shows it, or `None` until the node has a map.
+/// Returns the cluster ID in hex, or `None` until the node has a partition map.
 pub(super) fn cluster_id(topology: &Topology) -> Option<String> {
     let standing = &topology.standing;
     (!standing.voters.is_empty()).then(|| format!("{:016x}", standing.map.cluster))
 }
 
-/// Returns the members of the cluster, as this node sees them
-#[utoipa::path(get, path = "/v1/cluster", responses((status = 200, body = Cluster, description = "The state of the cluster")))]
+/// Retrieve the cluster status
+///
+/// Returns this node's view of the cluster, including its members, voters and partition health.
+#[utoipa::path(
+    get,
+    path = "/v1/cluster",
+    responses((status = 200, body = Cluster, description = "The cluster status.")),
+)]
 pub(super) async fn cluster(State(admin): AdminState) -> Response {
     let router = &admin.router;
     let topology = router.topology();
@@ -238,9 +274,9 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
     let unstable = topology.view.members.iter().filter_map(|member| {
         let reason = member.unstable.filter(|_| member.takes_copies())?.name();
         let effect = if topology.view.stands_aside(member) {
-            "gets its partitions back when it has been steady"
+            "gets its partitions back once it is stable"
         } else {
-            "keeps its partitions, because too few other nodes are steady"
+            "keeps its partitions because too few other nodes are stable"
         };
         Some(format!("{} is {reason}, and {effect}", member.id))
     });

@@ -1,4 +1,4 @@
-//! The calls by which an operator changes the cluster: bootstrapping it, and removing a node.
+//! Operator endpoints that change cluster membership: bootstrapping, and removing a node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,42 +18,47 @@ use utoipa::{IntoParams, ToSchema};
 use super::cluster::cluster_id;
 use super::extract::{AdminState, NodePath, Query};
 use crate::admin::Admin;
-use crate::admin::response::{Answer, encoded_json, json};
+use crate::admin::response::{HandlerResult, encoded_json, json};
 use crate::router::Topology;
 use crate::runtime::tasks::wait_until;
 
-/// Longest time for which a call waits for its result.
+/// How long a request waits for its change to complete before it returns 202.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// How the admin address changes the partition map. No method waits, and any request may get lost.
+/// Submits changes to the partition map. The methods do not block, and any request may be lost, so
+/// callers watch the topology for the result.
 pub(crate) trait MapWriter: Send + Sync {
-    /// Sends a record to the coordinator.
+    /// Proposes a record to the coordinator.
     fn write(&self, record: Record);
 
-    /// Takes an operator's word that a member is gone for good, which also counts without a majority.
+    /// Declares a member permanently lost on an operator's authority. Works without a quorum.
     fn force_out(&self, node: NodeId);
 
     /// Lets the first bootstrap proceed without the missing nodes.
     fn bootstrap(&self);
 }
 
+/// The status of a bootstrap.
 #[derive(Serialize, ToSchema)]
 struct Bootstrap {
-    /// Absent until the cluster exists.
+    /// The cluster ID. Absent until the cluster exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
 }
 
-/// Bootstraps a new cluster without waiting for missing seeds
+/// Bootstrap a cluster
 ///
-/// Use it only if none of the missing nodes has the data of an existing cluster. It does nothing if
-/// the node already belongs to a cluster. The call waits for up to 2 s; retry until it returns 200.
+/// Bootstraps a new cluster without waiting for missing seeds. Use this only if none of the missing
+/// nodes has data from an existing cluster. It has no effect if the node already belongs to a
+/// cluster.
+///
+/// The request waits for up to 2 seconds. Retry it until it returns 200.
 #[utoipa::path(
     post,
     path = "/v1/cluster/bootstrap",
     responses(
-        (status = 200, body = Bootstrap, description = "The node belongs to a cluster"),
-        (status = 202, body = Bootstrap, description = "The bootstrap has not finished yet"),
+        (status = 200, body = Bootstrap, description = "The node belongs to a cluster."),
+        (status = 202, body = Bootstrap, description = "The bootstrap has not finished yet."),
     ),
 )]
 pub(super) async fn bootstrap(State(admin): AdminState) -> Response {
@@ -77,28 +82,29 @@ enum RemovalState {
     Gone,
 }
 
-/// A member, and the numbers of partitions that depend on it.
+/// The progress of a node removal, and how many partitions depend on the node.
 #[derive(Debug, Serialize, ToSchema)]
 struct NodeRemoval<'a> {
+    /// The node ID.
     member: &'a str,
-    /// `gone`: the node is not a member. With `accept_loss` or `force`, a running node is `absent`
-    /// while its previous data directory is missing.
+    /// The node's state. `gone` means that it is not a member. With `accept_loss` or `force`, a
+    /// running node is reported as `absent` while its previous data directory is missing.
     #[schema(inline)]
     state: RemovalState,
-    /// That of the member's last process. Absent if it is gone.
+    /// The generation of the member's most recent process. Absent if the state is `gone`.
     #[serde(skip_serializing_if = "Option::is_none")]
     generation: Option<u64>,
-    /// The partitions of which it has a copy.
+    /// The number of partitions that have a replica on this member.
     copies: usize,
-    /// Those of which no other member has an in-sync copy.
+    /// The number of those partitions that have no in-sync replica on any other member.
     only_copies: usize,
-    /// Those whose other in-sync copies are all on absent members.
+    /// The number of those partitions whose other in-sync replicas are all on absent members.
     shared_with_absent: usize,
 }
 
 impl<'a> NodeRemoval<'a> {
-    /// With `accepts_loss`, the report on a running node is about its missing directories, if it has
-    /// any.
+    /// Builds the report for `node`. If `accepts_loss` is set and a running node has missing data
+    /// directories, the report describes those directories instead.
     fn new(topology: &Topology, node: &'a NodeId, accepts_loss: bool) -> Self {
         let map = &topology.standing.map;
         let member = map.members.get(node);
@@ -130,16 +136,20 @@ impl<'a> NodeRemoval<'a> {
             else {
                 continue;
             };
-            let others = entry.in_sync().filter(|copy| {
-                let other = map.members.get(&copy.node);
-                copy.incarnation != member.incarnation
-                    && other.is_some_and(|other| other.incarnation == copy.incarnation)
+            let others = entry.in_sync().filter(|replica| {
+                let other = map.members.get(&replica.node);
+                replica.incarnation != member.incarnation
+                    && other.is_some_and(|other| other.incarnation == replica.incarnation)
             });
-            let are_live: Vec<bool> = others.map(|copy| topology.is_present(&copy.node)).collect();
-            report.copies += usize::from(entry.names(member.incarnation) || are_live.is_empty());
-            if are_live.is_empty() {
+            let others_live: Vec<bool> = others
+                .map(|replica| topology.is_present(&replica.node))
+                .collect();
+            if entry.names(member.incarnation) || others_live.is_empty() {
+                report.copies += 1;
+            }
+            if others_live.is_empty() {
                 report.only_copies += 1;
-            } else if entry.is_in_sync(member.incarnation) && !are_live.contains(&true) {
+            } else if entry.is_in_sync(member.incarnation) && !others_live.contains(&true) {
                 report.shared_with_absent += 1;
             }
         }
@@ -150,11 +160,11 @@ impl<'a> NodeRemoval<'a> {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RemovalQuery {
-    /// Only report, and change nothing.
+    /// Report what depends on the member without changing anything.
     #[param(value_type = Option<bool>)]
     dry_run: Option<Flag>,
-    /// Give up an absent member, or the missing data directory of a running one, even if it has the
-    /// only in-sync replicas of some partitions. That directory cannot rejoin afterwards.
+    /// Abandon an absent member, or a running member's missing data directory, even if it holds the
+    /// only in-sync replicas of some partitions. The directory cannot rejoin afterward.
     #[param(value_type = Option<bool>)]
     accept_loss: Option<Flag>,
     /// Like `accept_loss`, but also works without a quorum.
@@ -162,31 +172,41 @@ pub(super) struct RemovalQuery {
     force: Option<Flag>,
 }
 
-/// Takes a node out of the cluster
+/// Remove a node
 ///
-/// A live member drains and stops. An absent one is removed from the partition map. The call waits
-/// for up to 2 s; retry until it returns 200. With `accept_loss` or `force`, a running node stays a
-/// member, and only its missing data directories are given up.
+/// Removes a node from the cluster. A live member drains and then stops. An absent member is
+/// removed from the partition map. With `accept_loss` or `force`, a running node remains a member,
+/// and only its missing data directories are abandoned.
+///
+/// The request waits for up to 2 seconds. Retry it until it returns 200.
 #[utoipa::path(
     delete,
     path = "/v1/cluster/members/{member}",
     operation_id = "removeNode",
     params(NodePath, RemovalQuery),
     responses(
-        (status = 200, body = NodeRemoval, description = "The removal is complete, or this was a dry run"),
-        (status = 202, body = NodeRemoval, description = "The removal has begun, and is not finished"),
+        (status = 200, body = NodeRemoval,
+            description = "The removal is complete, or this was a dry run."),
+        (status = 202, body = NodeRemoval, description = "The removal is in progress."),
         (status = 409,
-            description = "`not_allowed`: the removal needs `accept_loss` or `force`, or no other member stays; nothing has changed"),
-        (status = 501, description = "`unsupported`: the program that runs the member takes no order to stop"),
-        (status = 503, description = "`unreachable`: this node has no partition map yet"),
-        (status = 504, description = "`unknown`: the member has not answered, and is not known to be down; retry"),
+            description = "`not_allowed`: the cluster's state does not allow the removal, for \
+                           example because it requires `accept_loss` or `force`, or no other \
+                           member would remain. The message gives the reason. Nothing was \
+                           changed."),
+        (status = 501,
+            description = "`unsupported`: the member is embedded in an application, and cannot be \
+                           stopped remotely."),
+        (status = 503, description = "`unreachable`: this node has no partition map yet."),
+        (status = 504,
+            description = "`unknown`: the member did not respond, and is not known to be down. \
+                           Retry the request."),
     ),
 )]
 pub(super) async fn remove_node(
     State(admin): AdminState,
     NodePath(node): NodePath,
     Query(query): Query<RemovalQuery>,
-) -> Answer {
+) -> HandlerResult {
     let is_forced = query.force == Some(Flag(true));
     let accepts_loss = query.accept_loss == Some(Flag(true)) || is_forced;
     let is_dry_run = query.dry_run == Some(Flag(true));
@@ -198,7 +218,7 @@ pub(super) async fn remove_node(
     }
     if admin.router.cluster.peer_filter().is_forced_out() {
         return Err(conflict(
-            "this node was forced out of its cluster: ask a member",
+            "this node was forced out of its cluster: send the request to a member",
         ));
     }
     let report = NodeRemoval::new(&topology, &node, accepts_loss);
@@ -213,22 +233,27 @@ pub(super) async fn remove_node(
         RemovalState::Gone | RemovalState::Leaving => {}
         RemovalState::Live if !has_majority => {
             return Err(conflict(
-                "there is no majority, and this member is running: start or remove the absent ones first",
+                "there is no majority, and this member is running: start or remove the absent \
+                 members first",
             ));
         }
         RemovalState::Live if !map.goes_on_without(&node) => {
-            return Err(conflict("no other member stays to take its copies"));
+            return Err(conflict(
+                "no other member would remain to take over its replicas",
+            ));
         }
-        RemovalState::Live => order_to_leave(&admin, &node).await?,
+        RemovalState::Live => request_drain(&admin, &node).await?,
         RemovalState::Absent if !has_majority && is_forced => admin.map.force_out(node.clone()),
         RemovalState::Absent if !has_majority => {
             return Err(conflict(
-                "there is no majority: start the absent nodes, or use --force (force=true) if they are gone for good",
+                "there is no majority: start the absent nodes, or use --force (force=true) if \
+                 they are gone for good",
             ));
         }
         RemovalState::Absent if report.only_copies > 0 && !accepts_loss => {
             return Err(conflict(format!(
-                "it has the only in-sync copies of {} partitions: start it again, or use --accept-loss (accept_loss=true)",
+                "it has the only in-sync copies of {} partitions: start it again, or use \
+                 --accept-loss (accept_loss=true)",
                 report.only_copies
             )));
         }
@@ -251,25 +276,26 @@ pub(super) async fn remove_node(
     Ok(encoded_json(status, to_vec(&report)))
 }
 
-/// Makes a live member drain and stop.
-async fn order_to_leave(admin: &Admin, node: &NodeId) -> Result<(), Fault> {
-    let (nodes, order) = (vec![node.clone()], Inspection::Leave);
-    let answers = admin.inspector.survey::<bool>(nodes, &order).await.found;
-    match answers.get(node.as_str()) {
+/// Asks a live member to drain and stop.
+async fn request_drain(admin: &Admin, node: &NodeId) -> Result<(), Fault> {
+    let survey = admin
+        .inspector
+        .survey::<bool>(vec![node.clone()], &Inspection::Leave)
+        .await;
+    match survey.found.get(node.as_str()) {
         Some(true) => Ok(()),
         Some(false) => {
-            let message =
-                "the program that runs this member takes no order to stop: drain it there";
+            let message = "this member is embedded in an application: drain it from there";
             Err(Fault::new(ErrorCode::Unsupported, message))
         }
         None => {
-            let message = "the member has not answered, and is not known to be down yet: retry";
+            let message = "the member did not respond, and is not known to be down yet: retry";
             Err(Fault::new(ErrorCode::Unknown, message))
         }
     }
 }
 
-/// Refuses a removal that the state of the cluster does not allow.
+/// Returns a 409 for a removal that the cluster's current state does not allow.
 fn conflict(message: impl Into<String>) -> Fault {
     Fault::with_status(409, ErrorCode::NotAllowed, message)
 }

@@ -1,4 +1,4 @@
-//! The rules that relate several fields of a body, which utoipa cannot derive.
+//! JSON Schema constraints that span several fields, which utoipa cannot derive.
 //!
 //! They use only keywords that validators enforce and client generators ignore, so generated types
 //! stay flat.
@@ -7,15 +7,15 @@ use ringpost_protocol::client::json::backend_fields;
 use serde_json::{Value, json};
 use utoipa::openapi::{Components, RefOr, Schema};
 
-/// Adds the rules to the derived schemas.
+/// Adds the constraints to the derived schemas.
 pub(super) fn add(components: &mut Components) {
     let neither_add_nor_remove =
         json!({"not": {"anyOf": [{"required": ["add"]}, {"required": ["remove"]}]}});
-    // One keyword per schema: utoipa would write several in random order.
+    // Use one keyword per schema, because utoipa serializes several in a random order.
     for (name, keyword, rule) in [
         ("Message", "dependentSchemas", message_rules()),
         ("MemberUpdate", "not", neither_add_nor_remove),
-        // A failed receipt has an `error` too, and must match only one side of a `oneOf`.
+        // A failed receipt also has an `error` field, and must match only one side of a `oneOf`.
         ("Fault", "not", json!({"required": ["status"]})),
     ] {
         let Some(RefOr::T(Schema::Object(object))) = components.schemas.get_mut(name) else {
@@ -30,15 +30,21 @@ fn not_everyone() -> Value {
     json!({"not": {"const": "everyone"}})
 }
 
-/// Returns what the presence of each field requires of a message.
+/// Returns the `dependentSchemas` for a message: the constraints that apply when each field is
+/// present.
 fn message_rules() -> Value {
     let to_user = json!({"not": {"anyOf": [{"const": "everyone"}, {"required": ["room"]}]}});
     let part = json!({"type": "object", "additionalProperties": true});
-    let growing_body = json!({"type": ["string", "array"], "items": part});
-    let when = |field: &str, value: Value, properties: Value| json!({"if": {"properties": {field: {"const": value}}}, "then": {"properties": properties}});
-    let open = json!({"qos": {"const": 1}, "to": not_everyone(), "body": growing_body});
+    let appendable_body = json!({"type": ["string", "array"], "items": part});
+    let when = |field: &str, value: Value, properties: Value| {
+        json!({
+            "if": {"properties": {field: {"const": value}}},
+            "then": {"properties": properties},
+        })
+    };
+    let open = json!({"qos": {"const": 1}, "to": not_everyone(), "body": appendable_body});
     json!({
-        // `to` is required, so this applies to every message.
+        // `to` is required, so this constraint applies to every message.
         "to": {"anyOf": message_types()},
         "qos": when("qos", json!(1), json!({"to": not_everyone()})),
         "notify": when("notify", json!(true), json!({"qos": {"const": 1}, "to": to_user})),
@@ -47,7 +53,7 @@ fn message_rules() -> Value {
     })
 }
 
-/// Returns the required and allowed fields for each `type` of message.
+/// Returns the required and allowed fields for each message `type`.
 fn message_types() -> [Value; 6] {
     let of_type = |kind: &str, required: &[&str]| {
         json!({

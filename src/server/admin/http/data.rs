@@ -1,4 +1,4 @@
-//! The calls about the data of a room, and about the settings of a member.
+//! Endpoints for room data and member preferences.
 
 use axum::extract::{Request, State};
 use ringpost_protocol::client::json::conversations::{parse_data, parse_prefs_patch};
@@ -10,37 +10,51 @@ use utoipa::ToSchema;
 use super::extract::{AdminState, IdempotencyHeader, RoomPath, UserPath};
 use super::schemas;
 use crate::admin::request::check_content_type;
-use crate::admin::response::{Answer, json};
+use crate::admin::response::{HandlerResult, json};
 
+/// A room's data.
 #[derive(Serialize, ToSchema)]
 struct RoomData<'a> {
+    /// The room name.
     room: &'a str,
+    /// The JSON object attached to the room.
     #[schema(value_type = Data)]
     data: CheckedJson<'a>,
 }
 
-/// Returns the data of a room
+/// Retrieve room data
+///
+/// Returns the JSON object that is attached to a room. The room must have at least one member.
 #[utoipa::path(
     get,
     path = "/v1/rooms/{room}/data",
     operation_id = "getRoomData",
     params(RoomPath),
     responses(
-        (status = 200, body = RoomData, description = "The data"),
-        (status = 404, description = "`not_found`: the room has no members"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members"),
-        (status = 503, description = "`unreachable`: the owner did not answer in time"),
+        (status = 200, body = RoomData, description = "The room's data."),
+        (status = 404, description = "`not_found`: the room has no members."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
-pub(super) async fn get_room_data(State(admin): AdminState, RoomPath(room): RoomPath) -> Answer {
+pub(super) async fn get_room_data(
+    State(admin): AdminState,
+    RoomPath(room): RoomPath,
+) -> HandlerResult {
     let data = admin.service.room_data(&room).await?;
     let (room, data) = (room.as_str(), CheckedJson(data.as_str()));
     Ok(json(&RoomData { room, data }))
 }
 
-/// Changes the data of a room, such as its title
+/// Update room data
 ///
-/// Each key of the body replaces the old one, and `null` removes it. The members get the event `room`.
+/// Updates the JSON object that is attached to a room, for example to set its title. Each key in
+/// the body replaces the existing value, and `null` removes the key. Nested objects are not merged.
+/// The result is limited to 8 KiB, and the room must have at least one member. Members receive a
+/// `room` event.
+///
+/// Use the same `Idempotency-Key` when you retry, or the retry may undo a later update.
 #[utoipa::path(
     patch,
     path = "/v1/rooms/{room}/data",
@@ -48,14 +62,18 @@ pub(super) async fn get_room_data(State(admin): AdminState, RoomPath(room): Room
     params(RoomPath, IdempotencyHeader),
     request_body = Data,
     responses(
-        (status = 200, body = RoomData, description = "The change is stored. The answer has all the data"),
-        (status = 404, description = "`not_found`: the room has no members"),
-        (status = 413, description = "`too_large`: the data would have more than 8 KiB; nothing has changed"),
-        (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
-        (status = 429, description = "`rate_limited`: the node has too much work; repeat the call"),
-        (status = 503, description = "`unreachable`: the owner or enough copies did not answer in time; repeat the call"),
-        (status = 504, description = "`unknown`: the change may have happened; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+        (status = 200, body = RoomData, description = "The room's complete data after the update."),
+        (status = 404, description = "`not_found`: the room has no members."),
+        (status = 413,
+            description = "`too_large`: the data would exceed 8 KiB. Nothing was changed."),
+        (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
+        (status = 429, description = "`rate_limited`: the node is overloaded. Retry the request."),
+        (status = 503,
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. Retry the request."),
+        (status = 504,
+            description = "`unknown`: the change may have been applied. Retry the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn patch_room_data(
@@ -63,7 +81,7 @@ pub(super) async fn patch_room_data(
     RoomPath(room): RoomPath,
     IdempotencyHeader(key): IdempotencyHeader,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     check_content_type(request.headers())?;
     let patch = parse_data(&admin.read_body(request.into_body()).await?)?;
     let data = admin
@@ -74,18 +92,24 @@ pub(super) async fn patch_room_data(
     Ok(json(&RoomData { room, data }))
 }
 
+/// A member's private settings for a room.
 #[derive(Serialize, ToSchema)]
 struct MemberPrefs<'a> {
+    /// The room name.
     room: &'a str,
+    /// The user ID.
     user: &'a str,
     #[schema(inline)]
     #[serde(flatten)]
     prefs: PrefsFields<'a>,
 }
 
-/// Changes the own settings of a member
+/// Update member preferences
 ///
-/// The sessions of the user get the event `prefs`. An empty object changes nothing, and returns the settings.
+/// Updates a member's private settings for a room. The user's sessions receive a `prefs` event. To
+/// read the preferences without changing them, send an empty object.
+///
+/// Use the same `Idempotency-Key` when you retry, or the retry may undo a later update.
 #[utoipa::path(
     patch,
     path = "/v1/rooms/{room}/members/{user}/prefs",
@@ -93,14 +117,19 @@ struct MemberPrefs<'a> {
     params(RoomPath, UserPath, IdempotencyHeader),
     request_body = schemas::PrefsPatch,
     responses(
-        (status = 200, body = MemberPrefs, description = "The change is stored. The answer has all the settings"),
-        (status = 404, description = "`not_found`: the user is no member of the room"),
-        (status = 413, description = "`too_large`: the data would have more than 1 KiB; nothing has changed"),
-        (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
-        (status = 429, description = "`rate_limited`: the node has too much work; repeat the call"),
-        (status = 503, description = "`unreachable`: the owner or enough copies did not answer in time; repeat the call"),
-        (status = 504, description = "`unknown`: the change may have happened; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+        (status = 200, body = MemberPrefs,
+            description = "The member's complete preferences after the update."),
+        (status = 404, description = "`not_found`: the user is not a member of the room."),
+        (status = 413,
+            description = "`too_large`: the data would exceed 1 KiB. Nothing was changed."),
+        (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
+        (status = 429, description = "`rate_limited`: the node is overloaded. Retry the request."),
+        (status = 503,
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. Retry the request."),
+        (status = 504,
+            description = "`unknown`: the change may have been applied. Retry the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn patch_prefs(
@@ -109,7 +138,7 @@ pub(super) async fn patch_prefs(
     UserPath(user): UserPath,
     IdempotencyHeader(key): IdempotencyHeader,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     check_content_type(request.headers())?;
     let patch = parse_prefs_patch(&admin.read_body(request.into_body()).await?)?;
     let prefs = admin

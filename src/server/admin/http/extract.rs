@@ -1,4 +1,5 @@
-//! The parts of a request that handlers take as arguments. Unlike axum's own extractors, these refuse with the API's error.
+//! Request extractors for the handlers. Unlike axum's built-in extractors, these reject invalid
+//! requests with the API's error format.
 
 use std::sync::Arc;
 
@@ -15,14 +16,14 @@ use utoipa::IntoParams;
 
 use crate::admin::Admin;
 
-/// The node that serves the request.
+/// Extracts the shared server state.
 pub(super) type AdminState = State<Arc<Admin>>;
 
-/// The `{user}` of a path.
+/// The `{user}` path parameter.
 #[derive(IntoParams)]
 #[into_params(names("user"), parameter_in = Path)]
 pub(super) struct UserPath(
-    /// The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters.
+    /// The user ID, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters.
     #[param(value_type = Name)]
     pub UserId,
 );
@@ -35,11 +36,11 @@ impl<S: Send + Sync> FromRequestParts<S> for UserPath {
     }
 }
 
-/// The `{room}` of a path.
+/// The `{room}` path parameter.
 #[derive(IntoParams)]
 #[into_params(names("room"), parameter_in = Path)]
 pub(super) struct RoomPath(
-    /// The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters.
+    /// The room name, percent-encoded. Must be 1-256 bytes of UTF-8 without control characters.
     #[param(value_type = Name)]
     pub RoomName,
 );
@@ -52,11 +53,11 @@ impl<S: Send + Sync> FromRequestParts<S> for RoomPath {
     }
 }
 
-/// The `{member}` of a path, which is a member of the cluster.
+/// The `{member}` path parameter, which identifies a node in the cluster.
 #[derive(IntoParams)]
 #[into_params(names("member"), parameter_in = Path)]
 pub(super) struct NodePath(
-    /// The `--id` of the node.
+    /// The node's ID, as set by `--id`.
     #[param(value_type = String, pattern = "^[A-Za-z0-9._-]{1,64}$")]
     pub NodeId,
 );
@@ -65,23 +66,24 @@ impl<S: Send + Sync> FromRequestParts<S> for NodePath {
     type Rejection = Fault;
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fault> {
-        let node = NodeId::new(&path_parameter(head, "member").await?);
-        node.map(Self)
-            .map_err(|why| bad(format!("not a node id: {why}")))
+        NodeId::new(&path_parameter(head, "member").await?)
+            .map(Self)
+            .map_err(|error| bad(format!("not a node ID: {error}")))
     }
 }
 
-/// Returns a decoded parameter of the path. It is empty if the path ends where the parameter should begin.
+/// Returns a percent-decoded path parameter, or an empty string if the path ends just before it.
 async fn path_parameter(head: &mut Parts, name: &str) -> Result<String, Fault> {
-    let parameters = RawPathParams::from_request_parts(head, &()).await;
-    let parameters = parameters.map_err(|_| not_utf8())?;
+    let parameters = RawPathParams::from_request_parts(head, &())
+        .await
+        .map_err(|_| not_utf8())?;
     let value = parameters
         .iter()
         .find_map(|(key, value)| (key == name).then_some(value));
     Ok(value.unwrap_or_default().to_owned())
 }
 
-/// The query, as the fields of `T`.
+/// The query string, deserialized into `T`.
 pub(super) struct Query<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
@@ -92,13 +94,20 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// The header `Idempotency-Key`. One that cannot be used is refused, because its caller relies on it.
+/// The `Idempotency-Key` header. An invalid key is rejected rather than ignored, because the caller
+/// relies on it.
 #[derive(IntoParams)]
 #[into_params(names("Idempotency-Key"), parameter_in = Header)]
 pub(super) struct IdempotencyHeader(
-    /// Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or
-    /// replaces nothing newer.
-    #[param(value_type = Option<String>, nullable = false, min_length = 1, max_length = 255, pattern = "^[ -~]+$")]
+    /// A unique key for this request, such as a UUID. A retry with the same key, sent to any node
+    /// within `--dedupe-window`, succeeds without removing or replacing anything newer.
+    #[param(
+        value_type = Option<String>,
+        nullable = false,
+        min_length = 1,
+        max_length = 255,
+        pattern = "^[ -~]+$"
+    )]
     pub Option<IdempotencyKey>,
 );
 
@@ -107,11 +116,10 @@ impl<S: Send + Sync> FromRequestParts<S> for IdempotencyHeader {
 
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fault> {
         const NAME: &str = "idempotency-key";
-        let key = || IdempotencyKey::new(single(&head.headers, NAME).unwrap_or_default());
-        head.headers
-            .contains_key(NAME)
-            .then(key)
-            .transpose()
-            .map(Self)
+        if !head.headers.contains_key(NAME) {
+            return Ok(Self(None));
+        }
+        let key = IdempotencyKey::new(single(&head.headers, NAME).unwrap_or_default())?;
+        Ok(Self(Some(key)))
     }
 }

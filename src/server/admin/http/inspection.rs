@@ -1,4 +1,4 @@
-//! The calls with which an operator looks into all nodes at once. docs/operations/inspecting.md describes them.
+//! Operator endpoints that query all nodes at once. See `docs/reference/inspection.md`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,16 +24,18 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{AdminState, Query};
 use crate::admin::request::{check_content_type, read_body_up_to};
-use crate::admin::response::{Answer, json, respond};
+use crate::admin::response::{HandlerResult, json, respond};
 use crate::credentials::KeyPermissions;
 use crate::service::Survey;
 
-/// Number of empty polls after which a tail writes a comment: about every two seconds. So both ends notice a dead connection.
-const QUIET_POLLS_MAX: usize = 10;
-/// Maximum size of the body of `PUT /v1/log-filter`.
+/// Number of empty polls, about two seconds' worth, after which a tail sends a keepalive comment.
+/// This lets both ends detect a dead connection.
+const IDLE_POLLS_MAX: usize = 10;
+/// Maximum body size for `PUT /v1/log-filter`.
 const LOG_FILTER_BYTES_MAX: usize = 4096;
 
-/// Live members that have not answered within two seconds. For a user or room also those that are down.
+/// The IDs of live nodes that did not respond within two seconds. For a user or room, this also
+/// includes nodes that are down.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Missing(pub Vec<String>);
 
@@ -45,26 +47,35 @@ pub(super) struct StatsQuery {
     since: Option<String>,
 }
 
+/// Recent metric samples and alerts from all nodes.
 #[derive(Serialize, ToSchema)]
 struct Stats {
-    /// The time of the node that answers, in milliseconds since the Unix epoch.
+    /// The current time on the node that served the request, in milliseconds since the Unix epoch.
     now: u64,
-    /// By node id.
+    /// Each node's report, keyed by node ID.
     #[schema(value_type = BTreeMap<String, Report>, inline)]
     nodes: BTreeMap<String, Box<RawValue>>,
-    /// Live members that did not answer.
+    /// The IDs of live nodes that did not respond.
     missing: Vec<String>,
 }
 
-/// Returns the last 15 minutes and the alerts of every node, for the dashboard
+/// Retrieve recent statistics
+///
+/// Returns every node's active alerts and its last 15 minutes of metric samples. The dashboard uses
+/// this endpoint.
 #[utoipa::path(
     get,
     path = "/v1/stats",
     operation_id = "getStats",
     params(StatsQuery),
-    responses((status = 200, body = Stats, description = "The reports of the nodes that have answered")),
+    responses(
+        (status = 200, body = Stats, description = "The reports of the nodes that responded."),
+    ),
 )]
-pub(super) async fn get_stats(State(admin): AdminState, Query(query): Query<StatsQuery>) -> Answer {
+pub(super) async fn get_stats(
+    State(admin): AdminState,
+    Query(query): Query<StatsQuery>,
+) -> HandlerResult {
     let since_ms = query.since.map_or(Some(0), |text| text.parse().ok());
     let since_ms = since_ms
         .filter(|since_ms| *since_ms < OFFSET_END)
@@ -83,36 +94,40 @@ pub(super) async fn get_stats(State(admin): AdminState, Query(query): Query<Stat
 
 #[derive(Serialize, ToSchema)]
 struct RunningSettings<'a> {
+    /// The nodes that did not respond.
     missing: Missing,
+    /// The ID of the node that served the request.
     node: &'a str,
-    /// For each other node the settings that differ.
+    /// For each other node, the settings that differ from `settings`.
     #[schema(value_type = BTreeMap<String, BTreeMap<String, Value>>)]
     others: BTreeMap<String, Map<String, Value>>,
-    /// By their keys in a file, and `log_filter`.
+    /// This node's settings, keyed as in a configuration file, plus `log_filter`.
     #[schema(value_type = BTreeMap<String, Value>)]
     settings: Map<String, Value>,
 }
 
-/// Returns the running settings, without secrets
+/// Retrieve the configuration
+///
+/// Returns the settings that this node is running with, and the settings that differ on each other
+/// node. Secrets are omitted.
 #[utoipa::path(
     get,
     path = "/v1/config",
     operation_id = "getConfig",
     responses(
-        (status = 200, body = inline(RunningSettings), description = "The settings"),
-        (status = 501, description = "`unsupported`: the node was not started by `ringpost serve`"),
+        (status = 200, body = inline(RunningSettings), description = "The running configuration."),
+        (status = 501,
+            description = "`unsupported`: the node was not started by `ringpost serve`."),
     ),
 )]
-pub(super) async fn get_config(State(admin): AdminState) -> Answer {
-    let (node, nodes) = (
-        admin.router.me().as_str(),
-        admin.router.cluster.live_nodes(),
-    );
+pub(super) async fn get_config(State(admin): AdminState) -> HandlerResult {
+    let node = admin.router.me().as_str();
+    let nodes = admin.router.cluster.live_nodes();
     let survey = admin
         .inspector
         .survey::<Map<String, Value>>(nodes, &Inspection::Settings);
     let Survey { mut found, missing } = survey.await;
-    let settings = found.remove(node).ok_or_else(not_served)?;
+    let settings = found.remove(node).ok_or_else(embedded_node_error)?;
     for other in found.values_mut() {
         other.retain(|key, value| settings.get(key) != Some(value));
     }
@@ -127,7 +142,7 @@ pub(super) async fn get_config(State(admin): AdminState) -> Answer {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct LogFilterQuery {
-    /// Only on this node, which must be a live member.
+    /// Change the filter only on this node, which must be a live member.
     #[param(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     node: Option<String>,
 }
@@ -135,54 +150,61 @@ pub(super) struct LogFilterQuery {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct LogFilter {
-    /// As in `RUST_LOG`, but each module needs a level. An empty one brings back that of the start.
+    /// A filter in `RUST_LOG` syntax, except that every module needs an explicit level. An empty
+    /// string restores the filter from startup.
     filter: String,
 }
 
 #[derive(Serialize, ToSchema)]
 struct LogFilters {
+    /// The nodes that did not respond.
     missing: Missing,
+    /// Each node's new filter, keyed by node ID.
     nodes: BTreeMap<String, String>,
 }
 
-/// Replaces the filter of the log until the next restart
+/// Set the log filter
+///
+/// Replaces the log filter on all live nodes, or on one of them, until the next restart.
 #[utoipa::path(
     put,
     path = "/v1/log-filter",
     operation_id = "setLogFilter",
     params(LogFilterQuery),
-    request_body(content = inline(LogFilter), description = "The filter"),
+    request_body(content = inline(LogFilter), description = "The new filter."),
     responses(
-        (status = 200, body = inline(LogFilters), description = "The new filter of each node"),
-        (status = 413, description = "`too_large`: the body has more than 4 KiB"),
-        (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
-        (status = 501, description = "`unsupported`: the node was not started by `ringpost serve`"),
+        (status = 200, body = inline(LogFilters), description = "Each node's new filter."),
+        (status = 413, description = "`too_large`: the body exceeds 4 KiB."),
+        (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
+        (status = 501,
+            description = "`unsupported`: the node was not started by `ringpost serve`."),
     ),
 )]
 pub(super) async fn set_log_filter(
     State(admin): AdminState,
     Query(query): Query<LogFilterQuery>,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     check_content_type(request.headers())?;
     let controls = admin
         .router
         .inspections
         .controls
         .get()
-        .ok_or_else(not_served)?;
+        .ok_or_else(embedded_node_error)?;
     let body = read_body_up_to(request.into_body(), LOG_FILTER_BYTES_MAX).await?;
     let filter = serde_json::from_slice(&body).map(|LogFilter { filter }| filter);
     let Some(filter) = filter.ok().filter(|filter| controls.is_log_filter(filter)) else {
-        return Err(bad(
-            r#"the body must have a filter with a level in each part: {"filter":"info,ringpost=debug"}"#,
-        ));
+        return Err(bad(concat!(
+            "the body must have a filter with a level in each part: ",
+            r#"{"filter":"info,ringpost=debug"}"#,
+        )));
     };
     let mut nodes = admin.router.cluster.live_nodes();
     if let Some(only) = query.node {
         nodes.retain(|node| node.as_str() == only);
         if nodes.is_empty() {
-            return Err(bad(format!("{} is no live member", Quoted::new(&only))));
+            return Err(bad(format!("{} is not a live member", Quoted::new(&only))));
         }
     }
     let survey = admin
@@ -195,9 +217,9 @@ pub(super) async fn set_log_filter(
     }))
 }
 
-fn not_served() -> Fault {
+fn embedded_node_error() -> Fault {
     let message =
-        "this node was not started by `ringpost serve`: its program has the settings and the log";
+        "this node was not started by `ringpost serve`: its application manages settings and logs";
     Fault::new(ErrorCode::Unsupported, message)
 }
 
@@ -210,58 +232,61 @@ pub(super) struct TailQuery {
     /// The room to follow.
     #[param(value_type = Option<Name>)]
     room: Option<String>,
-    /// Include the bodies of messages.
+    /// Include message bodies in the events.
     #[param(value_type = Option<bool>, default = false)]
     bodies: Option<Flag>,
 }
 
-/// Follows a user or a room on all nodes
+/// Tail a user or room
 ///
-/// The answer goes on until the caller hangs up, or its key is no longer valid.
+/// Streams live events for a user or room from all nodes. The stream stays open until you
+/// disconnect or your API key is revoked.
 #[utoipa::path(
     get,
     path = "/v1/tail",
     params(TailQuery),
     responses(
         (status = 200, body = String, content_type = "text/event-stream",
-            description = "Server-sent events. The data of each is an `Activity`."),
-        (status = 429, description = "`rate_limited`: the cluster has 32 tails"),
+            description = "A stream of server-sent events. Each event's data is an `Activity`."),
+        (status = 429, description = "`rate_limited`: the cluster already has 32 open tails."),
     ),
 )]
 pub(super) async fn tail(
     State(admin): AdminState,
     Query(query): Query<TailQuery>,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     let subject = match (&query.user, &query.room) {
         (Some(user), None) => StreamKey::Inbox(user_id(user)?),
         (None, Some(room)) => StreamKey::Room(room_name(room)?),
-        _ => return Err(bad("give either `user` or `room`")),
+        _ => return Err(bad("specify either `user` or `room`")),
     };
     let has_bodies = query.bodies == Some(Flag(true));
     let (tail, first) = admin.inspector.open_tail(subject, has_bodies).await?;
-    // The nodes are polled only while the caller reads, so nothing piles up for a slow one.
+    // The nodes are polled only as the caller reads, so events do not pile up behind a slow reader.
     let state = (admin, tail, request.map(drop));
     let rest = stream::unfold(state, |(admin, mut tail, request)| async move {
         let mut activity = Vec::new();
-        for _ in 0..QUIET_POLLS_MAX {
+        for _ in 0..IDLE_POLLS_MAX {
             activity = admin.inspector.follow(&mut tail).await;
             if !activity.is_empty() {
                 break;
             }
         }
-        let may_read = admin.permissions_of(&request) >= Some(KeyPermissions::ReadOnly);
+        // Check the key on every batch, so that revoking it ends the stream.
+        let may_read = admin.request_permissions(&request) >= Some(KeyPermissions::ReadOnly);
         may_read.then_some((activity, (admin, tail, request)))
     });
     let batches = stream::iter([first]).chain(rest);
     let events = batches.map(|batch| Ok::<_, Infallible>(server_sent_events(&batch)));
     let mut response = respond(200, "text/event-stream", Body::from_stream(events));
-    // nginx would hold the events back.
+    // Stop nginx from buffering the events.
     set_headers(&mut response, &[("x-accel-buffering", "no")]);
     Ok(response)
 }
 
-/// Returns an event for each activity, or a comment if there is none. Compact JSON has no line break.
+/// Encodes a batch as server-sent events, or as a keepalive comment if it is empty. Compact JSON
+/// contains no newlines, so each event fits on one `data` line.
 fn server_sent_events(batch: &[Activity]) -> Bytes {
     if batch.is_empty() {
         return Bytes::from_static(b":\n\n");

@@ -1,4 +1,4 @@
-//! The calls about the members of rooms, which make a room a conversation.
+//! Endpoints for room membership. A room that has members is a conversation.
 
 use axum::extract::{Request, State};
 use ringpost_protocol::api::bad;
@@ -15,42 +15,48 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{AdminState, Query, RoomPath, UserPath};
 use super::schemas;
 use crate::admin::request::check_content_type;
-use crate::admin::response::{Answer, json};
+use crate::admin::response::{HandlerResult, json};
 
-/// Returns the members of a room, with their read positions
+/// List members
 ///
-/// They are sorted by the bytes of their ids. A page also ends when their data has about 512 KB.
+/// Returns a page of a room's members and their read positions, sorted bytewise by user ID. A page
+/// ends early once its member data reaches about 512 KB.
 #[utoipa::path(
     get,
     path = "/v1/rooms/{room}/members",
     operation_id = "getMembers",
     params(RoomPath, UserPageQuery),
     responses(
-        (status = 200, body = MemberList, description = "A page of the members"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
-        (status = 503, description = "`unreachable`: the owner did not answer in time"),
+        (status = 200, body = MemberList, description = "A page of members."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
 pub(super) async fn get_members(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     Query(page): Query<UserPageQuery>,
-) -> Answer {
+) -> HandlerResult {
     let (after, limit) = (page.after()?, page.limit());
-    let page = admin.service.members(&room, MembersQuery { after, limit });
-    Ok(json(&MemberList::new(&room, &page.await?)))
+    let query = MembersQuery { after, limit };
+    let members = admin.service.members(&room, query).await?;
+    Ok(json(&MemberList::new(&room, &members)))
 }
 
+/// The result of a bulk membership update.
 #[derive(Serialize, ToSchema)]
 struct MemberCount<'a> {
+    /// The room name.
     room: &'a str,
-    /// Number of members after the change.
+    /// The number of members after the update.
     count: u64,
 }
 
-/// Adds and removes up to 1,000 members
+/// Update members
 ///
-/// The call is refused as a whole or not at all. Each user is treated as by `addMember` or `removeMember`.
+/// Adds and removes up to 1,000 users in total, as `addMember` and `removeMember` do for one user.
+/// If any part of the update is rejected, the whole request is rejected.
 #[utoipa::path(
     patch,
     path = "/v1/rooms/{room}/members",
@@ -58,24 +64,29 @@ struct MemberCount<'a> {
     params(RoomPath),
     request_body = schemas::MemberUpdate,
     responses(
-        (status = 200, body = MemberCount, description = "The change is stored, and open sessions have it"),
+        (status = 200, body = MemberCount,
+            description = "The update is stored, and has been applied to open sessions."),
         (status = 413,
-            description = "`too_large`: more than 1,000 users, over 1 KiB of data, or over --max-room-members or --max-rooms-per-user; nothing has \
-                           changed"),
-        (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
+            description = "`too_large`: the request exceeds 1,000 users, 1 KiB of data, \
+                           `--max-room-members` or `--max-rooms-per-user`. Nothing was changed."),
+        (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests. \
+                           Nothing was changed."),
         (status = 503,
-            description = "`unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the \
-                           same; repeat the call"),
-        (status = 504, description = "`unknown`: the change may have happened; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. Removals may still have taken effect, so retry the \
+                           request."),
+        (status = 504,
+            description = "`unknown`: the change may have been applied. Retry the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn update_members(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     check_content_type(request.headers())?;
     let update = parse_member_update(&admin.read_body(request.into_body()).await?)?;
     let count = admin.service.update_members(&room, update).await?;
@@ -83,16 +94,24 @@ pub(super) async fn update_members(
     Ok(json(&MemberCount { room, count }))
 }
 
+/// The result of adding or removing a member.
 #[derive(Serialize, ToSchema)]
 struct Membership<'a> {
+    /// The room name.
     room: &'a str,
+    /// The user ID.
     user: &'a str,
+    /// Whether the user is now a member.
     member: bool,
 }
 
-/// Adds a member to a room
+/// Add a member
 ///
-/// A user who is a member already gets these options, and keeps the read position.
+/// Adds a user to a room. By default, a new member has `rw` permissions and can read the room's
+/// whole history. A new member has no unread messages. Anonymous clients cannot be members.
+///
+/// If the user is already a member, this updates the options that you specify, and leaves the other
+/// options and the read position unchanged.
 #[utoipa::path(
     put,
     path = "/v1/rooms/{room}/members/{user}",
@@ -100,13 +119,21 @@ struct Membership<'a> {
     params(RoomPath, UserPath),
     request_body = Option<schemas::MemberOptions>,
     responses(
-        (status = 200, body = Membership, description = "The membership is stored, and open sessions have it"),
-        (status = 413, description = "`too_large`: over 1 KiB of data, --max-room-members or --max-rooms-per-user; nothing has changed"),
-        (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
-        (status = 503, description = "`unreachable`: an owner or enough copies did not answer in time; repeat the call"),
-        (status = 504, description = "`unknown`: the change may have happened; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+        (status = 200, body = Membership,
+            description = "The membership is stored, and has been applied to open sessions."),
+        (status = 413,
+            description = "`too_large`: the request exceeds 1 KiB of data, `--max-room-members` \
+                           or `--max-rooms-per-user`. Nothing was changed."),
+        (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests. \
+                           Nothing was changed."),
+        (status = 503,
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. Retry the request."),
+        (status = 504,
+            description = "`unknown`: the change may have been applied. Retry the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn add_member(
@@ -114,7 +141,7 @@ pub(super) async fn add_member(
     RoomPath(room): RoomPath,
     UserPath(user): UserPath,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     let (head, body) = request.into_parts();
     let body = admin.read_body(body).await?;
     if !body.is_empty() {
@@ -122,69 +149,84 @@ pub(super) async fn add_member(
     }
     let update = MemberUpdate::new(vec![user.clone()], Vec::new(), parse_member_options(&body)?)?;
     admin.service.update_members(&room, update).await?;
-    let (room, user, member) = (room.as_str(), user.as_str(), true);
-    Ok(json(&Membership { room, user, member }))
+    Ok(json(&Membership {
+        room: room.as_str(),
+        user: user.as_str(),
+        member: true,
+    }))
 }
 
-/// Removes a member from a room
+/// Remove a member
 ///
-/// No message that is accepted after the answer reaches the user. The user need not be a member.
+/// Removes a user from a room. The user receives no messages that the room accepts after this
+/// request returns. The request succeeds even if the user is not a member.
 #[utoipa::path(
     delete,
     path = "/v1/rooms/{room}/members/{user}",
     operation_id = "removeMember",
     params(RoomPath, UserPath),
     responses(
-        (status = 200, body = Membership, description = "The removal is stored on --min-copies nodes"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
+        (status = 200, body = Membership,
+            description = "The removal is stored on `--min-copies` nodes."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests. \
+                           Nothing was changed."),
         (status = 503,
-            description = "`unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the \
-                           same; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. The removal may still have taken effect, so retry \
+                           the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn remove_member(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     UserPath(user): UserPath,
-) -> Answer {
+) -> HandlerResult {
     let update = MemberUpdate::new(Vec::new(), vec![user.clone()], MemberOptions::default())?;
     admin.service.update_members(&room, update).await?;
-    let (room, user, member) = (room.as_str(), user.as_str(), false);
-    Ok(json(&Membership { room, user, member }))
+    Ok(json(&Membership {
+        room: room.as_str(),
+        user: user.as_str(),
+        member: false,
+    }))
 }
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RoomPageQuery {
-    /// The `next` of the previous page.
+    /// A pagination cursor. Pass the `next` value from the previous page.
     #[param(pattern = "^[A-Za-z0-9_-]+$")]
     after: Option<String>,
-    /// Return at most this many rooms.
+    /// The maximum number of rooms to return.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 50)]
     limit: Option<Limit<1, ENTRIES_MAX>>,
 }
 
-/// Returns the rooms of which a user is a member, the most recent first
+/// List a user's rooms
 ///
-/// Rooms are ordered by `last.ts`, or by `added_ts` if they have no `last`.
-/// A page also ends when its last messages and its data have about 512 KB.
+/// Returns a page of the rooms that a user is a member of, with their unread counts and last
+/// messages.
+///
+/// The most recently active room comes first. Rooms are ordered by `last.ts`, or by `added_ts` if
+/// they have no `last`. A page ends early once its last messages and data reach about 512 KB.
 #[utoipa::path(
     get,
     path = "/v1/users/{user}/rooms",
     operation_id = "getUserRooms",
     params(UserPath, RoomPageQuery),
     responses(
-        (status = 200, body = RoomList, description = "A page of the rooms"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
-        (status = 503, description = "`unreachable`: the owner did not answer in time"),
+        (status = 200, body = RoomList, description = "A page of rooms."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
 pub(super) async fn get_user_rooms(
     State(admin): AdminState,
     UserPath(user): UserPath,
     Query(page): Query<RoomPageQuery>,
-) -> Answer {
+) -> HandlerResult {
     let mut query = RoomsQuery::default();
     if let Some(after) = &page.after {
         query.after = Some(RoomCursor::parse(after).ok_or_else(|| bad(NOT_A_CURSOR))?);

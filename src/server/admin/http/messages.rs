@@ -1,4 +1,4 @@
-//! The calls that read and remove stored messages.
+//! Endpoints that read and remove stored messages.
 
 use axum::extract::State;
 use ringpost_base::error::ErrorCode;
@@ -16,25 +16,26 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath, UserPath};
 use crate::admin::Admin;
-use crate::admin::response::{Answer, json};
+use crate::admin::response::{HandlerResult, json};
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct MessagesQuery {
-    /// Return the messages before this position, as `EPOCH:OFFSET`. Excludes `since`.
+    /// Return messages before this position, given as `EPOCH:OFFSET`. Cannot be combined with
+    /// `since`.
     #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-9]{1,16}$")]
     before: Option<String>,
-    /// Return the messages after this position, as `EPOCH:OFFSET`.
+    /// Return messages after this position, given as `EPOCH:OFFSET`.
     #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-9]{1,16}$")]
     since: Option<String>,
-    /// With `around_id`: return the page around the message of this sender. Excludes `before`
-    /// and `since`.
+    /// The sender of the message to center the page on. Requires `around_id`, and cannot be
+    /// combined with `before` or `since`.
     #[param(value_type = Option<Name>)]
     around_from: Option<String>,
-    /// With `around_from`: return the page around the message with this id.
+    /// The ID of the message to center the page on. Requires `around_from`.
     #[param(min_length = 1, max_length = 64)]
     around_id: Option<String>,
-    /// Return at most this many messages. A page has about 64 KB.
+    /// The maximum number of messages to return. A page is also limited to about 64 KB.
     #[param(value_type = Option<u32>, maximum = 1000, default = 50)]
     limit: Option<Limit<0, PAGE_MESSAGES_MAX>>,
 }
@@ -58,14 +59,14 @@ impl MessagesQuery {
                 ));
             }
             (Some(from), Some(id)) => Some(checked_around(from, id)?),
-            _ => return Err(bad("`around_from` and `around_id` need each other")),
+            _ => return Err(bad("`around_from` and `around_id` must be used together")),
         };
         page.limit = self.limit.map_or(page.limit, Limit::get);
         Ok(page)
     }
 }
 
-/// Parses the parameter `name` as `EPOCH:OFFSET`.
+/// Parses an `EPOCH:OFFSET` position. `name` identifies the parameter in the error message.
 fn position(name: &str, text: &str) -> Result<Resume, Fault> {
     let position = text.split_once(':').and_then(|(epoch, offset)| {
         let offset = offset.parse().ok()?;
@@ -74,75 +75,84 @@ fn position(name: &str, text: &str) -> Result<Resume, Fault> {
     position.ok_or_else(|| bad(format!("`{name}` must be EPOCH:OFFSET")))
 }
 
-/// Returns stored messages, a page of the latest
+/// List inbox messages
+///
+/// Returns a page of the messages stored in a user's inbox, oldest first and in the form that
+/// clients receive. By default, the page contains the latest messages.
 #[utoipa::path(
     get,
     path = "/v1/users/{user}/messages",
     operation_id = "getMessages",
     params(UserPath, MessagesQuery),
     responses(
-        (status = 200, body = History, description = "The messages, the oldest first"),
-        (status = 404, description = "`not_found`: the message that the page should be around is not stored"),
-        (status = 503, description = "`unreachable`: the owner of the messages did not answer in time"),
+        (status = 200, body = History, description = "A page of messages."),
+        (status = 404,
+            description = "`not_found`: the message to center the page on is not stored."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
 pub(super) async fn get_messages(
     State(admin): AdminState,
     UserPath(user): UserPath,
     Query(query): Query<MessagesQuery>,
-) -> Answer {
+) -> HandlerResult {
     read(&admin, &Inbox(user), query.page()?).await
 }
 
-/// Returns stored messages of a room, a page of the latest
+/// List room messages
+///
+/// Returns a page of the messages stored in a room, oldest first and in the form that clients
+/// receive. By default, the page contains the latest messages.
 #[utoipa::path(
     get,
     path = "/v1/rooms/{room}/messages",
     operation_id = "getRoomMessages",
     params(RoomPath, MessagesQuery),
     responses(
-        (status = 200, body = History, description = "The messages, the oldest first"),
-        (status = 404, description = "`not_found`: the message that the page should be around is not stored"),
-        (status = 503, description = "`unreachable`: the owner of the messages did not answer in time"),
+        (status = 200, body = History, description = "A page of messages."),
+        (status = 404,
+            description = "`not_found`: the message to center the page on is not stored."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
 pub(super) async fn get_room_messages(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     Query(query): Query<MessagesQuery>,
-) -> Answer {
+) -> HandlerResult {
     read(&admin, &Room(room), query.page()?).await
 }
 
-async fn read(admin: &Admin, stream: &StreamKey, page: Page) -> Answer {
+async fn read(admin: &Admin, stream: &StreamKey, page: Page) -> HandlerResult {
     let messages = admin.service.messages(stream, page).await;
     let messages = messages.map_err(|code| {
         let message = match code {
             ErrorCode::NotFound => "there is no such message",
-            _ => "the node that owns the messages, or the archive, has not answered",
+            _ => "the owner of the messages, or the archive, did not respond",
         };
         Fault::new(code, message)
     })?;
     Ok(json(&History::new(stream, &messages)))
 }
 
+/// The result of a removal or erasure.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Removed<'a> {
-    /// The user that the call named.
+    /// The user ID, if the request was for a user.
     #[serde(skip_serializing_if = "Option::is_none")]
     user: Option<&'a str>,
-    /// The room that the call named.
+    /// The room name, if the request was for a room.
     #[serde(skip_serializing_if = "Option::is_none")]
     room: Option<&'a str>,
-    /// How many messages were removed.
+    /// The number of messages that were removed.
     #[serde(rename = "removed")]
     count: u64,
 }
 
 impl<'a> Removed<'a> {
-    /// Returns the answer to a call that has named a user or a room, and has removed `count` messages.
-    pub fn new(named: &'a StreamKey, count: u64) -> Self {
-        let (user, room) = match named {
+    /// Builds the response for a request that removed `count` messages for a user or room.
+    pub fn new(target: &'a StreamKey, count: u64) -> Self {
+        let (user, room) = match target {
             Inbox(user) => (Some(user.as_str()), None),
             Room(room) => (None, Some(room.as_str())),
         };
@@ -150,106 +160,118 @@ impl<'a> Removed<'a> {
     }
 }
 
-/// Removes all messages that are kept for a user
+/// Clear an inbox
 ///
-/// Clients that have not had them hear `recovered: false` when they come back. A node that misses the removal loses the messages
-/// when it meets one that has it.
+/// Permanently removes all messages stored in a user's inbox. Clients that had not yet received
+/// them get `recovered: false` when they reconnect.
 #[utoipa::path(
     delete,
     path = "/v1/users/{user}/messages",
     operation_id = "clearInbox",
     params(UserPath, IdempotencyHeader),
     responses(
-        (status = 200, body = Removed, description = "The removal is stored on --min-copies nodes"),
-        (status = 504, description = "`unknown`: a node did not answer in time; the messages on all others are removed"),
+        (status = 200, body = Removed,
+            description = "The removal is stored on `--min-copies` nodes."),
+        (status = 504,
+            description = "`unknown`: a node did not confirm the removal in time. Retry the \
+                           request."),
     ),
 )]
 pub(super) async fn clear_inbox(
     State(admin): AdminState,
     UserPath(user): UserPath,
     IdempotencyHeader(key): IdempotencyHeader,
-) -> Answer {
+) -> HandlerResult {
     remove(&admin, Removal::AllIn(Inbox(user)), key).await
 }
 
-/// Removes all messages that are kept in a room
+/// Clear a room
 ///
-/// Clients that have not had them hear `recovered: false` when they come back. A node that misses the removal loses the messages
-/// when it meets one that has it.
+/// Permanently removes all messages stored in a room. Clients that had not yet received them get
+/// `recovered: false` when they reconnect.
 #[utoipa::path(
     delete,
     path = "/v1/rooms/{room}/messages",
     operation_id = "clearRoom",
     params(RoomPath, IdempotencyHeader),
     responses(
-        (status = 200, body = Removed, description = "The removal is stored on --min-copies nodes"),
-        (status = 504, description = "`unknown`: a node did not answer in time; the messages on all others are removed"),
+        (status = 200, body = Removed,
+            description = "The removal is stored on `--min-copies` nodes."),
+        (status = 504,
+            description = "`unknown`: a node did not confirm the removal in time. Retry the \
+                           request."),
     ),
 )]
 pub(super) async fn clear_room(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     IdempotencyHeader(key): IdempotencyHeader,
-) -> Answer {
+) -> HandlerResult {
     remove(&admin, Removal::AllIn(Room(room)), key).await
 }
 
-/// Removes all stored messages that a user has sent, from every inbox and room
+/// Remove a user's sent messages
 ///
-/// Clients that have not had them hear `recovered: false` when they come back. A node that misses the removal loses the messages
-/// when it meets one that has it.
+/// Permanently removes all of a user's stored messages and reactions from every inbox and room,
+/// including those that backends sent on the user's behalf. Clients that had not yet received the
+/// messages get `recovered: false` when they reconnect.
 #[utoipa::path(
     delete,
     path = "/v1/users/{user}/sent",
     operation_id = "removeSent",
     params(UserPath, IdempotencyHeader),
     responses(
-        (status = 200, body = Removed, description = "The removal is stored on --min-copies nodes"),
-        (status = 504, description = "`unknown`: a node did not answer in time; the messages on all others are removed"),
+        (status = 200, body = Removed,
+            description = "The removal is stored on `--min-copies` nodes."),
+        (status = 504,
+            description = "`unknown`: a node did not respond in time. The messages on all other \
+                           nodes were removed. Retry the request."),
     ),
 )]
 pub(super) async fn remove_sent(
     State(admin): AdminState,
     UserPath(user): UserPath,
     IdempotencyHeader(key): IdempotencyHeader,
-) -> Answer {
+) -> HandlerResult {
     remove(&admin, Removal::SentBy(user), key).await
 }
 
-async fn remove(admin: &Admin, removal: Removal, key: Option<IdempotencyKey>) -> Answer {
+async fn remove(admin: &Admin, removal: Removal, key: Option<IdempotencyKey>) -> HandlerResult {
     let count = admin.service.remove(&removal, key.as_ref()).await;
-    let message =
-        "a node has not answered; its messages may still be there, those of all others are removed";
+    let message = "a node did not respond and may still have messages; all others removed theirs";
     let count = count.map_err(|code| Fault::new(code, message))?;
-    let named = match removal {
+    let target = match removal {
         Removal::AllIn(stream) => stream,
         Removal::SentBy(user) => Inbox(user),
     };
-    Ok(json(&Removed::new(&named, count)))
+    Ok(json(&Removed::new(&target, count)))
 }
 
+/// The result of a compaction.
 #[derive(Serialize, ToSchema)]
 struct Compacted {
-    /// The ids of the nodes that are done, sorted. A node that is down is not among them.
+    /// The sorted IDs of the nodes that finished compacting. Nodes that are down are not included.
     nodes: Vec<String>,
 }
 
-/// Erases what was removed or has expired from the data directories of all live nodes
+/// Compact data directories
 ///
-/// The answer comes when all of them are done, which may take longer than `--request-timeout`.
+/// Erases removed and expired data from the data directories of all live nodes. The request returns
+/// once every node has finished, however long that takes. `--request-timeout` does not limit it.
 #[utoipa::path(
     post,
     path = "/v1/compact",
     responses(
-        (status = 200, body = Compacted, description = "Every live node has compacted its files"),
+        (status = 200, body = Compacted, description = "Every live node has compacted its files."),
         (status = 504,
-            description = "`unknown`: a node did not answer in time, or its disk has failed; all others have compacted their files"),
+            description = "`unknown`: a node did not respond in time, or its disk has failed. All \
+                           other nodes compacted their files."),
     ),
 )]
-pub(super) async fn compact(State(admin): AdminState) -> Answer {
+pub(super) async fn compact(State(admin): AdminState) -> HandlerResult {
     let nodes = admin.service.compact().await;
     let message =
-        "a node has not answered, or its disk has failed; all others have compacted their files";
+        "a node did not respond, or its disk has failed; all others compacted their files";
     let nodes = nodes.map_err(|code| Fault::new(code, message))?;
     let nodes = nodes.iter().map(ToString::to_string).collect();
     Ok(json(&Compacted { nodes }))
@@ -262,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_of_messages_has_one_position() {
+    fn accepts_at_most_one_page_position() {
         let page = |query| parse_query::<MessagesQuery>(query)?.page();
         assert!(page("since=0:0&limit=5").is_ok_and(|page| page.limit == 5 && !page.is_latest));
         assert_eq!(page("since=0:0&before=0:0").unwrap_err().status, 400);

@@ -1,10 +1,12 @@
-//! Ringpost's own HTTP API: the list of its calls, and the checks that all of them share.
+//! Ringpost's own HTTP API: the route table and the checks that all endpoints share.
 //!
-//! A call is a handler with `#[utoipa::path]`, and its line in [`calls`]. That attribute is the only declaration of the call.
-//! The route comes from it, and so does `api/openapi.json`. A request is refused if it has a query parameter or a body that the
-//! attribute does not name. The comments of a handler and of its types are the descriptions that users read.
+//! An endpoint is a handler annotated with `#[utoipa::path]` and listed in [`endpoints`]. The
+//! annotation is the single source of truth. It defines the route and the OpenAPI operation, and a
+//! request is rejected if it has a query parameter or body that the annotation does not declare.
 //!
-//! After a change, `just openapi` writes that file again.
+//! Doc comments on handlers and their types are user-facing. They end up in `api/openapi.json`,
+//! `docs/reference/http-endpoints.md` and the client libraries, so run `just generate` after
+//! changing them.
 
 mod backup;
 mod cluster;
@@ -41,19 +43,21 @@ use ringpost_protocol::api::{Fault, bad};
 
 use super::Admin;
 use super::browsers::reject_browsers;
-use super::response::{Answer, wrong_method};
+use super::response::{HandlerResult, wrong_method};
 
-/// The beginning of the paths of the API. The others, which are the probes and the metrics, ignore a query and a body.
+/// The path prefix of the API proper. The probes and `/metrics` are outside it, and ignore any
+/// query string or body.
 const API_PREFIX: &str = "/v1/";
-/// The paths that a node also serves while it has no cluster, because they help to find out why.
-const WITHOUT_CLUSTER: [&str; 4] = ["/v1/cluster", "/v1/stats", "/v1/config", "/v1/log-filter"];
-/// The path that pages of any origin may ask for.
-const FOR_ANY_PAGE: &str = "/v1/cluster";
-/// The path to which the dashboard may post, although its requests have an `Origin`.
-const FOR_THE_DASHBOARD: &str = "/v1/send";
+/// Paths that are served even before the node has joined a cluster, because they help diagnose why
+/// it has not.
+const DIAGNOSTIC_PATHS: [&str; 4] = ["/v1/cluster", "/v1/stats", "/v1/config", "/v1/log-filter"];
+/// The one API path that browsers may request from any origin.
+const CROSS_ORIGIN_PATH: &str = "/v1/cluster";
+/// The path that the dashboard may post to, even though its requests carry an `Origin`.
+const DASHBOARD_SEND_PATH: &str = "/v1/send";
 
-/// Returns all calls. The handlers of one path share a line.
-fn calls() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
+/// Returns all endpoints. Handlers for the same path must share one `routes!` entry.
+fn endpoints() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
     vec![
         routes!(send::send),
         routes!(users::get_user, users::erase_user),
@@ -84,23 +88,27 @@ fn calls() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
     ]
 }
 
-/// Returns the description of the HTTP API, as in `api/openapi.json`.
+/// Returns the OpenAPI document for the HTTP API, which is checked in as `api/openapi.json`.
 pub fn openapi_json() -> String {
-    let router = calls()
+    let router = endpoints()
         .into_iter()
         .fold(OpenApiRouter::default(), OpenApiRouter::routes);
     let document = openapi::complete(router.into_openapi());
     document.to_pretty_json().expect("all keys are strings") + "\n"
 }
 
-/// Returns the service for all calls. The caller checks the key of a request.
+/// Builds the router for all endpoints. The caller is responsible for checking API keys.
 ///
-/// `trusts_dashboard`: a request with the header of the dashboard can only come from the node's own page.
+/// `trusts_dashboard` should be set if a request with the dashboard's header can only have come
+/// from the node's own dashboard.
 pub(super) fn router(admin: &Arc<Admin>, trusts_dashboard: bool) -> Router {
-    let (mut router, mut by_pattern, mut paths) = (Router::new(), HashMap::new(), Vec::new());
-    for (_, described, handlers) in calls() {
-        for (path, item) in &described.paths {
-            // axum matches no empty name at the end of a path. It is a wrong name (400), not an unknown path (404).
+    let mut router = Router::new();
+    let mut by_pattern = HashMap::new();
+    let mut paths = Vec::new();
+    for (_, spec, handlers) in endpoints() {
+        for (path, item) in &spec.paths {
+            // axum does not match an empty trailing parameter. Route that case too, so that it is
+            // reported as an invalid name (400) rather than an unknown path (404).
             let without_name = path.ends_with('}').then(|| path.rsplit_once('{')).flatten();
             for pattern in [path.as_str()].into_iter().chain(without_name.unzip().0) {
                 router = router.route(pattern, handlers.clone());
@@ -122,14 +130,14 @@ pub(super) fn router(admin: &Arc<Admin>, trusts_dashboard: bool) -> Router {
         .with_state(Arc::clone(admin))
 }
 
-/// The calls of one path.
+/// The endpoints at one path.
 struct Route {
     path: String,
-    calls: Vec<Call>,
+    endpoints: Vec<Endpoint>,
 }
 
-/// What a request of one call may have.
-struct Call {
+/// The method of one endpoint, and the inputs that it accepts.
+struct Endpoint {
     method: Method,
     query_parameters: Vec<String>,
     takes_body: bool,
@@ -145,23 +153,26 @@ impl Route {
             (Method::PATCH, &item.patch),
             (Method::DELETE, &item.delete),
         ];
-        let calls = operations
+        let endpoints = operations
             .into_iter()
-            .filter_map(|(method, operation)| Some(Call::new(method, operation.as_ref()?)));
+            .filter_map(|(method, operation)| Some(Endpoint::new(method, operation.as_ref()?)));
         Self {
             path: path.to_owned(),
-            calls: calls.collect(),
+            endpoints: endpoints.collect(),
         }
     }
 
-    /// Returns the value of the header `Allow`.
+    /// Returns the value for the `Allow` header.
     fn allow(&self) -> String {
-        let methods = self.calls.iter().map(|call| call.method.as_str());
+        let methods = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.method.as_str());
         methods.collect::<Vec<_>>().join(", ")
     }
 }
 
-impl Call {
+impl Endpoint {
     fn new(method: Method, operation: &Operation) -> Self {
         let query_parameters = openapi::parameters(operation)
             .filter(|parameter| parameter.parameter_in == ParameterIn::Query)
@@ -174,51 +185,53 @@ impl Call {
     }
 }
 
-/// The state of [`check`].
+/// State for the [`check`] middleware.
 struct Checks {
     admin: Arc<Admin>,
-    /// By the pattern that axum has matched.
+    /// Keyed by axum's matched path pattern.
     routes: HashMap<String, Route>,
     trusts_dashboard: bool,
 }
 
-/// Passes a request on to its handler, unless the call does not take it or the node cannot serve it.
+/// Middleware that validates a request against its endpoint's declaration, and checks that the node
+/// can serve it.
 async fn check(
     State(checks): State<Arc<Checks>>,
     pattern: MatchedPath,
     mut request: Request,
     handler: Next,
-) -> Answer {
+) -> HandlerResult {
     let route = &checks.routes[pattern.as_str()];
     let path = route.path.as_str();
-    let Some(call) = route
-        .calls
+    let Some(endpoint) = route
+        .endpoints
         .iter()
-        .find(|call| call.method == request.method())
+        .find(|endpoint| endpoint.method == request.method())
     else {
         return Ok(wrong_method(path, &route.allow()));
     };
     if !path.starts_with(API_PREFIX) {
         return Ok(handler.run(request).await);
     }
-    // A browser lets a page of another origin set this header only after a preflight, which no node answers.
-    let is_of_dashboard = path == FOR_THE_DASHBOARD
+    // A cross-origin page can only set this header after a CORS preflight, which nodes never
+    // approve.
+    let is_from_dashboard = path == DASHBOARD_SEND_PATH
         && checks.trusts_dashboard
         && request.headers().contains_key("x-ringpost-dashboard");
-    if path != FOR_ANY_PAGE && !is_of_dashboard {
+    if path != CROSS_ORIGIN_PATH && !is_from_dashboard {
         reject_browsers(&request)?;
     }
-    if !WITHOUT_CLUSTER.contains(&path) {
-        checks.admin.check_has_cluster()?;
+    if !DIAGNOSTIC_PATHS.contains(&path) {
+        checks.admin.check_available()?;
     }
-    let (method, query) = (call.method.as_str(), request.uri().query());
+    let (method, query) = (endpoint.method.as_str(), request.uri().query());
     check_query(
         method,
         path,
-        &call.query_parameters,
+        &endpoint.query_parameters,
         query.unwrap_or_default(),
     )?;
-    if !call.takes_body {
+    if !endpoint.takes_body {
         let body = std::mem::take(request.body_mut());
         if !checks.admin.read_body(body).await?.is_empty() {
             return Err(bad(format!("{method} {path} takes no body")));

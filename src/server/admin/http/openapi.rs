@@ -1,7 +1,8 @@
-//! Completes the OpenAPI document that the handlers declare.
+//! Post-processes the OpenAPI document that the handlers declare.
 //!
-//! It adds the refusals that the shared checks cause, so that a handler names only its own. It also simplifies the schemas
-//! that utoipa derives, for the generators of clients.
+//! This adds the error responses that come from the shared checks, so that each handler only
+//! declares its own. It also simplifies utoipa's derived schemas, so that client generators produce
+//! clean types.
 
 use std::mem::take;
 
@@ -12,37 +13,40 @@ use utoipa::openapi::schema::{AdditionalProperties, ArrayItems, Object, SchemaTy
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Content, OpenApi, Ref, RefOr, Response, Schema};
 
-use super::{API_PREFIX, FOR_ANY_PAGE, WITHOUT_CLUSTER, constraints};
+use super::{API_PREFIX, CROSS_ORIGIN_PATH, DIAGNOSTIC_PATHS, constraints};
 use crate::admin::permissions::OPEN_PATHS;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(
     info(
         title = "Ringpost",
-        description = "The API for backends and operators, on the admin address of every node. Backends can also send with the \
-                       gRPC service ringpost.v1.Api on the same port; see proto/ringpost/v1/api.proto. Under /v1/, an unknown or \
-                       repeated parameter or field, and a body on a call that takes none, get 400."
+        description = "The API for backends and operators, served on every node's admin port. \
+                       Backends can also send messages through the `ringpost.v1.Api` gRPC service \
+                       on the same port; see `proto/ringpost/v1/api.proto`. Under `/v1/`, a \
+                       request fails with 400 if it has an unknown or duplicate parameter or \
+                       field, or a body that the endpoint does not accept."
     ),
     servers((url = "http://127.0.0.1:7201")),
-    // The empty requirement is for nodes without API keys.
+    // The empty requirement covers nodes that have authentication disabled.
     security(("apiKey" = []), ()),
     components(schemas(ErrorBody))
 )]
 struct Preamble;
 
-/// Returns the whole document for the paths and schemas in `calls`.
-pub(super) fn complete(calls: OpenApi) -> OpenApi {
-    let mut document = Preamble::openapi().merge_from(calls);
+/// Builds the full document from the paths and schemas in `endpoints`.
+pub(super) fn complete(endpoints: OpenApi) -> OpenApi {
+    let mut document = Preamble::openapi().merge_from(endpoints);
     for (path, item) in &mut document.paths.paths {
-        let changes = [
+        let writes = [
             &mut item.post,
             &mut item.put,
             &mut item.patch,
             &mut item.delete,
         ];
-        let changes = changes.into_iter().flatten().map(|call| (call, true));
-        for (operation, is_change) in item.get.iter_mut().map(|call| (call, false)).chain(changes) {
-            add_shared_rejections(path, operation, is_change);
+        let writes = writes.into_iter().flatten().map(|write| (write, true));
+        let reads = item.get.iter_mut().map(|read| (read, false));
+        for (operation, is_write) in reads.chain(writes) {
+            add_shared_errors(path, operation, is_write);
             simplify_operation(operation);
         }
     }
@@ -52,13 +56,13 @@ pub(super) fn complete(calls: OpenApi) -> OpenApi {
     let bearer = HttpBuilder::new()
         .scheme(HttpAuthScheme::Bearer)
         .description(Some(
-            "A key of `--api-keys-file`. Not needed if the node has no such file.",
+            "An API key from `--api-keys-file`. Not required if that flag is not set.",
         ));
     components.add_security_scheme("apiKey", SecurityScheme::Http(bearer.build()));
     document
 }
 
-/// Returns the parameters that an operation declares.
+/// Returns the parameters that an operation declares inline.
 pub(super) fn parameters(operation: &Operation) -> impl Iterator<Item = &Parameter> {
     operation
         .parameters
@@ -70,62 +74,56 @@ pub(super) fn parameters(operation: &Operation) -> impl Iterator<Item = &Paramet
         })
 }
 
-/// Adds the statuses that any such call may have. `is_change`: the call is not a GET.
-fn add_shared_rejections(path: &str, operation: &mut Operation, is_change: bool) {
+/// Adds the error responses that the shared checks can produce for this operation. `is_write` is
+/// set for every method except GET.
+fn add_shared_errors(path: &str, operation: &mut Operation, is_write: bool) {
     if OPEN_PATHS.contains(&path) {
         operation.security = Some(Vec::new());
         return;
     }
-    let has_key = parameters(operation).any(|parameter| parameter.name == "Idempotency-Key");
-    // A status that the handler has described gets this as a further reason.
+    let has_idempotency_key =
+        parameters(operation).any(|parameter| parameter.name == "Idempotency-Key");
+    // If the handler already describes this status, append the shared cause to its description.
     let mut add = |status: &str, code: &str, reason: &str| {
         let responses = &mut operation.responses.responses;
         if let Some(RefOr::T(response)) = responses.get_mut(status) {
-            response.description = format!("{}. Also if {reason}", response.description);
+            response.description = format!("{} Also returned if {reason}.", response.description);
         } else {
-            let response = Response::new(format!("`{code}`: {reason}"));
+            let response = Response::new(format!("`{code}`: {reason}."));
             responses.insert(status.to_owned(), response.into());
         }
     };
-    let no_key =
-        "the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer`";
-    add("401", "not_allowed", no_key);
+    add("401", "not_allowed", "the API key is missing or invalid");
     if !path.starts_with(API_PREFIX) {
         return;
     }
-    let invalid =
-        "a name, a parameter or a field is wrong or unknown, or the call takes no body and has one";
+    let invalid = if has_idempotency_key {
+        "a parameter, the body or the `Idempotency-Key` is invalid or unexpected"
+    } else {
+        "a parameter or the body is invalid or unexpected"
+    };
     add("400", "bad_request", invalid);
-    if has_key {
-        add("400", "bad_request", "the `Idempotency-Key` is invalid");
-    }
-    add("403", "not_allowed", "the key has too few rights");
-    if path != FOR_ANY_PAGE {
-        let of_page = "the request has an Origin, and so comes from a page in a browser";
-        add("403", "not_allowed", of_page);
-    }
-    if !WITHOUT_CLUSTER.contains(&path) {
-        add(
-            "503",
-            "unreachable",
-            "this node has not found its cluster yet",
-        );
-    }
-    if is_change {
-        add(
-            "503",
-            "unreachable",
-            "this node has stood still, and has not begun the call",
-        );
-        add(
-            "504",
-            "unknown",
-            "this node has stood still during the call; repeat it",
-        );
+    let forbidden = if path == CROSS_ORIGIN_PATH {
+        "the API key lacks permission"
+    } else {
+        "the API key lacks permission, or the request came from a browser"
+    };
+    add("403", "not_allowed", forbidden);
+    let needs_cluster = !DIAGNOSTIC_PATHS.contains(&path);
+    let unavailable = match (needs_cluster, is_write) {
+        (true, true) => "this node has not joined a cluster, or was paused before the request ran",
+        (true, false) => "this node has not joined a cluster",
+        (false, true) => "this node was paused before the request ran",
+        (false, false) => return,
+    };
+    add("503", "unreachable", unavailable);
+    if is_write {
+        add("504", "unknown", "this node was paused during the request");
     }
 }
 
-/// Simplifies the schemas of an operation, and gives the usual error to each refusal that names no body.
+/// Simplifies an operation's schemas, and gives the standard error body to every error response
+/// that does not declare its own.
 fn simplify_operation(operation: &mut Operation) {
     fn simplify_content(content: &mut RefOr<Content>) {
         if let RefOr::T(content) = content {
@@ -156,11 +154,11 @@ fn simplify_operation(operation: &mut Operation) {
     }
 }
 
-/// Rewrites a derived schema, and all within it, into the plain form from which generators make plain types:
+/// Recursively rewrites a derived schema into a form that client generators handle well:
 ///
-/// - An `Option` is a field that may be absent. The API never has `null` for it.
-/// - A struct with `#[serde(flatten)]` and `#[schema(inline)]` on a field is one object.
-/// - An enum with one value is a constant.
+/// - An `Option` becomes a field that may be absent, since the API never uses `null` for one.
+/// - A struct with a `#[serde(flatten)]` and `#[schema(inline)]` field becomes a single object.
+/// - An enum with one value becomes a constant.
 fn simplify(schema: &mut RefOr<Schema>) {
     match schema {
         RefOr::Ref(reference) => reference.description = reference.description.replace('\n', " "),
@@ -177,14 +175,14 @@ fn simplify(schema: &mut RefOr<Schema>) {
             choice.items.iter_mut().for_each(simplify);
             unwrap_lines(&mut choice.description);
             if let [only] = &mut choice.items[..] {
-                describe(only, choice.description.take());
+                set_description(only, choice.description.take());
                 *schema = take(only);
             }
         }
         RefOr::T(Schema::AllOf(all)) => {
             let (parts, description) = (take(&mut all.items), all.description.take());
-            *schema = merged(parts);
-            describe(schema, description);
+            *schema = merge_all_of(parts);
+            set_description(schema, description);
         }
         RefOr::T(_) => {}
     }
@@ -193,7 +191,7 @@ fn simplify(schema: &mut RefOr<Schema>) {
 fn simplify_object(object: &mut Object) {
     remove_null(&mut object.schema_type);
     unwrap_lines(&mut object.description);
-    // utoipa puts the Rust type of a map's keys here. In JSON, all keys are strings.
+    // utoipa records the Rust type of a map's keys here, but JSON keys are always strings.
     object.property_names = None;
     object.properties.values_mut().for_each(simplify);
     if let Some(AdditionalProperties::RefOr(values)) = object.additional_properties.as_deref_mut() {
@@ -206,17 +204,18 @@ fn simplify_object(object: &mut Object) {
     }
 }
 
-/// Returns one schema in place of the parts of an `allOf`.
-fn merged(mut parts: Vec<RefOr<Schema>>) -> RefOr<Schema> {
-    // For the comment of an inline field, utoipa adds an object that has nothing but that description.
+/// Merges the parts of an `allOf` into a single schema.
+fn merge_all_of(mut parts: Vec<RefOr<Schema>>) -> RefOr<Schema> {
+    // utoipa represents an inline field's doc comment as an extra object that has only a
+    // description.
     if let [inline, RefOr::T(Schema::Object(comment))] = &mut parts[..]
         && comment.properties.is_empty()
     {
         simplify(inline);
-        describe(inline, comment.description.take());
+        set_description(inline, comment.description.take());
         return take(inline);
     }
-    let mut whole = Object::new();
+    let mut object = Object::new();
     for mut part in parts {
         let is_optional =
             matches!(&part, RefOr::T(Schema::OneOf(choice)) if choice.items.iter().any(is_null));
@@ -224,16 +223,16 @@ fn merged(mut parts: Vec<RefOr<Schema>>) -> RefOr<Schema> {
         let RefOr::T(Schema::Object(part)) = part else {
             panic!("a field with #[serde(flatten)] must be a struct, and have #[schema(inline)]");
         };
-        whole.properties.extend(part.properties);
+        object.properties.extend(part.properties);
         if !is_optional {
-            whole.required.extend(part.required);
+            object.required.extend(part.required);
         }
     }
-    Schema::Object(whole).into()
+    Schema::Object(object).into()
 }
 
-/// Replaces the description of a schema, if there is a new one.
-fn describe(schema: &mut RefOr<Schema>, mut description: Option<String>) {
+/// Replaces a schema's description, unless `description` is `None`.
+fn set_description(schema: &mut RefOr<Schema>, mut description: Option<String>) {
     unwrap_lines(&mut description);
     let Some(description) = description else {
         return;
@@ -248,7 +247,8 @@ fn describe(schema: &mut RefOr<Schema>, mut description: Option<String>) {
 }
 
 fn is_null(schema: &RefOr<Schema>) -> bool {
-    matches!(schema, RefOr::T(Schema::Object(object)) if object.schema_type == SchemaType::Type(Type::Null))
+    let null = SchemaType::Type(Type::Null);
+    matches!(schema, RefOr::T(Schema::Object(object)) if object.schema_type == null)
 }
 
 fn remove_null(schema_type: &mut SchemaType) {
@@ -259,9 +259,10 @@ fn remove_null(schema_type: &mut SchemaType) {
     }
 }
 
-/// Removes the line breaks that a description has from its comment.
+/// Joins the lines that a description inherits from its doc comment, preserving paragraph breaks.
 fn unwrap_lines(description: &mut Option<String>) {
     if let Some(text) = description {
-        *text = text.replace('\n', " ");
+        let paragraphs = text.split("\n\n").map(|lines| lines.replace('\n', " "));
+        *text = paragraphs.collect::<Vec<_>>().join("\n\n");
     }
 }

@@ -1,4 +1,4 @@
-//! The calls that list, look up and erase rooms.
+//! Endpoints that list, retrieve and erase rooms.
 
 use axum::extract::State;
 use ringpost_base::id::StreamKey;
@@ -12,41 +12,48 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath};
 use super::inspection::Missing;
 use super::messages::Removed;
-use crate::admin::response::{Answer, json};
+use crate::admin::response::{HandlerResult, json};
 use crate::service::Survey;
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RankingQuery {
-    /// The beginning of their names.
+    /// Return only rooms whose names start with this prefix.
     #[param(max_length = 256, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")]
     prefix: Option<String>,
-    /// Return at most this many rooms.
+    /// The maximum number of rooms to return.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 100)]
     limit: Option<Limit<1, 1000>>,
 }
 
 #[derive(Serialize, ToSchema)]
 struct Ranking {
+    /// The rooms, busiest first.
     #[schema(inline)]
     rooms: Vec<RoomSummary>,
-    /// The number of all rooms with this prefix.
+    /// The total number of rooms that match the prefix.
     total: usize,
+    /// The nodes whose rooms are missing from the list.
     missing: Missing,
 }
 
-/// Lists the rooms of the cluster, the busiest first
+/// List rooms
+///
+/// Returns the rooms in the cluster, busiest first. This scans every stream in the cluster, so
+/// request it at most once per minute.
 #[utoipa::path(
     get,
     path = "/v1/rooms",
     operation_id = "listRooms",
     params(RankingQuery),
-    responses((status = 200, body = inline(Ranking), description = "The rooms")),
+    responses(
+        (status = 200, body = inline(Ranking), description = "The busiest rooms."),
+    ),
 )]
 pub(super) async fn list_rooms(
     State(admin): AdminState,
     Query(query): Query<RankingQuery>,
-) -> Answer {
+) -> HandlerResult {
     let prefix = query.prefix.unwrap_or_default();
     if !prefix.is_empty() {
         room_name(&prefix)?;
@@ -63,11 +70,13 @@ pub(super) async fn list_rooms(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RoomQuery {
-    /// Ask all nodes, and add `owner`, `members`, `stored`, `per_minute`, `last_at`, `recent` and `missing`.
+    /// Query all nodes, and include `owner`, `members`, `stored`, `per_minute`, `last_at`, `recent`
+    /// and `missing` in the response.
     #[param(value_type = Option<bool>, default = false)]
     details: Option<Flag>,
 }
 
+/// A room and a page of the users who have joined it.
 #[derive(Serialize, ToSchema)]
 struct Room<'a> {
     #[serde(flatten)]
@@ -76,22 +85,26 @@ struct Room<'a> {
     #[serde(flatten)]
     #[schema(inline)]
     state: Option<RoomState>,
-    /// With `details`: the last 25 closes, 25 refusals with `offline` and 25 other refusals, the oldest first.
+    /// Recent problems, oldest first: up to 25 session closes, 25 `offline` rejections and 25 other
+    /// rejections. Only present with `details`.
     #[serde(skip_serializing_if = "Option::is_none")]
     recent: Option<Vec<Activity>>,
+    /// The nodes that could not be queried. Only present with `details`.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<Missing>,
 }
 
-/// Returns the users in a room, on all nodes
+/// Retrieve a room
+///
+/// Returns the number of users who have joined a room on any node, and a page of their IDs.
 #[utoipa::path(
     get,
     path = "/v1/rooms/{room}",
     operation_id = "getRoom",
     params(RoomPath, UserPageQuery, RoomQuery),
     responses(
-        (status = 200, body = Room, description = "The users who have joined the room, as its owner knows them"),
-        (status = 503, description = "`unreachable`: the room's owner did not answer in time"),
+        (status = 200, body = Room, description = "The room, according to its owner."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
 pub(super) async fn get_room(
@@ -99,7 +112,7 @@ pub(super) async fn get_room(
     RoomPath(room): RoomPath,
     Query(page): Query<UserPageQuery>,
     Query(query): Query<RoomQuery>,
-) -> Answer {
+) -> HandlerResult {
     let page = admin
         .service
         .room(&room, page.after()?.as_ref(), page.limit())
@@ -120,28 +133,33 @@ pub(super) async fn get_room(
     Ok(json(&reply))
 }
 
-/// Erases the messages and the members of a room
+/// Erase a room
 ///
-/// The memberships end at once, also for open sessions.
+/// Permanently removes a room's messages, data and members, and returns the number of messages
+/// removed. Memberships end immediately, even for open sessions.
 #[utoipa::path(
     delete,
     path = "/v1/rooms/{room}",
     operation_id = "eraseRoom",
     params(RoomPath, IdempotencyHeader),
     responses(
-        (status = 200, body = Removed, description = "The removal is stored on --min-copies nodes"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
+        (status = 200, body = Removed,
+            description = "The removal is stored on `--min-copies` nodes."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests. \
+                           Nothing was changed."),
         (status = 503,
-            description = "`unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the \
-                           same; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. The removal may still have taken effect, so retry \
+                           the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn erase_room(
     State(admin): AdminState,
     RoomPath(room): RoomPath,
     IdempotencyHeader(key): IdempotencyHeader,
-) -> Answer {
+) -> HandlerResult {
     let count = admin.service.erase_room(&room, key.as_ref()).await?;
     Ok(json(&Removed::new(&StreamKey::Room(room), count)))
 }

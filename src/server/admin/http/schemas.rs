@@ -1,7 +1,8 @@
-//! Describes the bodies that have no Rust type of their own.
+//! OpenAPI schemas for bodies that have no Rust type of their own.
 //!
-//! Requests are parsed field by field, by the parser that also serves clients, so that the body of a message is never decoded.
-//! Receipts are written by the code that writes them for clients, whose type has statuses that no backend gets.
+//! Requests are parsed field by field by the client protocol's parser, so that message bodies are
+//! never decoded. Receipts are also encoded by the client protocol, whose receipt type includes
+//! statuses that backends never see. The types here exist only to describe those formats.
 
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
@@ -23,61 +24,74 @@ pub(super) enum SendBody {
 #[schema(max_items = 1000)]
 pub(super) struct MessageList(Vec<Message>);
 
-/// A message or a change. A field that does not belong to its `type` is refused. That is why no field has a `default` here:
-/// generated clients would send it with every type.
+/// A new message, or a change to an existing one. Fields that do not apply to the `type` are
+/// rejected.
+// No field declares a `default`, because generated clients would then send it with every type.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Message {
-    /// The sender that the recipient sees. It can be any name.
+    /// The sender, as shown to the recipient. Can be any name.
     from: Name,
+    /// The recipient.
     to: Target,
-    /// 1 to 64 bytes, unique for ever for this `from` and recipient: a UUID, or the name of an event.
+    /// The message ID, such as a UUID or an event name. Must be 1-64 bytes, and must never be
+    /// reused for the same `from` and recipient. Required even if `qos` is 0.
     #[schema(min_length = 1, max_length = 64)]
     id: String,
-    /// Any JSON value, passed on byte for byte. Required for `send` and `edit`, and refused otherwise.
+    /// The message content: any JSON value, delivered verbatim. Required for `send` and `edit`, and
+    /// not allowed otherwise.
     body: Option<Value>,
     #[schema(schema_with = qos)]
     qos: Option<u8>,
-    /// With `send`: the sessions of `from` get a `delivered` when the recipient has acknowledged the message. Needs qos 1.
+    /// For `send`: deliver a `delivered` event to the sessions of `from` when the recipient
+    /// acknowledges the message. Requires `qos` 1.
     notify: Option<bool>,
-    /// `send` makes a message, and so does a request without a `type`. The others change the message `target` of `from`, and
-    /// need qos 1.
+    /// The operation. The default, `send`, creates a message. The others change the message that
+    /// `target` identifies, and require `qos` 1.
     #[schema(inline)]
     r#type: Option<MessageType>,
-    /// Changes nothing: a backend has no session that the message could come back to.
+    /// Accepted but ignored, because a backend has no session to echo the message to.
     echo: Option<bool>,
-    /// With `send`: the body is a string or a list of parts, which appends will make longer.
+    /// For `send`: create an open message, which later `append` requests can extend. The body must
+    /// be a string or an array of parts.
     open: Option<bool>,
-    /// With `open`: the seconds for which the message may be without an append. Then it is `timed_out`. Without it: 60.
+    /// For an open message: how many seconds it can go without an append before it becomes
+    /// `timed_out`. Defaults to 60.
     #[schema(minimum = 1, maximum = 3600)]
     timeout_s: Option<u16>,
-    /// Required for a change: the `id` of the message.
+    /// The `id` of the message to change, which `from` must have sent unless `author` is set.
+    /// Required for every type except `send`.
     #[schema(min_length = 1, max_length = 64)]
     target: Option<String>,
-    /// With `append`: JSON objects that are added to a body that is a list.
+    /// For `append`: JSON objects to add to a body that is an array.
     #[schema(value_type = Option<Vec<std::collections::BTreeMap<String, Value>>>)]
     parts: Option<Value>,
-    /// With `append`: extends a string, or the field `text` of the last part. Required without `parts`, unless `done` is true.
+    /// For `append`: text to add to a string body, or to the `text` field of the last part.
+    /// Required unless `parts` is present or `done` is true.
     text: Option<String>,
-    /// With `append`: the message is complete.
+    /// For `append`: mark the message as complete.
     done: Option<bool>,
-    /// With `cancel` and `react`: the sender of the message, if that is not `from`.
+    /// For `cancel` and `react`: the sender of the target message. Defaults to `from`.
     author: Option<Name>,
-    /// With `send` and `edit`: the users that the message mentions. An edit without it keeps them.
+    /// For `send` and `edit`: the users that the message mentions. An edit that omits this field
+    /// keeps the existing mentions.
     #[schema(max_items = 50)]
     mentions: Option<Vec<Name>>,
-    /// With `send`: the message is never unread, never `last`, and causes no event `unread`.
+    /// For `send`: the message never counts as unread, never becomes a room's `last` message, and
+    /// triggers no `unread` event.
     silent: Option<bool>,
-    /// Required for `react`: the name of the reaction, 1 to 64 bytes without control characters.
+    /// For `react`, where it is required: the reaction's name, as 1-64 bytes without control
+    /// characters.
     #[schema(min_length = 1, max_length = 64, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")]
     name: Option<String>,
-    /// With `react`: false takes the reaction off. Without it: true.
+    /// For `react`: set to false to remove the reaction. Defaults to true.
     on: Option<bool>,
 }
 
 fn qos() -> ObjectBuilder {
-    let description = "1: the message is stored until the recipient has acknowledged it. 0: it is only given to sessions that \
-                       are there now. Without it: 1, and 0 to everyone.";
+    let description = "The delivery guarantee. With 1, the message is stored until the recipient \
+                       acknowledges it. With 0, it is delivered only to sessions that are \
+                       currently connected. Defaults to 1, or to 0 for `everyone`.";
     ObjectBuilder::new()
         .schema_type(Type::Integer)
         .enum_values(Some([0, 1]))
@@ -95,27 +109,30 @@ enum MessageType {
     React,
 }
 
+/// The recipient of a message: one user, several users, a room, or everyone.
 #[derive(ToSchema)]
 #[serde(untagged)]
 enum Target {
     User(#[schema(inline)] ToUser),
-    /// Short for a list of single messages, one for each user, with a receipt for each. Each user sees only itself in `to`. A
-    /// request has at most 1,000 messages, counted in this way.
+    /// Shorthand for one message per user, each with its own receipt. Each recipient sees only
+    /// their own ID in `to`. Every user counts toward the limit of 1,000 messages per request.
     Users(#[schema(inline)] ToUsers),
     Room(#[schema(inline)] ToRoom),
-    /// Every session of the cluster. Always qos 0.
+    /// Every session in the cluster. Always uses `qos` 0.
     Everyone(#[schema(inline)] ToEveryone),
 }
 
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ToUser {
+    /// The recipient's user ID.
     user: Name,
 }
 
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ToUsers {
+    /// The recipients' user IDs.
     #[schema(max_items = 1000)]
     users: Vec<String>,
 }
@@ -123,6 +140,7 @@ struct ToUsers {
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ToRoom {
+    /// The room name.
     room: Name,
 }
 
@@ -153,15 +171,18 @@ pub(super) enum SendFailure {
     OfRequest(ErrorBody<'static>),
 }
 
+/// The receipt for a message that was sent successfully.
 #[derive(ToSchema)]
 pub(super) struct Receipt {
     #[schema(inline)]
     r#type: ReceiptType,
+    /// The message ID.
     id: String,
-    /// `accepted`: stored (qos 1). `sent`: given to at least one session (qos 0).
+    /// `accepted` if the message was stored (`qos` 1), or `sent` if it was handed to at least one
+    /// session (`qos` 0).
     #[schema(inline)]
     status: Success,
-    /// With `accepted`: how many nodes have stored the message.
+    /// For `accepted`: the number of nodes that stored the message.
     copies: Option<u8>,
     #[schema(schema_with = duplicate)]
     duplicate: Option<bool>,
@@ -169,21 +190,23 @@ pub(super) struct Receipt {
 
 fn duplicate() -> ObjectBuilder {
     let description =
-        "With `accepted`: the message was accepted before, and is not delivered again.";
+        "For `accepted`: present if the message was a duplicate, which is not delivered again.";
     ObjectBuilder::new()
         .schema_type(Type::Boolean)
         .enum_values(Some([true]))
         .description(Some(description))
 }
 
+/// The receipt for a message that failed.
 #[derive(ToSchema)]
 pub(super) struct FailedReceipt {
     #[schema(inline)]
     r#type: ReceiptType,
-    /// Absent if the message had no valid one.
+    /// The message ID. Absent if the message had no valid ID.
     id: Option<String>,
     #[schema(inline)]
     status: Failure,
+    /// The reason the message failed.
     error: ErrorFields<'static>,
 }
 
@@ -206,42 +229,53 @@ enum Failure {
     Failed,
 }
 
+/// The options for one membership.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct MemberOptions {
-    /// Without it a member keeps its rights, and a new one gets rw.
+    /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
+    /// `rw`.
     #[serde(rename = "rights")]
     permissions: Option<Permissions>,
-    /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.
+    /// Set to false to hide messages from before the user became a member. If omitted, an existing
+    /// member is unchanged and a new member sees all history.
     history: Option<bool>,
-    /// For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has.
+    /// Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the
+    /// existing data entirely, or leaves it unchanged if omitted.
     data: Option<Data>,
 }
 
+/// A bulk membership update. At least one of `add` and `remove` is required.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct MemberUpdate {
-    /// Users to add. `rights`, `history` and `data` apply to all of them.
+    /// The users to add. `rights`, `history` and `data` apply to all of them.
     #[schema(max_items = 1000)]
     add: Option<Vec<Name>>,
-    /// Users to remove. None may be in `add`.
+    /// The users to remove. Must not overlap with `add`.
     #[schema(max_items = 1000)]
     remove: Option<Vec<Name>>,
-    /// Without it a member keeps its rights, and a new one gets rw.
+    /// The member's permissions. If omitted, an existing member is unchanged and a new member gets
+    /// `rw`.
     #[serde(rename = "rights")]
     permissions: Option<Permissions>,
-    /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.
+    /// Set to false to hide messages from before the user became a member. If omitted, an existing
+    /// member is unchanged and a new member sees all history.
     history: Option<bool>,
-    /// For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has.
+    /// Data that all members can see, such as a display name. Limited to 1 KiB. Replaces the
+    /// existing data entirely, or leaves it unchanged if omitted.
     data: Option<Data>,
 }
 
+/// An update to a member's preferences.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PrefsPatch {
-    /// Without it the member keeps what it has.
+    /// Which unread messages count toward the user's total and trigger `unread` events. Unchanged
+    /// if omitted.
     alerts: Option<Alerts>,
-    /// Each key replaces the old one, and `null` removes it.
+    /// Private data for the member, limited to 1 KiB in total. Each key replaces the existing
+    /// value, and `null` removes the key.
     data: Option<Data>,
 }
 

@@ -1,4 +1,4 @@
-//! The call with which backends send.
+//! `POST /v1/send`, the endpoint that backends use to send messages.
 
 use axum::extract::{Request, State};
 use ringpost_protocol::api::order::{Order, parse};
@@ -7,53 +7,71 @@ use ringpost_protocol::api::status::set_retry_after;
 
 use super::extract::AdminState;
 use super::schemas::{FailedReceipt, Receipts, SendBody, SendFailure};
-use crate::admin::request::{check_content_type, trace_of};
-use crate::admin::response::{Answer, encoded_json};
+use crate::admin::request::{check_content_type, trace_context};
+use crate::admin::response::{HandlerResult, encoded_json};
 
-/// Sends a message, or a list of messages in their order
+/// Send messages
 ///
-/// Any node takes messages for any user and brings them to the user's owner. A repeat, with the same `from`, `id` and recipient,
-/// is recognised within the dedupe window, and that of a message also while it is in memory. It gets the old receipt with
-/// `duplicate`, so a request without an answer may be sent again as it is, to any node.
-/// What all backends send through one node in one user's name to one recipient arrives in the order
-/// in which it came.
+/// Sends a message, or an array of up to 1,000 messages in order. You can also use this endpoint to
+/// edit, delete, append to, cancel or react to an existing message. Any node accepts messages for
+/// any recipient. The request body is limited to 4 MiB, and each message to `--max-message-bytes`.
+///
+/// If you get no response, resend the same request to any node. A stored message with the same
+/// `from`, `id` and recipient is deduplicated within `--dedupe-window` or while the original is in
+/// memory, and a change is deduplicated within that window. A duplicate returns the original
+/// receipt with `duplicate` set.
+///
+/// Messages with the same `from` and recipient that are sent through the same node arrive in the
+/// order in which that node received them.
 #[utoipa::path(
     post,
     path = "/v1/send",
     params((
         "traceparent" = Option<String>, Header, nullable = false,
-        description = "The trace that the messages belong to (W3C Trace Context), for the log of the nodes. One that cannot be \
-                       read is left out.",
+        description = "A W3C Trace Context header, which nodes log along with the messages. An \
+                       invalid value is ignored.",
     )),
     request_body(
         content = inline(SendBody),
         examples(("one" = (value = json!({
-            "from": "shop", "to": {"user": "bob"}, "id": "order-1", "body": {"text": "it is on its way"}
+            "from": "shop",
+            "to": {"user": "bob"},
+            "id": "order-1",
+            "body": {"text": "Your order has shipped"}
         }))))
     ),
     responses(
         (status = 200, body = inline(Receipts),
-            description = "One message: it was accepted (qos 1) or sent (qos 0). A list, or a message to `users`: it was \
-                           understood; each message to each recipient has its own receipt."),
-        (status = 400, body = inline(SendFailure), description = "`bad_request`: the body is not JSON, or the message is invalid"),
+            description = "For a single message, its receipt. For an array or a message to \
+                           `users`, one receipt per message and recipient, any of which may \
+                           report a failure."),
+        (status = 400, body = inline(SendFailure),
+            description = "`bad_request`: the body is not JSON, or the message is invalid."),
         (status = 404, body = FailedReceipt,
-            description = "`offline` (qos 0): the user has no session; `not_found`: the target of a change is not stored, or is \
-                           deleted"),
-        (status = 408, description = "`bad_request`: the body did not come in time"),
-        (status = 409, body = FailedReceipt, description = "`closed`: the target of an append or a cancel is not open"),
-        (status = 413, body = inline(SendFailure), description = "`too_large`: the message, the list or the body"),
-        (status = 415,
-            description = "`bad_request`: wrong Content-Type. application/json, none, and that of a form are accepted, the last \
-                           one not from pages"),
-        (status = 429, body = FailedReceipt, description = "`rate_limited`: too many messages of backends have no receipt yet"),
-        (status = 503, body = inline(SendFailure), description = "`unreachable`: the message was neither delivered nor stored"),
-        (status = 504, body = inline(SendFailure), description = "`unknown`: no answer in time; repeat the same id"),
-        (status = 507, body = FailedReceipt, description = "`inbox_full`: the recipient's inbox is full"),
+            description = "`offline`: the recipient of a `qos` 0 message has no session. \
+                           `not_found`: the target of a change is not stored or has been deleted."),
+        (status = 408, description = "`bad_request`: the body did not arrive in time."),
+        (status = 409, body = FailedReceipt,
+            description = "`closed`: the target of an append or cancel is not open. The error \
+                           includes the target's `state`, unless it is complete."),
+        (status = 413, body = inline(SendFailure),
+            description = "`too_large`: the message, the array or the body exceeds its limit."),
+        (status = 415, description = "`bad_request`: the `Content-Type` is not JSON."),
+        (status = 429, body = FailedReceipt,
+            description = "`rate_limited`: the node is overloaded, or too many backend messages \
+                           are awaiting receipts."),
+        (status = 503, body = inline(SendFailure),
+            description = "`unreachable`: the message was neither delivered nor stored."),
+        (status = 504, body = inline(SendFailure),
+            description = "`unknown`: the outcome was not confirmed in time. Retry with the same \
+                           `id`."),
+        (status = 507, body = FailedReceipt,
+            description = "`inbox_full`: the recipient's inbox is full."),
     ),
 )]
-pub(super) async fn send(State(admin): AdminState, request: Request) -> Answer {
+pub(super) async fn send(State(admin): AdminState, request: Request) -> HandlerResult {
     check_content_type(request.headers())?;
-    let trace = trace_of(request.headers());
+    let trace = trace_context(request.headers());
     let body = admin.read_body(request.into_body()).await?;
     Ok(match parse(&body, admin.message_bytes_max)? {
         Order::One(item) => {

@@ -1,4 +1,4 @@
-//! The calls that look up, disconnect and erase a user.
+//! Endpoints that retrieve, disconnect and erase a user.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,86 +18,103 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{AdminState, IdempotencyHeader, Query, UserPath};
 use super::inspection::Missing;
 use super::messages::Removed;
-use crate::admin::response::{Answer, json};
+use crate::admin::response::{HandlerResult, json};
 use crate::service::Survey;
 
-/// After this time a user is shown without conversations.
+/// How long to wait for a user's conversations before responding without them.
 const CONVERSATIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct UserQuery {
-    /// Ask all nodes. With `false` only the owner is asked, which is enough to see whether the user is online.
+    /// Query all nodes for details. If false, only the user's owner is queried, which is enough to
+    /// tell whether the user is online.
     #[param(value_type = Option<bool>, default = true)]
     details: Option<Flag>,
 }
 
+/// A user's sessions, placement and inbox.
 #[derive(Serialize, ToSchema)]
 struct User<'a> {
+    /// The user ID.
     #[serde(rename = "user")]
     id: &'a str,
+    /// Whether the user has at least one session.
     online: bool,
+    /// The user's sessions on all nodes.
     sessions: Vec<Session<'a>>,
-    /// The node that owns the user, as this node computes it. Absent if the ring is empty.
+    /// The node that owns the user, according to this node. Absent if the ring is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<&'a str>,
-    /// The nodes that take over if the owner fails, the next one first.
+    /// The nodes that would take over if the owner failed, in order of preference.
     successors: Vec<&'a str>,
+    /// Absent if no messages have been stored for the user, or if the inbox is currently
+    /// unavailable. Listing the inbox's messages distinguishes the two cases.
     #[serde(skip_serializing_if = "Option::is_none")]
     inbox: Option<Inbox>,
+    /// The first page of the user's rooms. Only present with `details`, and omitted if it cannot be
+    /// read within 2 seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     conversations: Option<RoomList<'a>>,
-    /// With `details`: the last 25 closes, 25 refusals with `offline` and 25 other refusals, the oldest first.
+    /// Recent problems, oldest first: up to 25 session closes, 25 `offline` rejections and 25 other
+    /// rejections. Only present with `details`.
     #[serde(skip_serializing_if = "Option::is_none")]
     recent: Option<Vec<Activity>>,
+    /// The nodes that could not be queried. Only present with `details`.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<Missing>,
 }
 
+/// One client connection. `address`, `user_agent`, `protocol`, `rooms`, `room_count` and
+/// `queued_bytes` are only present with `details`, and only if the session's node responded.
 #[derive(Serialize, ToSchema)]
 struct Session<'a> {
-    /// The node that it is connected to.
+    /// The node that the session is connected to.
     node: &'a str,
-    /// Its id, as in its `welcome`.
+    /// The session ID, as sent to the client in `welcome`.
     #[serde(rename = "session")]
     id: String,
-    /// When it connected, in milliseconds since the Unix epoch; 0 if that is not known.
+    /// When the session connected, in milliseconds since the Unix epoch, or 0 if unknown.
     since: u64,
     #[serde(flatten)]
     #[schema(inline)]
     client: Option<Client<'a>>,
 }
 
-/// What only the node of a session knows about it.
+/// Session details that only the session's own node can supply.
 #[derive(Serialize, ToSchema)]
 struct Client<'a> {
-    /// The IP address and port of the client. This and the following need `details`, and an answer of its node.
+    /// The client's IP address and port.
     address: &'a str,
+    /// The client's `User-Agent` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     user_agent: Option<&'a str>,
+    /// The protocol that the client uses.
     protocol: &'a str,
-    /// Up to 100 of its rooms.
+    /// Up to 100 of the rooms that the session has joined.
     rooms: &'a [String],
+    /// The total number of rooms that the session has joined.
     room_count: usize,
-    /// Replies and stored messages that wait to be written to it.
+    /// The size of the replies and stored messages waiting to be written to the client.
     queued_bytes: usize,
 }
 
-/// The state of the user's inbox. Absent if nothing is stored for the user.
+/// The state of a user's inbox.
 #[derive(Serialize, ToSchema)]
 struct Inbox {
+    /// The epoch of the inbox's current position.
     epoch: String,
-    /// The last message that was accepted.
+    /// The offset of the last accepted message.
     offset: u64,
-    /// The user has acknowledged everything up to this offset.
+    /// The offset up to which the user has acknowledged all messages.
     acked: u64,
-    /// Stored messages that the user has not acknowledged.
+    /// The number of stored messages that the user has not acknowledged.
     waiting: u64,
 }
 
 impl<'a> User<'a> {
-    /// Describes a user as its owner reports it. `preference` names the owner, then its successors. `details` are those of the
-    /// sessions whose nodes have answered.
+    /// Builds the response from the owner's report. `preference` yields the owner followed by its
+    /// successors. `details` covers the sessions whose nodes responded.
     fn new(
         user: &'a UserId,
         report: &'a UserReport,
@@ -148,22 +165,27 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Returns whether a user is online, and the user's sessions on all nodes
+/// Retrieve a user
+///
+/// Returns whether a user is online, along with the user's sessions on all nodes and the state of
+/// the inbox.
+///
+/// By default, this queries every node. Pass `details=false` if you call it frequently.
 #[utoipa::path(
     get,
     path = "/v1/users/{user}",
     operation_id = "getUser",
     params(UserPath, UserQuery),
     responses(
-        (status = 200, body = User, description = "The user's sessions, as the user's owner knows them"),
-        (status = 503, description = "`unreachable`: the user's owner did not answer in time"),
+        (status = 200, body = User, description = "The user, according to the user's owner."),
+        (status = 503, description = "`unreachable`: the owner did not respond in time."),
     ),
 )]
 pub(super) async fn get_user(
     State(admin): AdminState,
     UserPath(user): UserPath,
     Query(query): Query<UserQuery>,
-) -> Answer {
+) -> HandlerResult {
     let report = admin.service.user(&user).await?;
     let topology = Arc::clone(&admin.router.topology());
     let preference = || {
@@ -189,56 +211,71 @@ pub(super) async fn get_user(
     }))
 }
 
+/// The result of disconnecting a user.
 #[derive(Serialize, ToSchema)]
 struct Closed<'a> {
+    /// The user ID.
     user: &'a str,
-    /// How many sessions were closed.
+    /// The number of sessions that were closed.
     closed: u64,
 }
 
-/// Closes all sessions of a user, on all nodes, with code 4510
+/// Disconnect a user
 ///
-/// The user may connect again.
+/// Closes all of a user's sessions on all nodes with close code 4510. The user can reconnect. A
+/// node that is cut off from the cluster at the time closes its sessions when it rejoins.
 #[utoipa::path(
     delete,
     path = "/v1/users/{user}/sessions",
     params(UserPath),
     responses(
-        (status = 200, body = Closed, description = "Every node has closed the sessions that it had"),
-        (status = 504, description = "`unknown`: a node did not answer in time; the sessions on all others are closed"),
+        (status = 200, body = Closed, description = "Every node has closed the user's sessions."),
+        (status = 504,
+            description = "`unknown`: a node did not respond in time. The sessions on all other \
+                           nodes were closed. Retry the request."),
     ),
 )]
-pub(super) async fn disconnect(State(admin): AdminState, UserPath(user): UserPath) -> Answer {
+pub(super) async fn disconnect(
+    State(admin): AdminState,
+    UserPath(user): UserPath,
+) -> HandlerResult {
     let closed = admin.service.disconnect(&user).await;
-    let message = "a node has not answered; the sessions on all others are closed";
+    let message = "a node did not respond; the sessions on all others were closed";
     let closed = closed.map_err(|code| Fault::new(code, message))?;
     let user = user.as_str();
     Ok(json(&Closed { user, closed }))
 }
 
-/// Erases the inbox, the memberships and the sent messages of a user
+/// Erase a user
 ///
-/// The user's sessions stay open.
+/// Permanently removes a user's memberships and their preferences, inbox, sent messages and
+/// reactions, and returns the number of messages removed. The user's sessions stay open.
 #[utoipa::path(
     delete,
     path = "/v1/users/{user}",
     operation_id = "eraseUser",
     params(UserPath, IdempotencyHeader),
     responses(
-        (status = 200, body = Removed, description = "The removals are stored on --min-copies nodes"),
-        (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
+        (status = 200, body = Removed,
+            description = "The removals are stored on `--min-copies` nodes."),
+        (status = 429,
+            description = "`rate_limited`: the node is handling too many membership requests. \
+                           Nothing was changed."),
         (status = 503,
-            description = "`unreachable`: an owner or enough copies did not answer in time. A removal may have happened all the \
-                           same; repeat the call"),
-        (status = 504, description = "`unknown`: a node did not finish its search for the user's messages; repeat the call"),
-        (status = 507, description = "`inbox_full`: a node has no memory left"),
+            description = "`unreachable`: the owner was unreachable, or too few replicas \
+                           responded in time. The removal may still have taken effect, so retry \
+                           the request."),
+        (status = 504,
+            description = "`unknown`: a node did not finish searching for the user's messages. \
+                           Retry the request."),
+        (status = 507, description = "`inbox_full`: a node has reached its memory limit."),
     ),
 )]
 pub(super) async fn erase_user(
     State(admin): AdminState,
     UserPath(user): UserPath,
     IdempotencyHeader(key): IdempotencyHeader,
-) -> Answer {
+) -> HandlerResult {
     let count = admin.service.erase_user(&user, key.as_ref()).await?;
     Ok(json(&Removed::new(&StreamKey::Inbox(user), count)))
 }
@@ -253,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_report_has_sessions_an_owner_and_an_inbox() {
+    fn encodes_sessions_owner_and_inbox() {
         let bob = UserId::new("b\"ob").unwrap();
         let session = UserSession {
             node: NodeId::new("n1").unwrap(),

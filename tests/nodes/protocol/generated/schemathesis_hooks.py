@@ -11,13 +11,13 @@ from schemathesis.openapi.checks import RejectedPositiveData, UseAfterFree
 # state the rule.
 INEXPRESSIBLE = [
     # Limits count bytes, while `maxLength` counts characters.
-    r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes|may have 8 KiB in all",
+    r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes|limited to 8 KiB in total",
     # Rules that relate several query parameters.
-    r"`before` excludes `since`|`around_from` and `around_id` |give either `user` or `room`",
+    r"`before` excludes `since`|`around_from` and `around_id` |specify either `user` or `room`",
     # Rules that compare two fields.
     r"is in both `add` and `remove`|at most 1000 (users|messages) in one request",
     # Values that only the cluster can supply: cursors and node IDs.
-    r"the `next` of|is no live member",
+    r"the `next` of|is not a live member",
     # Values with a grammar of their own: log filters and protobuf.
     r"must have a filter with a level|^the body has ",
 ]
