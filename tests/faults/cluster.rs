@@ -300,7 +300,7 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
     let mut cluster = Cluster::reserve(3);
     cluster.nodes[2].runner = late;
     cluster.start_in_order(&[0, 1, 2]);
-    let why = "clocks of this node and of the other nodes differ";
+    let why = "clocks differ by more than a day";
     wait_until(PATIENCE, "n3 reports its wrong clock", || {
         cluster.nodes[2].get_admin("/readyz").text().contains(why)
     });
@@ -336,7 +336,7 @@ fn the_older_of_two_processes_with_the_same_id_ends_and_both_log_it() {
     assert_eq!(status.code(), Some(1));
     cluster.wait_settled(3 * PATIENCE);
     for (index, other, word) in [
-        (0, new, "this one ends"),
+        (0, new, "this one is exiting"),
         (new, 0, "started earlier, and ends"),
     ] {
         let log = cluster.nodes[index].log_text();

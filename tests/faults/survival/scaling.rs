@@ -155,7 +155,7 @@ fn a_node_that_reaches_only_itself_among_its_seeds_waits_for_others() {
     holds_for(Duration::from_secs(1), "the node waits for others", || {
         let answer = alone.get_admin("/readyz");
         let waits = answer.status == 503
-            && String::from_utf8_lossy(&answer.body).contains("no other node has answered");
+            && String::from_utf8_lossy(&answer.body).contains("no other node has responded");
         // The reason changes after the grace period, and this machine may be slow.
         waits || start.elapsed() >= GRACE
     });

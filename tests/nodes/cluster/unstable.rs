@@ -1,4 +1,4 @@
-//! A node that is slow or crashes again and again stands aside, and gets its partitions back when it has been steady.
+//! A node that is slow or crashes again and again stands aside, and gets its partitions back once it is stable.
 
 use std::thread;
 use std::time::Duration;
@@ -55,7 +55,7 @@ fn a_slow_node_gives_up_its_partitions_until_it_has_been_steady() {
     cluster.nodes[0].log_with("n3 is slow: others take its partitions");
     assert_eq!(cluster.nodes[0].metric("ringpost_members_unsteady"), 1);
     let view = cluster.nodes[0].view().expect("it answers").0;
-    let warning = "n3 is slow, and gets its partitions back when it has been steady";
+    let warning = "n3 is slow, and gets its partitions back once it is stable";
     assert_eq!(view["warnings"][0], warning);
     store(&cluster, &users, "aside");
     assert!(!cluster.nodes[0].log_text().contains("is down"));

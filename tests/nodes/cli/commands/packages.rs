@@ -188,7 +188,7 @@ fn health_fails_without_an_answer_or_if_a_node_is_not_ready() {
         // On a busy machine the node may have formed a cluster before the call. Then try again.
         if begun.elapsed() < Duration::from_secs(5) || attempt == 3 {
             assert_eq!(code, 1);
-            assert!(error.contains("no other node has answered yet"), "{error}");
+            assert!(error.contains("no other node has responded yet"), "{error}");
             let (code, _, _) = output(&mut ringpost(&health));
             assert_eq!(code, 0, "the node is alive");
             return;

@@ -169,7 +169,7 @@ fn neither_a_stranger_nor_the_last_member_is_removed() {
     let cluster = settled(1, &[]);
     for (line, expected, words) in [
         ("remove n9", 1, "no member"),
-        ("remove n1", 1, "no other member stays"),
+        ("remove n1", 1, "no other member would remain"),
         ("remove --accept-loss n1", 1, "n1 is running"),
         ("remove n1 n9", 2, "only --force"),
     ] {

@@ -147,7 +147,7 @@ fn systemd_is_notified_that_a_node_waits_is_ready_and_drains() {
     let more = format!("--drain-timeout 1s --seeds {address}");
     let mut node = Serving::run(Serving::command(&more).env("NOTIFY_SOCKET", &path));
 
-    assert_eq!(heard(&socket), "STATUS=no other node has answered yet\n");
+    assert_eq!(heard(&socket), "STATUS=no other node has responded yet\n");
     drop(seed);
     let _seed = Serving::run(&mut ringpost(&format!(
         "serve --id n2 --insecure-users --listen 127.0.0.1:0 --peer-listen {address} --admin-listen 127.0.0.1:0"
