@@ -1,4 +1,5 @@
-//! Identifiers that the partition map shares with the partitions: processes, epochs and offsets.
+//! Identifiers shared by the partition map and the replication layer: processes, epochs and
+//! offsets.
 
 use std::fmt;
 
@@ -7,23 +8,23 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ring::view::Member;
 
-/// Counts the operations of a partition. Zero is before the first one. Offsets stay below
-/// 2^53.
+/// The sequence number of an operation in a partition. The first operation has offset 1, and
+/// offsets stay below 2^53.
 pub type Offset = u64;
 
-/// A run of a node, from its start to its end. A restarted node is a new process. Older processes
-/// sort first.
+/// One run of a node, from startup to exit. Restarting a node creates a new process. Processes sort
+/// by start time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Process {
-    /// Start of the node in milliseconds since the Unix epoch, which is also the node's generation.
+    /// The node's gossip generation: its start time in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// Upper 32 bits of the hash of the node's id. They distinguish nodes that started in the same
+    /// The upper 32 bits of the node ID's hash, which distinguish nodes that started in the same
     /// millisecond.
     pub id: u32,
 }
 
 impl Process {
-    /// Returns the process of a node in one generation.
+    /// Returns the process of `node` that started at `generation`.
     pub fn new(node: &NodeId, generation: Generation) -> Self {
         let hash = xxh3_64(node.as_str().as_bytes());
         Self {
@@ -45,37 +46,38 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Names an epoch: the time in which one process owns a partition. The partition map gives each
-/// owner a higher one. Its text has 1 to 34 characters of `0-9 a-f -`.
+/// Identifies an epoch: one process's term as the owner of a partition.
+///
+/// The partition map assigns each new owner a higher epoch. The string form consists of 1-34
+/// characters from `0-9`, `a-f` and `-`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EpochId {
-    /// The generation of the map. It is at least 1.
+    /// The map generation in which the owner was elected, starting at 1.
     pub generation: u32,
-    /// Counts the epochs of the partition, from 1.
+    /// The sequence number of the epoch within its partition, starting at 1.
     pub number: u32,
-    /// When the owner was chosen, in microseconds since the Unix epoch. So no position of one
-    /// cluster is valid in another.
+    /// The time of the election, in microseconds since the Unix epoch. It prevents a position from
+    /// one cluster from being valid in another.
     pub began_us: u64,
 }
 
 impl EpochId {
-    /// The epoch before all others. A client asks for everything with the epoch `"0"` and the
-    /// offset 0.
+    /// Sorts before every other epoch. A client requests a stream from the beginning with epoch
+    /// `"0"` and offset 0.
     pub const ZERO: Self = Self {
         generation: 0,
         number: 0,
         began_us: 0,
     };
 
-    /// A placeholder for the epoch in a position that has only an offset; see
-    /// `Position::in_any_epoch`.
+    /// A wildcard for positions that specify only an offset. See `Position::in_any_epoch`.
     pub const ANY: Self = Self {
         began_us: 1,
         ..Self::ZERO
     };
 
-    /// Returns the epoch with this number in a cluster's first generation, without a time. It is
-    /// for examples and tests.
+    /// Returns epoch `number` of the first generation, with a zero timestamp. Intended for tests
+    /// and examples.
     pub const fn numbered(number: u32) -> Self {
         Self {
             generation: 1,
@@ -84,7 +86,8 @@ impl EpochId {
         }
     }
 
-    /// Reads the name of an epoch. A client that sends any other text gets `recovered:false`.
+    /// Parses the canonical string form of an epoch. A client that resumes with any other string
+    /// receives `recovered:false`.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '-');
         let mut next = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).unwrap_or(0);
@@ -96,8 +99,8 @@ impl EpochId {
             number,
             began_us,
         };
-        // Invalid parts were read as 0 above. Comparing with the canonical text rejects them, and
-        // also leading zeros and extra parts.
+        // Invalid parts were parsed as 0 above. The round trip rejects them, along with leading
+        // zeros and extra parts.
         (epoch.to_string() == text).then_some(epoch)
     }
 }

@@ -1,4 +1,5 @@
-//! What a process submits about itself: it joins the map, and leaves it at the end of a drain.
+//! The records that a process submits about itself: joining the map at startup, and leaving it at
+//! the end of a drain.
 
 use std::sync::Arc;
 
@@ -8,62 +9,63 @@ use super::{
     DirectoryToken, Incarnation, Join, MapMember, PartitionMap, Record, Removal, Token, tokens_with,
 };
 
-/// The resources of a process that no other process can use at the same time: its address and its
-/// data directory.
+/// Resources that only one process can hold at a time: a peer address and a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExclusiveResources {
-    /// `host:port` for other nodes.
+    /// The peer address, as `host:port`.
     pub peer: Arc<str>,
-    /// A random number in the data directory, which a process locks. A copy of the directory gets
-    /// another one.
+    /// A random number stored in the data directory, which the process locks. A copied directory is
+    /// assigned a new number.
     pub directory: Option<u64>,
 }
 
 impl ExclusiveResources {
-    /// Returns true if a process with these resources proves that an earlier one with the `other`
-    /// resources has stopped.
+    /// Returns true if holding these resources proves that an earlier process, which held `other`,
+    /// has stopped.
     pub fn excludes(&self, other: &Self) -> bool {
         self.peer == other.peer || (self.directory.is_some() && self.directory == other.directory)
     }
 }
 
-/// A process that wants to be a member.
+/// The desired membership state of one process. [`Self::next_record`] reconciles the map with it.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct Applicant {
     pub node: NodeId,
     pub process: Generation,
-    /// Must be in the data directory before the process joins, or the next process is a new holder.
+    /// Must be written to the data directory before joining. Otherwise the next process on that
+    /// directory becomes a new incarnation.
     pub token: Token,
-    /// The tokens that the data directory had at startup, oldest first.
+    /// The tokens found in the data directory at startup, oldest first.
     pub inherited: Vec<DirectoryToken>,
     pub resources: ExclusiveResources,
     pub has_disk: bool,
     pub had_copies: bool,
-    /// The process is leaving for good.
+    /// Whether the process is leaving the cluster permanently.
     pub is_leaving: bool,
-    /// The drain is over, and the process asks to be removed.
+    /// Whether the drain has finished, so that the process can be removed.
     pub has_drained: bool,
 }
 
 impl Applicant {
-    /// Returns this process as a member of the map, of this generation or an earlier one.
+    /// Returns this process's member record, which may date from an earlier generation of the map.
     fn member<'a>(&self, map: &'a PartitionMap) -> Option<&'a MapMember> {
         let member = map.members.get(&self.node);
         member.filter(|member| member.token == self.token)
     }
 
-    /// Returns the holder of this process, if it has joined this generation of the map.
+    /// Returns this process's incarnation, or `None` if it has not joined this generation of the
+    /// map.
     pub fn incarnation(&self, map: &PartitionMap) -> Option<Incarnation> {
         let member = self.member(map).filter(|member| member.has_joined);
         member.map(|member| member.incarnation)
     }
 
-    /// Returns the record that this process must submit, again and again, until the map shows its
-    /// result.
+    /// Returns the next record to submit, or `None` if there is nothing to do. Records can be lost,
+    /// so the caller must retry until the map reflects the change.
     pub fn next_record(&self, map: &PartitionMap) -> Option<Record> {
         let Some(member) = self.member(map) else {
-            // A process that was removed joins again, unless it is about to stop.
+            // A process that was removed rejoins, unless it is shutting down.
             return (!self.is_leaving).then(|| self.join(map));
         };
         if !member.has_joined || member.process < self.process {
@@ -91,8 +93,8 @@ impl Applicant {
         })
     }
 
-    /// Returns the tokens that the data directory should have: each one that the map may have for
-    /// this node.
+    /// Returns the tokens to store in the data directory. They include every token that the map
+    /// might currently hold for this node.
     pub fn tokens(&self) -> Vec<DirectoryToken> {
         tokens_with(&self.inherited, self.token)
     }

@@ -1,5 +1,8 @@
-//! The decisions of the coordinator: the records that follow from the map, the live nodes and the
-//! time.
+//! The coordinator's decision logic.
+//!
+//! Given the map, the gossip view and the time, [`Coordinator`] decides which records to write. It
+//! replaces failed owners, removes members that have been absent too long, and declares old leases
+//! expired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,73 +14,73 @@ use super::elections::ElectionSearch;
 use super::{EntryChange, EntryChanges, MapMember, PartitionMap, Record, Removal};
 use crate::ring::view::{MemberState, View};
 
-/// How long a lease lasts, from the moment at which a node has asked for it.
+/// The duration of a lease, measured from when the node requested it.
 pub const LEASE: Duration = Duration::from_secs(10);
-/// After this time all leases from before have ended, even on a node whose clock is a third slower.
+/// How long to wait until all previously granted leases have expired, even on a node whose clock
+/// runs a third slower.
 pub const LEASES_OVER: Duration = Duration::from_secs(15);
 
-/// The default of `--max-absence` for a node without a data directory, which has nothing to come
-/// back with after a crash.
+/// The default `--max-absence` for a diskless node, which has no data to bring back after a crash.
 const ABSENCE_WITHOUT_DISK: Duration = Duration::from_secs(5 * 60);
-/// An absence is recorded in the map in this many steps, and at least once in [`STEP_MAX`]. A new
-/// coordinator counts on from the last record, so a change of coordinator delays a removal by at
-/// most one step.
-const STEPS: u32 = 10;
-const STEP_MAX: Duration = Duration::from_secs(6 * 3600);
+/// An absence is checkpointed to the map in this many steps, and at least every
+/// [`ABSENCE_STEP_MAX`]. A new coordinator resumes from the last checkpoint, so a change of
+/// coordinator delays a removal by at most one step.
+const ABSENCE_STEPS: u32 = 10;
+const ABSENCE_STEP_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// Time for which a new coordinator waits for live nodes to join, before it gives their partitions
-/// to others. The time restarts with each join, up to [`JOINS_MAX`] in all.
-const JOIN_PATIENCE: Duration = Duration::from_secs(2);
-const JOINS_MAX: Duration = Duration::from_secs(20);
+/// How long a new coordinator waits for live nodes to join before assigning their partitions to
+/// other nodes. Each join restarts the wait, up to a total of [`JOIN_WAIT_MAX`].
+const JOIN_WAIT: Duration = Duration::from_secs(2);
+const JOIN_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// What a coordinator remembers between its decisions. Each term as the Raft leader begins with a
-/// new one.
+/// The coordinator's in-memory state, which lasts for one term as the Raft leader.
 #[derive(Debug)]
 pub struct Coordinator {
-    /// `--max-absence`, if it is given.
+    /// The value of `--max-absence`, if set.
     max_absence: Option<Duration>,
     absences: BTreeMap<NodeId, Absence>,
-    awaited: Option<AwaitedLeases>,
-    /// The time of its first decision.
+    lease_wait: Option<LeaseWait>,
+    /// The time of this coordinator's first decision.
     since: Option<Duration>,
-    /// For each member, its version in the map and the time at which this coordinator first saw
-    /// that version.
+    /// Each member's version in the map, and when this coordinator first saw that version.
     joined: BTreeMap<NodeId, (u64, Duration)>,
     elections: ElectionSearch,
 }
 
-/// The absence of a member, as this coordinator has seen it.
+/// A member's absence, as observed by this coordinator.
 #[derive(Debug, Clone, Copy)]
 struct Absence {
     since: Duration,
-    /// What earlier coordinators had recorded by then.
+    /// The absence that earlier coordinators had already recorded at `since`.
     before: Duration,
 }
 
-/// A value of [`PartitionMap::awaits_leases`], and when this coordinator has first seen it.
+/// A value of [`PartitionMap::awaits_leases`], and when this coordinator first saw it.
 #[derive(Debug, Clone, Copy)]
-struct AwaitedLeases {
+struct LeaseWait {
     index: u64,
     since: Duration,
 }
 
 impl Coordinator {
-    /// Creates the coordinator of a node that has just been elected.
+    /// Creates the state for a newly elected coordinator.
     pub fn new(max_absence: Option<Duration>) -> Self {
         Self {
             max_absence,
             absences: BTreeMap::new(),
-            awaited: None,
+            lease_wait: None,
             since: None,
             joined: BTreeMap::new(),
             elections: ElectionSearch::default(),
         }
     }
 
-    /// Returns the next records. Call it after each change of the map or the view, and on a tick,
-    /// but not while earlier records are neither applied nor lost. `has_lease` says whether this
-    /// coordinator has given a member a lease that still lasts. `unix_us` is the wall clock, in
-    /// microseconds since the Unix epoch.
+    /// Returns the records to write next.
+    ///
+    /// Call this on every tick and whenever the map or the view changes, but not while earlier
+    /// records are still in flight. `has_lease` reports whether a member holds an unexpired lease
+    /// from this coordinator. `unix_us` is the wall clock time in microseconds since the Unix
+    /// epoch.
     pub fn decide(
         &mut self,
         now: Duration,
@@ -93,13 +96,15 @@ impl Coordinator {
             let is_live = view.member(node).is_some_and(|seen| {
                 seen.state != MemberState::Down && seen.generation >= member.process
             });
-            // Gossip may be wrong about a node that still renews its lease here.
+            // A node that is still renewing its lease is up, whatever gossip reports.
             let is_present = is_live || has_lease(node);
-            records.extend(self.judge_absence(now, node, member, is_present));
+            records.extend(self.check_absence(now, node, member, is_present));
         }
-        records.extend(self.judge_leases(now, map));
+        records.extend(self.check_leases(now, map));
         let all = self.elect(now, map, view, has_lease);
-        records.extend((!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all })));
+        if !all.is_empty() {
+            records.push(Record::Entries(EntryChanges { unix_us, all }));
+        }
         records
     }
 
@@ -122,7 +127,7 @@ impl Coordinator {
                 .entry(node.clone())
                 .or_insert((member.version, now));
         }
-        // A member may still have the lease of an earlier coordinator, or be about to ask for its
+        // A member may still hold a lease from the previous coordinator, or be about to request its
         // first one.
         let may_have_lease = |node: &NodeId| {
             has_lease(node)
@@ -133,12 +138,13 @@ impl Coordinator {
         };
         let last_join = self.joined.values().map(|(_, seen)| *seen).max();
         let awaits_joins =
-            now < (last_join.unwrap_or(since) + JOIN_PATIENCE).min(since + JOINS_MAX);
+            now < (last_join.unwrap_or(since) + JOIN_WAIT).min(since + JOIN_WAIT_MAX);
         self.elections.due(map, view, may_have_lease, awaits_joins)
     }
 
-    /// Returns the record that a member's absence or return calls for, if one is due.
-    fn judge_absence(
+    /// Returns the record, if one is due, that checkpoints a member's absence, clears it, or
+    /// removes the member.
+    fn check_absence(
         &mut self,
         now: Duration,
         node: &NodeId,
@@ -172,19 +178,22 @@ impl Coordinator {
                 reason: Removal::Absent,
             });
         }
-        let step = (limit / STEPS).clamp(Duration::from_secs(1), STEP_MAX);
-        // Whole seconds, which is all that the wire keeps.
+        let step = (limit / ABSENCE_STEPS).clamp(Duration::from_secs(1), ABSENCE_STEP_MAX);
+        // Truncate to whole seconds, which is the precision of the wire format.
         (absent >= member.absent + step).then(|| record(Duration::from_secs(absent.as_secs())))
     }
 
-    /// Returns the record that ends the wait for the leases of gone holders, when it is due. The
-    /// wait counts from when this coordinator first saw that they are gone. That record was
-    /// committed by then, so no coordinator has given them a lease since.
-    fn judge_leases(&mut self, now: Duration, map: &PartitionMap) -> Option<Record> {
+    /// Returns the record that declares the leases of gone incarnations expired, once it is due.
+    ///
+    /// The wait starts when this coordinator first sees that they are gone. That record was
+    /// committed by then, so no coordinator can have granted them a lease since.
+    fn check_leases(&mut self, now: Duration, map: &PartitionMap) -> Option<Record> {
         let index = map.awaits_leases?;
-        let known = self.awaited.filter(|awaited| awaited.index == index);
-        let awaited = known.unwrap_or(AwaitedLeases { index, since: now });
-        self.awaited = Some(awaited);
-        (now >= awaited.since + LEASES_OVER).then_some(Record::LeasesOver { index })
+        let lease_wait = self
+            .lease_wait
+            .filter(|lease_wait| lease_wait.index == index)
+            .unwrap_or(LeaseWait { index, since: now });
+        self.lease_wait = Some(lease_wait);
+        (now >= lease_wait.since + LEASES_OVER).then_some(Record::LeasesOver { index })
     }
 }

@@ -1,41 +1,41 @@
 //! How the map recognizes a data directory.
 //!
-//! A node ID says nothing about what is on the node's disk: the volume may not be mounted yet, or
-//! may have been replaced by an old copy. So every process writes a random [`Token`] to its
-//! directory, and the map stores the token of the last process that joined. A directory without
-//! that token is a different one, and the map keeps waiting for the original.
+//! A node ID says nothing about the contents of the node's disk: the volume may not be mounted yet,
+//! or may have been replaced with an old copy. Every process therefore writes a random [`Token`] to
+//! its directory, and the map stores the token of the last process that joined. A directory without
+//! that token is treated as a different directory, and the map keeps waiting for the original.
 
 use super::{MapMember, Token};
 
-/// Maximum number of tokens in a data directory. It has more than two only if processes exit before
-/// they join.
+/// Maximum number of tokens in a data directory. There are more than two only if processes exit
+/// before joining.
 pub const TOKENS_MAX: usize = 64;
 
-/// Identifies a data directory, or a process without one. The map assigns it on the first join.
-/// Unlike a [`super::Holder`], it survives crashes.
+/// Identifies a data directory, or a diskless process. The map assigns it on the first join. Unlike
+/// an [`Incarnation`](super::Incarnation), it survives crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryId(pub u64);
 
-/// How much a directory has of the data that one process acknowledged, from least to most.
+/// How much of the data acknowledged by a process is present in a directory, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Coverage {
-    /// It was copied while the process was running, so the original may have more.
+    /// The directory was copied while the process was running, so the original may hold more.
     Snapshot,
-    /// An operator restored it and declared that it replaces the original.
+    /// An operator restored the directory and declared that it replaces the original.
     Restored,
-    /// It may have lost data to a crash or to file damage, but no better version of it exists.
+    /// The directory may have lost data to a crash or file damage, but no better version exists.
     Partial,
     Complete,
 }
 
-/// A process that has used a data directory.
+/// Records that a process has used a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryToken {
     pub token: Token,
     pub coverage: Coverage,
 }
 
-/// Returns the tokens of a directory after the process with `token` has started on it.
+/// Returns a directory's tokens after the process identified by `token` starts on it.
 pub fn tokens_with(inherited: &[DirectoryToken], token: Token) -> Vec<DirectoryToken> {
     let mut tokens = inherited.to_vec();
     if tokens.len() >= TOKENS_MAX {
@@ -48,36 +48,39 @@ pub fn tokens_with(inherited: &[DirectoryToken], token: Token) -> Vec<DirectoryT
     tokens
 }
 
-/// The evidence of which directory a process runs on.
+/// The evidence that identifies the directory a process is running on.
 #[derive(Debug, Clone, Copy)]
 pub struct Provenance<'a> {
-    /// The directory's tokens, oldest first, including that of the running process.
+    /// The directory's tokens, oldest first, including the running process's own.
     pub tokens: &'a [DirectoryToken],
-    /// The tag of the Raft voter whose log is in the directory. A copy gets a new one.
+    /// The tag of the Raft voter whose log is in the directory. A copied directory is assigned a
+    /// new tag.
     pub voter_tag: Option<u64>,
 }
 
 impl Provenance<'_> {
-    /// Returns how much this directory has of a member's data, or `None` if it is empty, stale or
-    /// unrelated.
+    /// Returns how much of `member`'s data this directory holds, or `None` if the directory is
+    /// empty, stale or unrelated.
     pub fn coverage(&self, member: &MapMember) -> Option<Coverage> {
         let own = self.tokens.iter().find(|own| own.token == member.token);
-        // The token can be missing from the right directory if its file was damaged or unwritable.
+        // Even the right directory can lack the token if the token file was damaged or unwritable,
+        // so fall back on the voter tag.
         let has_log = self.voter_tag.is_some() && self.voter_tag == member.resources.directory;
         own.map(|own| own.coverage)
             .max(has_log.then_some(Coverage::Partial))
     }
 
-    /// Returns true if this is the member's directory, so that there is no other to wait for.
+    /// Returns true if this is `member`'s directory, meaning that there is no other to wait for.
     pub fn is_directory_of(&self, member: &MapMember) -> bool {
         self.coverage(member) > Some(Coverage::Snapshot)
     }
 
-    /// Returns true if an operator declared that this directory replaces its original, however old
-    /// it is.
+    /// Returns true if an operator declared that this directory replaces its original, regardless
+    /// of its age.
     pub fn is_restored(&self) -> bool {
-        let mut tokens = self.tokens.iter();
-        tokens.any(|own| own.coverage == Coverage::Restored)
+        self.tokens
+            .iter()
+            .any(|own| own.coverage == Coverage::Restored)
     }
 }
 

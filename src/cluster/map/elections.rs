@@ -1,7 +1,7 @@
-//! The coordinator's choice of owners: a pure function of the map, the members and the ring.
+//! Owner elections, as a pure function of the map, the gossip view and the ring.
 //!
-//! The coordinator only replaces an owner that cannot work. A live owner hands its partition to the
-//! ring's first node by itself, when that node has the data.
+//! The coordinator only replaces an owner that cannot serve. Rebalancing is left to the owners: a
+//! live owner hands off its partition once the ring's preferred node has the data.
 
 use ringpost_base::id::NodeId;
 
@@ -11,34 +11,34 @@ use crate::epoch::Process;
 use crate::ring::view::{MemberState, View};
 use crate::ring::{Digest, PartitionId};
 
-/// A member that lives and has joined the map.
+/// A live member that has joined the map.
 #[derive(Debug)]
 struct Candidate<'a> {
     node: &'a NodeId,
     owner: Owner,
-    /// Its disk has failed under `--sync always`, so it commits nothing.
-    rejects: bool,
+    /// Whether its disk has failed under `--sync always`, so that it cannot commit.
+    has_failed_disk: bool,
 }
 
-/// All inputs of [`elections`]. While they stay the same, so does its result.
+/// All inputs that determine the result of [`elections`].
 #[derive(Debug, PartialEq, Eq)]
 struct ElectionInputs {
     map: Stamp,
     ring: Digest,
-    /// [`Candidate::owner`] and [`Candidate::rejects`].
+    /// The [`Candidate::owner`] and [`Candidate::has_failed_disk`] of each member in the view.
     candidates: Vec<Option<(Owner, bool)>>,
     awaits_joins: bool,
 }
 
-/// A cache for [`elections`], which reads all partitions. After a search that found none, it
-/// searches again only when an input has changed.
+/// Caches an empty result of [`elections`], which scans every partition. The scan runs again only
+/// after an input changes.
 #[derive(Debug, Default)]
 pub struct ElectionSearch {
-    found_none: Option<ElectionInputs>,
+    last_empty: Option<ElectionInputs>,
 }
 
 impl ElectionSearch {
-    /// Returns the same as [`elections`].
+    /// Equivalent to [`elections`].
     pub fn due(
         &mut self,
         map: &PartitionMap,
@@ -51,26 +51,26 @@ impl ElectionSearch {
             map: map.stamp,
             ring: view.ring.digest,
             candidates: candidates
-                .map(|member| member.map(|candidate| (candidate.owner, candidate.rejects)))
+                .map(|member| member.map(|candidate| (candidate.owner, candidate.has_failed_disk)))
                 .collect(),
             awaits_joins,
         };
-        if self.found_none.as_ref() == Some(&inputs) {
+        if self.last_empty.as_ref() == Some(&inputs) {
             debug_assert_eq!(elections(map, view, has_lease, awaits_joins), []);
             return Vec::new();
         }
         let due = elections(map, view, has_lease, awaits_joins);
-        self.found_none = due.is_empty().then_some(inputs);
+        self.last_empty = due.is_empty().then_some(inputs);
         due
     }
 }
 
-/// Returns the elections that are due. `has_lease` says whether a member is in touch with the
+/// Returns the elections that are due. `has_lease` reports whether a member is in contact with the
 /// coordinator.
 ///
-/// While `awaits_joins`, a partition without an owner in this generation waits for the ring's first
-/// node. Nodes that start together join one after the other, and the partitions would otherwise
-/// move at once, together with their clients.
+/// While `awaits_joins` is true, a partition that has had no owner in this generation waits for the
+/// ring's preferred node. Nodes that start together join one at a time, so partitions and their
+/// clients would otherwise have to move again right away.
 pub fn elections(
     map: &PartitionMap,
     view: &View,
@@ -84,16 +84,16 @@ pub fn elections(
         if entry.owner.is_none() && awaits_joins && candidates[first].is_none() {
             return None;
         }
-        // Draining nodes are not on the ring, but may have the last copy. So all candidates follow
-        // those on the ring.
-        let on_ring = view.home(partition).map(|place| &candidates[place]);
+        // A draining node is not on the ring but may hold the last replica, so consider all
+        // candidates after those on the ring.
+        let on_ring = view.home(partition).map(|index| &candidates[index]);
         let incarnation = successor(map, entry, on_ring.chain(&candidates).flatten())?;
         Some(entry.change(partition, EntryChangeKind::Elect(incarnation)))
     };
     view.partitions.all().filter_map(elect).collect()
 }
 
-/// Returns the candidate that each member of the view is, if it is one.
+/// Returns one element per member of the view, which is `None` if the member is not eligible.
 fn candidates<'a>(
     map: &PartitionMap,
     view: &'a View,
@@ -108,34 +108,34 @@ fn candidates<'a>(
                 incarnation: joined.incarnation,
                 process: Process::from(member),
             },
-            rejects: member.rejects_copies(),
+            has_failed_disk: member.rejects_copies(),
         })
     });
     candidates.collect()
 }
 
-/// Returns the holder that should replace the owner of a partition, if one should. `candidates`
-/// come in the order of preference.
+/// Returns the incarnation that should replace a partition's owner, or `None` if no election is
+/// needed or possible. `candidates` must be in order of preference.
 fn successor<'a>(
     map: &PartitionMap,
     entry: &Entry,
     mut candidates: impl Iterator<Item = &'a Candidate<'a>> + Clone,
 ) -> Option<Incarnation> {
-    // Being in sync counts first, and then having a disk that works.
+    // Being in sync matters most, followed by having a working disk.
     let fitness = |candidate: &Candidate<'_>| {
         (
             entry.is_in_sync(candidate.owner.incarnation),
-            !candidate.rejects,
+            !candidate.has_failed_disk,
         )
     };
-    let present = candidates
+    let current = candidates
         .clone()
         .find(|candidate| Some(candidate.owner) == entry.owner);
-    if present.is_some_and(|present| fitness(present) == (true, true)) {
+    if current.is_some_and(|current| fitness(current) == (true, true)) {
         return None;
     }
     let best = candidates.clone().map(fitness).max()?;
-    if present.is_some_and(|present| fitness(present) == best) {
+    if current.is_some_and(|current| fitness(current) == best) {
         return None;
     }
     let (is_in_sync, _) = best;
@@ -145,16 +145,17 @@ fn successor<'a>(
             .any(|member| member.incarnation == incarnation)
     };
     let is_temp_replica = |candidate: &Candidate<'_>| entry.names(candidate.owner.incarnation);
-    // Without a live in-sync copy, the partition waits unless it can be rebuilt (rule 9).
+    // Without a live in-sync replica, the partition stays unavailable unless it can be rebuilt
+    // (rule 9).
     let may_rebuild = || {
-        entry.in_sync().all(|copy| is_gone(copy.incarnation))
+        entry.in_sync().all(|replica| is_gone(replica.incarnation))
             || candidates.clone().any(is_temp_replica)
     };
     if !is_in_sync && !may_rebuild() {
         return None;
     }
-    // Prefer a node that the entry mentions. That only saves time, because a rebuilding owner hands
-    // the partition on if another node has a better copy.
+    // Prefer a node that the entry mentions. This is only an optimization, because a rebuilding
+    // owner passes the partition on if another node has a better replica.
     let is_best = |candidate: &&Candidate<'_>| fitness(candidate) == best;
     let mentioned = candidates
         .clone()

@@ -1,5 +1,11 @@
-//! What the map says about each partition: its epoch, its owner, and the copies that have every
-//! committed operation.
+//! Partition entries, and the rules for changing them.
+//!
+//! An [`Entry`] records one partition's epoch, owner and *listed* replicas. A listed replica is
+//! either *in sync*, meaning that it holds every committed operation, or *temporary*, meaning that
+//! it holds only recent ones.
+//!
+//! Every [`EntryChange`] is a compare-and-swap on the entry's epoch and version, which makes late
+//! and duplicate changes harmless.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,26 +17,27 @@ use super::{DirectoryId, Incarnation, MapMember, Stamp};
 use crate::epoch::{EpochId, Offset, Process};
 use crate::ring::PartitionId;
 
-/// The process that owns a partition in one epoch.
+/// The process that owns a partition during one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     pub incarnation: Incarnation,
     pub process: Process,
 }
 
-/// A copy that an entry names.
+/// A replica that is listed in an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedCopy {
-    /// The node of the holder. When the holder is gone, this node may still have most of the copy.
+    /// The node that hosts the replica. It may still hold most of the data after the incarnation is
+    /// gone.
     pub node: NodeId,
     pub directory: DirectoryId,
     pub incarnation: Incarnation,
-    /// 0 for an in-sync copy. A stand-in has the operations from this offset on.
+    /// The first offset that a temporary replica holds, or 0 for an in-sync replica.
     pub first: Offset,
 }
 
 impl NamedCopy {
-    /// Returns true if the copy has every committed operation, and false for a stand-in.
+    /// Returns true for an in-sync replica and false for a temporary one.
     pub fn is_in_sync(&self) -> bool {
         self.first == 0
     }
@@ -43,85 +50,89 @@ impl NamedCopy {
     }
 }
 
-/// A replica that an entry no longer names, but may still need; see [`Entry::former`].
+/// A replica that an entry no longer lists but may still need. See [`Entry::former`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FormerReplica {
     pub node: NodeId,
     pub directory: DirectoryId,
 }
 
-/// A copy that an owner wants its entry to name; see [`NamedCopy`].
+/// A replica that an owner proposes to list. See [`ListedReplica`] for the fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposedCopy {
     pub incarnation: Incarnation,
     pub first: Offset,
 }
 
-/// What the map says about one partition.
+/// The map's state for one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
-    /// The index of the record that has changed the entry last.
+    /// The index of the last record that changed this entry.
     pub version: u64,
     pub epoch: EpochId,
-    /// The index of the record that has begun the epoch.
+    /// The index of the record that started the current epoch.
     pub elected: u64,
-    /// `None` until the first election of a generation. An owner that is not in sync only tries to
-    /// rebuild the partition.
+    /// `None` until the first election in a generation. An owner that is not in sync serves no
+    /// requests, and only tries to rebuild the partition.
     pub owner: Option<Owner>,
-    /// The in-sync copies and the stand-ins. Their holders may be gone.
+    /// The in-sync and temporary replicas. Their incarnations may be gone.
     pub named: Vec<NamedCopy>,
-    /// Nodes that may have the partition although they are not named: those that have left the
-    /// entry while it has a stand-in, and all that may have had it under a map in doubt.
+    /// Unlisted replicas that may still hold the partition's data: those dropped from the entry
+    /// while it has a temporary replica, and every possible replica after an in-doubt bootstrap.
     pub former: Vec<FormerReplica>,
-    /// False until the partition has had its first copy.
+    /// False until the partition's first replica is created.
     pub has_past: bool,
-    /// The last epoch in which the partition has begun again after a loss.
+    /// The most recent epoch that started with an unclean recovery.
     pub loss: Option<EpochId>,
 }
 
 impl Entry {
-    /// Returns the copies that have every committed operation.
+    /// Returns the replicas that hold every committed operation.
     pub fn in_sync(&self) -> impl Iterator<Item = &NamedCopy> {
-        self.named.iter().filter(|copy| copy.is_in_sync())
+        self.named.iter().filter(|replica| replica.is_in_sync())
     }
 
-    /// Returns the copies that have only the new operations.
+    /// Returns the replicas that hold only recent operations.
     pub fn temp_replicas(&self) -> impl Iterator<Item = &NamedCopy> {
-        self.named.iter().filter(|copy| !copy.is_in_sync())
+        self.named.iter().filter(|replica| !replica.is_in_sync())
     }
 
-    /// Returns true if the entry names this holder, in sync or as a stand-in.
+    /// Returns true if `incarnation` is listed, as either an in-sync or a temporary replica.
     pub fn names(&self, incarnation: Incarnation) -> bool {
         self.named
             .iter()
-            .any(|copy| copy.incarnation == incarnation)
+            .any(|replica| replica.incarnation == incarnation)
     }
 
-    /// Returns true if this holder has every committed operation.
+    /// Returns true if `incarnation` holds every committed operation.
     pub fn is_in_sync(&self, incarnation: Incarnation) -> bool {
-        self.in_sync().any(|copy| copy.incarnation == incarnation)
+        self.in_sync()
+            .any(|replica| replica.incarnation == incarnation)
     }
 
-    /// Returns true if this node may have a copy from which the partition could be rebuilt.
+    /// Returns true if `node` has a listed or former replica, from which the partition might be
+    /// rebuilt.
     pub fn mentions(&self, node: &NodeId) -> bool {
-        self.named.iter().any(|copy| copy.node == *node) || self.has_former(node)
+        self.named.iter().any(|replica| replica.node == *node) || self.has_former(node)
     }
 
-    /// Returns true if this node has one of the [former replicas](Self::former).
+    /// Returns true if `node` has a [former replica](Self::former).
     pub fn has_former(&self, node: &NodeId) -> bool {
         self.former.iter().any(|former| former.node == *node)
     }
 
-    /// Like [`Self::mentions`], for one data directory of a node.
+    /// Like [`Self::mentions`], but for a specific data directory.
     pub fn refers_to(&self, directory: DirectoryId) -> bool {
-        self.named.iter().any(|copy| copy.directory == directory)
+        self.named
+            .iter()
+            .any(|replica| replica.directory == directory)
             || self
                 .former
                 .iter()
                 .any(|former| former.directory == directory)
     }
 
-    /// Returns the change that is meant for this very state of the entry.
+    /// Creates a change that applies only to the current epoch and version of this entry.
     pub fn change(&self, partition: PartitionId, kind: EntryChangeKind) -> EntryChange {
         EntryChange {
             partition,
@@ -132,7 +143,8 @@ impl Entry {
     }
 }
 
-/// A change of one entry. It counts only if the entry still has this epoch and this version.
+/// A conditional change to one entry. It is ignored unless the entry still has this epoch and
+/// version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryChange {
     pub partition: PartitionId,
@@ -141,47 +153,48 @@ pub struct EntryChange {
     pub kind: EntryChangeKind,
 }
 
-/// The ways in which an entry changes.
+/// The kinds of change to an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryChangeKind {
-    /// The coordinator gives the partition to this holder, in a new epoch. The named copies stay.
+    /// The coordinator makes this incarnation the owner in a new epoch. The listed replicas are
+    /// unchanged.
     Elect(Incarnation),
-    /// The same, because the owner asks for it.
+    /// Like `Elect`, but requested by the current owner.
     HandOver(Incarnation),
-    /// The owner replaces the named copies. It stays in sync itself.
+    /// The owner replaces the listed replicas. It must remain in sync itself.
     Name(Vec<ProposedCopy>),
-    /// An owner that was not in sync has all that is left of the partition, and becomes its only
-    /// named copy.
+    /// A rebuilding owner has collected all surviving data, and becomes the only listed replica.
+    /// `is_loss` marks an unclean recovery.
     Rebuilt { is_loss: bool },
 }
 
-/// The changes of entries in one record: at most one for each partition, unless a node repeats
-/// itself.
+/// A batch of entry changes in one record. There is at most one per partition, unless a node
+/// retried.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EntryChanges {
-    /// The wall clock of the node that submits them, in microseconds since the Unix epoch. It
-    /// becomes a part of new epochs.
+    /// The submitting node's wall clock time, in microseconds since the Unix epoch. It becomes part
+    /// of any new epoch ID.
     pub unix_us: u64,
     pub all: Vec<EntryChange>,
 }
 
-/// The entries of all partitions. A clone shares them.
+/// The entries of all partitions. Clones share the individual entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entries {
-    /// By partition, up to the last one that has had a change.
+    /// Indexed by partition. Trailing partitions that have never changed are omitted.
     pub all: Vec<Arc<Entry>>,
-    /// The index of the last record that has changed an owner.
+    /// The index of the last record that changed an owner.
     pub last_election: u64,
 }
 
-/// What the rest of the map contributes to a change of entries.
+/// The parts of the map that are needed to validate and apply an entry change.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MapContext<'a> {
-    /// The stamp of the map with this record.
+    /// The map's stamp, including the record being applied.
     pub stamp: Stamp,
     pub members: &'a BTreeMap<NodeId, MapMember>,
     pub missing: &'a [(NodeId, MapMember)],
-    /// A holder that is gone may still run under its lease.
+    /// Whether a gone incarnation may still hold a lease.
     pub awaits_leases: bool,
 }
 
@@ -192,34 +205,38 @@ impl<'a> MapContext<'a> {
             .find(|(_, member)| member.incarnation == incarnation)
     }
 
-    fn is_gone(&self, copy: &NamedCopy) -> bool {
-        self.member(copy.incarnation).is_none()
+    fn is_gone(&self, replica: &NamedCopy) -> bool {
+        self.member(replica.incarnation).is_none()
     }
 
     fn missing(&self) -> impl Iterator<Item = DirectoryId> {
         self.missing.iter().map(|(_, member)| member.directory)
     }
 
-    /// Returns true unless the directory was given up, or was the memory of a process that exited.
+    /// Returns false if the directory was abandoned, or stands for a diskless process that has
+    /// exited.
     fn may_exist(&self, directory: DirectoryId) -> bool {
-        let present = self.members.values().map(|member| member.directory);
-        present.chain(self.missing()).any(|id| id == directory)
+        self.members
+            .values()
+            .map(|member| member.directory)
+            .chain(self.missing())
+            .any(|id| id == directory)
     }
 }
 
 impl Entries {
-    /// Returns the entry of a partition.
+    /// Returns a partition's entry, which is the default entry if it has never changed.
     pub fn of(&self, partition: PartitionId) -> &Arc<Entry> {
         static NEW: LazyLock<Arc<Entry>> = LazyLock::new(Arc::default);
         self.all.get(partition.get()).unwrap_or(&NEW)
     }
 
-    /// Returns true if some partition names this holder.
+    /// Returns true if any entry lists `incarnation`.
     pub fn names(&self, incarnation: Incarnation) -> bool {
         self.all.iter().any(|entry| entry.names(incarnation))
     }
 
-    /// Applies those changes that are meant for the present state of their entries.
+    /// Applies the changes whose epoch and version match their entries, and ignores the rest.
     pub(super) fn apply(&mut self, map: MapContext<'_>, changes: &EntryChanges) -> EntriesSummary {
         let mut summary = EntriesSummary::default();
         for change in &changes.all {
@@ -227,13 +244,13 @@ impl Entries {
             if (old.epoch, old.version) != (change.epoch, change.version) {
                 continue;
             }
-            // A change that breaks a rule still raises the version. Its owner waits for a newer
-            // entry, and would otherwise repeat the change for ever.
-            let new = changed(old, &change.kind, map, changes.unix_us);
+            // An invalid change still bumps the version. The owner that proposed it is waiting for
+            // a newer entry, and would otherwise retry forever.
+            let new = apply_change(old, &change.kind, map, changes.unix_us);
             let mut new = new.unwrap_or_else(|| Entry::clone(old));
             new.version = map.stamp.index;
-            // In a later generation, an entry that has never changed may be one whose records were
-            // all lost. So assume that the partition had data.
+            // In a later generation, an entry may look untouched only because its records were
+            // lost. Assume that the partition had data.
             new.has_past |= old.version == 0 && map.stamp.map.generation > 1;
             summary.add(old, &new, &change.kind, map);
             self.last_election = self.last_election.max(new.elected);
@@ -246,14 +263,16 @@ impl Entries {
         summary
     }
 
-    /// Returns the entries with which a later generation begins. Every partition needs a new
-    /// election, because its owner may have an open proposal that only the old generation knew. A
-    /// map that is not exact may name the wrong copies, so it names none, and any of the `disks`
-    /// may have the newest one.
+    /// Returns the initial entries of the next generation.
+    ///
+    /// Every partition needs a new election, because its owner may have a pending proposal that
+    /// only the old generation knew about. An in-doubt map might list the wrong replicas, so it
+    /// lists none, and treats all of `disks` as former replicas.
     pub(super) fn refounded(&self, stamp: Stamp, is_exact: bool, disks: &[FormerReplica]) -> Self {
-        let refounded = |old: &Arc<Entry>| {
+        let carry_over = |old: &Arc<Entry>| {
             let mut entry = Entry::clone(old);
-            (entry.owner, entry.version) = (None, stamp.index);
+            entry.owner = None;
+            entry.version = stamp.index;
             if !is_exact {
                 let named = std::mem::take(&mut entry.named);
                 entry.former.extend(named.iter().map(NamedCopy::to_former));
@@ -265,14 +284,14 @@ impl Entries {
             Arc::new(entry)
         };
         Self {
-            all: self.all.iter().map(refounded).collect(),
+            all: self.all.iter().map(carry_over).collect(),
             last_election: self.last_election,
         }
     }
 }
 
-/// Returns an entry after a change, or `None` if the change breaks a rule.
-fn changed(
+/// Returns the entry that results from a change, or `None` if the change violates a protocol rule.
+fn apply_change(
     old: &Entry,
     kind: &EntryChangeKind,
     map: MapContext<'_>,
@@ -293,29 +312,32 @@ fn changed(
                 began_us: unix_us,
             };
         }
-        EntryChangeKind::Name(copies) => {
+        EntryChangeKind::Name(replicas) => {
             let owner = old.owner?.incarnation;
-            let named = |copy: &ProposedCopy| {
-                let (node, member) = map.member(copy.incarnation)?;
+            let to_listed = |replica: &ProposedCopy| {
+                let (node, member) = map.member(replica.incarnation)?;
                 Some(NamedCopy {
                     node: node.clone(),
                     directory: member.directory,
-                    incarnation: copy.incarnation,
-                    first: copy.first,
+                    incarnation: replica.incarnation,
+                    first: replica.first,
                 })
             };
-            new.named = copies.iter().map(named).collect::<Option<_>>()?;
-            // Only an in-sync owner may change the named copies, and it must stay in sync itself.
+            new.named = replicas.iter().map(to_listed).collect::<Option<_>>()?;
+            // Only an in-sync owner may change the listed replicas, and it must remain in sync.
             if !old.is_in_sync(owner) || !new.is_in_sync(owner) {
                 return None;
             }
-            // While there is a stand-in, remember the nodes that were in sync before (rule 8).
+            // As long as there is a temporary replica, remember the replicas that used to be in
+            // sync (rule 8).
             let has_temp_replica = new.temp_replicas().next().is_some();
             let mut former = old.former.clone();
             former.extend(old.in_sync().map(NamedCopy::to_former));
             former.retain(|former| {
-                let is_back = new.in_sync().any(|copy| copy.directory == former.directory);
-                has_temp_replica && !is_back && map.may_exist(former.directory)
+                let is_in_sync_again = new
+                    .in_sync()
+                    .any(|replica| replica.directory == former.directory);
+                has_temp_replica && !is_in_sync_again && map.may_exist(former.directory)
             });
             former.sort();
             former.dedup();
@@ -323,54 +345,60 @@ fn changed(
         }
         EntryChangeKind::Rebuilt { is_loss } => {
             let incarnation = old.owner?.incarnation;
-            // A loss needs all in-sync copies gone, their leases over, and no missing directory
-            // that could have more data (rules 10 and 11).
-            // Without a loss the partition must be new, or a stand-in must have had the last
-            // operations (rule 9).
+            // Unclean recovery requires that all in-sync replicas are gone, their leases have
+            // expired, and no missing directory could hold more data (rules 10 and 11). A lossless
+            // rebuild requires either a new partition or a surviving temporary replica, which holds
+            // the latest operations (rule 9).
             let is_allowed = if *is_loss {
-                old.in_sync().all(|copy| map.is_gone(copy))
+                old.in_sync().all(|replica| map.is_gone(replica))
                     && !map.awaits_leases
                     && !map.missing().any(|directory| old.refers_to(directory))
             } else {
-                !old.has_past || old.temp_replicas().any(|copy| !map.is_gone(copy))
+                !old.has_past || old.temp_replicas().any(|replica| !map.is_gone(replica))
             };
-            let (node, member) = map.member(incarnation).filter(|_| is_allowed)?;
+            if !is_allowed {
+                return None;
+            }
+            let (node, member) = map.member(incarnation)?;
             new.named = vec![NamedCopy {
                 node: node.clone(),
                 directory: member.directory,
                 incarnation,
                 first: 0,
             }];
-            (new.former, new.has_past) = (Vec::new(), true);
-            new.loss = is_loss.then_some(old.epoch).or(old.loss);
+            new.former = Vec::new();
+            new.has_past = true;
+            if *is_loss {
+                new.loss = Some(old.epoch);
+            }
         }
     }
     Some(new)
 }
 
-/// Why partitions have another owner.
+/// Why a partition's owner changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// They had none in this generation of the map.
+    /// The partition had no owner in this generation of the map.
     NoOwner,
-    /// The coordinator has replaced the owner on this node.
+    /// The coordinator replaced the owner on this node.
     Down(NodeId),
-    /// The owner on this node has asked for it.
+    /// The owner on this node requested a handoff.
     HandOver(NodeId),
 }
 
-/// What records have done to the entries, for the log and the metrics.
+/// A summary of entry changes, for logs and metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EntriesSummary {
-    /// The number of partitions that each node has taken over, by the reason.
+    /// The number of partitions that each node took over, grouped by reason.
     pub elected: BTreeMap<Reason, BTreeMap<NodeId, usize>>,
-    /// The number of partitions in which each node has become in sync.
-    pub entered: BTreeMap<NodeId, usize>,
-    /// The number of partitions in which each node has become a stand-in.
-    pub standing_in: BTreeMap<NodeId, usize>,
-    /// The number of partitions that no longer name each node.
-    pub left: BTreeMap<NodeId, usize>,
-    /// The number of partitions that begin again after a loss.
+    /// The number of partitions for which each node became an in-sync replica.
+    pub added_in_sync: BTreeMap<NodeId, usize>,
+    /// The number of partitions for which each node became a temporary replica.
+    pub added_temporary: BTreeMap<NodeId, usize>,
+    /// The number of partitions that stopped listing each node.
+    pub dropped: BTreeMap<NodeId, usize>,
+    /// The number of partitions that went through unclean recovery.
     pub losses: usize,
 }
 
@@ -381,11 +409,15 @@ impl EntriesSummary {
             let named = entry
                 .named
                 .iter()
-                .find(|copy| copy.incarnation == incarnation);
-            let node = named.map(|copy| &copy.node);
-            node.or_else(|| Some(map.member(incarnation)?.0)).cloned()
+                .find(|replica| replica.incarnation == incarnation);
+            named
+                .map(|replica| &replica.node)
+                .or_else(|| Some(map.member(incarnation)?.0))
+                .cloned()
         };
-        if let Some(node) = node_of(new).filter(|_| new.epoch != old.epoch) {
+        if new.epoch != old.epoch
+            && let Some(node) = node_of(new)
+        {
             let reason = match (node_of(old), kind) {
                 (None, _) => Reason::NoOwner,
                 (Some(old), EntryChangeKind::HandOver(_)) => Reason::HandOver(old),
@@ -398,21 +430,31 @@ impl EntriesSummary {
                 .entry(node)
                 .or_default() += 1;
         }
-        for copy in new.named.iter().filter(|copy| !old.named.contains(copy)) {
-            let counts = if copy.is_in_sync() {
-                &mut self.entered
+        for replica in new
+            .named
+            .iter()
+            .filter(|replica| !old.named.contains(replica))
+        {
+            let counts = if replica.is_in_sync() {
+                &mut self.added_in_sync
             } else {
-                &mut self.standing_in
+                &mut self.added_temporary
             };
-            *counts.entry(copy.node.clone()).or_default() += 1;
+            *counts.entry(replica.node.clone()).or_default() += 1;
         }
-        for copy in old.named.iter().filter(|copy| !new.names(copy.incarnation)) {
-            *self.left.entry(copy.node.clone()).or_default() += 1;
+        for replica in old
+            .named
+            .iter()
+            .filter(|replica| !new.names(replica.incarnation))
+        {
+            *self.dropped.entry(replica.node.clone()).or_default() += 1;
         }
-        self.losses += usize::from(new.loss != old.loss);
+        if new.loss != old.loss {
+            self.losses += 1;
+        }
     }
 
-    /// Adds what later records have done.
+    /// Merges the summary of later records into this one.
     pub fn extend(&mut self, later: Self) {
         let add = |sums: &mut BTreeMap<NodeId, usize>, counts: BTreeMap<NodeId, usize>| {
             for (node, count) in counts {
@@ -422,21 +464,20 @@ impl EntriesSummary {
         for (reason, counts) in later.elected {
             add(self.elected.entry(reason).or_default(), counts);
         }
-        add(&mut self.entered, later.entered);
-        add(&mut self.standing_in, later.standing_in);
-        add(&mut self.left, later.left);
+        add(&mut self.added_in_sync, later.added_in_sync);
+        add(&mut self.added_temporary, later.added_temporary);
+        add(&mut self.dropped, later.dropped);
         self.losses += later.losses;
     }
 
-    /// Returns the number of partitions that have another owner.
+    /// Returns the number of ownership changes.
     pub fn elections(&self) -> usize {
         self.elected.values().flat_map(BTreeMap::values).sum()
     }
 }
 
-/// Writes the first count as a sentence, and the others briefly: "n1 takes over 683 partitions, n3
-/// 681".
-fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
+/// Formats per-node counts, spelling out only the first: "n1 takes over 683 partitions, n3 681".
+fn format_counts(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
     let part = |(index, (node, count)): (usize, (&NodeId, &usize))| match (index, count) {
         (0, 1) => format!("{node} {verb} 1 partition"),
         (0, _) => format!("{node} {verb} {count} partitions"),
@@ -449,23 +490,26 @@ fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
 impl fmt::Display for EntriesSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let election = |(reason, counts)| {
-            let who = sentence(counts, "takes over");
+            let new_owners = format_counts(counts, "takes over");
             match reason {
-                &Reason::NoOwner => format!("the map is new: {who}"),
-                Reason::Down(node) => format!("{node} is down: {who}"),
-                Reason::HandOver(node) => format!("{node} hands over: {who}"),
+                &Reason::NoOwner => format!("the map is new: {new_owners}"),
+                Reason::Down(node) => format!("{node} is down: {new_owners}"),
+                Reason::HandOver(node) => format!("{node} hands off: {new_owners}"),
             }
         };
         let mut parts: Vec<String> = self.elected.iter().map(election).collect();
         if self.losses > 0 {
             let count = self.losses;
             parts.push(format!(
-                "{count} partitions begin again from what is left of them"
+                "{count} partitions resume after an unclean recovery"
             ));
         }
-        parts.push(sentence(&self.left, "is out of"));
-        parts.push(sentence(&self.standing_in, "stands in for"));
-        parts.push(sentence(&self.entered, "is in sync for"));
+        parts.push(format_counts(&self.dropped, "is dropped from"));
+        parts.push(format_counts(
+            &self.added_temporary,
+            "is a temporary replica for",
+        ));
+        parts.push(format_counts(&self.added_in_sync, "is in sync for"));
         parts.retain(|part| !part.is_empty());
         f.write_str(&parts.join("; "))
     }

@@ -1,5 +1,5 @@
-//! A partition map for the tests of the layers above: each record is applied at once, and no lease
-//! ends.
+//! Partition map fixtures for tests in this crate and its dependents. Records apply immediately,
+//! and leases never expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub fn node(name: &str) -> NodeId {
     NodeId::new(name).expect("a valid node ID")
 }
 
-/// Returns a process without a disk. Each one has an address of its own.
+/// Returns a diskless process with a unique peer address.
 pub fn process(name: &str, start: u64) -> Applicant {
     Applicant {
         node: node(name),
@@ -35,15 +35,15 @@ pub fn process(name: &str, start: u64) -> Applicant {
     }
 }
 
-/// Applies the next record of a process.
+/// Applies the next record that a process would submit.
 pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapMemberChange> {
     let MapChange::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
-        panic!("not a change of a member");
+        panic!("expected a member change");
     };
     Some(change)
 }
 
-/// Returns a map that the first processes of these nodes have joined.
+/// Returns a map that each of the given nodes has joined.
 pub fn map_of(names: &[&str]) -> PartitionMap {
     let mut map = PartitionMap::founded(7);
     for name in names {
@@ -55,8 +55,8 @@ pub fn map_of(names: &[&str]) -> PartitionMap {
     map
 }
 
-/// Returns a new map that all members of a view have joined, after its first elections. No owner
-/// has a copy yet.
+/// Returns a new map after all members of `view` have joined and the first elections have run. No
+/// partition has a replica yet.
 pub fn elected(view: &View) -> PartitionMap {
     let names: Vec<&str> = view
         .members
@@ -68,30 +68,30 @@ pub fn elected(view: &View) -> PartitionMap {
     map
 }
 
-/// Like [`elected`], after each owner has made itself the only in-sync copy of its partitions.
+/// Like [`elected`], but each owner is also the only in-sync replica of its partitions.
 pub fn begun(view: &View) -> PartitionMap {
     let mut map = elected(view);
-    let begin = |partition| {
+    let initialize = |partition| {
         let kind = EntryChangeKind::Rebuilt { is_loss: false };
         map.entries.of(partition).change(partition, kind)
     };
-    let all = view.partitions.all().map(begin).collect();
+    let all = view.partitions.all().map(initialize).collect();
     submit(&mut map, all);
     map
 }
 
-/// Applies the elections of a coordinator with this view.
+/// Applies the elections that a coordinator with this view would run.
 pub fn elect(map: &mut PartitionMap, view: &View) -> Option<MapChange> {
     let all = elections(map, view, |_| true, false);
     submit(map, all)
 }
 
-/// Applies changes of entries as one record.
+/// Applies entry changes as a single record.
 pub fn submit(map: &mut PartitionMap, all: Vec<EntryChange>) -> Option<MapChange> {
     map.apply(&Record::Entries(EntryChanges { unix_us: 0, all }))
 }
 
-/// Returns what a node knows that has this map. All members are voters.
+/// Returns the [`MapState`] of `node` under `map`, with every member as a voter.
 pub fn standing(map: &Arc<PartitionMap>, node: &NodeId) -> Standing {
     Standing {
         map: Arc::clone(map),

@@ -1,5 +1,6 @@
-//! The records about members, and what they do to the map. Each function returns `None` if it has
-//! changed nothing.
+//! Applies the records that add, update and remove members.
+//!
+//! Each function that applies a record returns `None` if the record had no effect.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,58 +13,59 @@ use super::{
     PartitionMap, Provenance, Stamp, Token, tokens_with,
 };
 
-/// Maximum number of members of a map. A further node cannot join until one is removed.
+/// Maximum number of members. Once it is reached, no node can join until another is removed.
 pub const MEMBERS_MAX: usize = 1024;
-/// Number of accepted losses that a map remembers. The directory of an older one can rejoin.
+/// Number of accepted losses that the map remembers. Once a loss is evicted, its directory can
+/// rejoin.
 pub const LOSSES_MAX: usize = 64;
 
-/// A member or a missing directory that an operator has given up.
+/// A member or missing directory that an operator has abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcceptedLoss {
     pub node: NodeId,
-    /// Its last record, by which the directory is recognized if it returns.
+    /// The last member record, which is used to recognize the directory if it returns.
     pub member: MapMember,
     pub unix_ms: u64,
-    /// Number of partitions that still counted on it for a replica.
+    /// The number of partitions that still relied on it for a replica.
     pub partitions: usize,
 }
 
-/// The request of a process to be the member with its `--id`.
+/// A process's request to become the member for its `--id`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Join {
     pub node: NodeId,
     pub process: Generation,
     pub token: Token,
-    /// The tokens of the earlier processes of this data directory.
+    /// The tokens of the earlier processes that used this data directory.
     pub inherited: Vec<DirectoryToken>,
     pub resources: ExclusiveResources,
     pub has_disk: bool,
     pub had_copies: bool,
-    /// The map that the process had when it made this record.
+    /// The stamp of the process's map when it created this record.
     pub seen: Stamp,
 }
 
 /// Why a member is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removal {
-    /// It has asked for that at the end of its drain, so it has stopped serving.
+    /// The member removed itself at the end of a drain, so it has stopped serving.
     Drained,
-    /// It has been absent for `--max-absence`.
+    /// The member was absent for longer than `--max-absence`.
     Absent,
-    /// An operator has asked for that.
+    /// An operator requested the removal.
     Ordered,
 }
 
-/// What a record has done to a member.
+/// The effect of a record on a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MapMemberChange {
-    /// The node was no member before.
+    /// The node was not a member before.
     Added,
-    /// The same process has joined again, as it must after a founding.
+    /// The same process joined again, as it must in every new generation.
     Rejoined,
-    /// A later process has joined as the same holder.
+    /// A new process joined as the same incarnation.
     Restarted,
-    /// A process has joined as a new holder, in place of this one.
+    /// A process joined as a new incarnation, replacing `gone`.
     Replaced {
         gone: Incarnation,
     },
@@ -72,12 +74,12 @@ pub enum MapMemberChange {
         gone: Incarnation,
         reason: Removal,
     },
-    /// An operator has given up the member, or one of its missing directories.
+    /// An operator abandoned the member or one of its missing directories.
     Lost,
-    /// The member has been absent for so long.
+    /// The member has been absent for the given duration.
     Absent(Duration),
     /// The member is no longer absent.
-    Back,
+    Returned,
 }
 
 impl fmt::Display for MapMemberChange {
@@ -85,23 +87,25 @@ impl fmt::Display for MapMemberChange {
         f.write_str(match self {
             Self::Added => "has joined",
             Self::Rejoined => "has joined this generation of the map",
-            Self::Restarted => "was started again, and has all its copies",
-            Self::Replaced { .. } => "has joined as a new holder, because it may lack copies",
+            Self::Restarted => "has restarted with all of its replicas",
+            Self::Replaced { .. } => {
+                "has joined as a new incarnation because it may have lost data"
+            }
             Self::Leaving => "is leaving",
             Self::Removed { reason, .. } => match reason {
-                Removal::Drained => "has left at the end of its drain",
-                Removal::Absent => "is removed, because it was absent for --max-absence",
-                Removal::Ordered => "is removed by an operator",
+                Removal::Drained => "has left after draining",
+                Removal::Absent => "was removed after being absent for --max-absence",
+                Removal::Ordered => "was removed by an operator",
             },
             Self::Absent(time) => return write!(f, "has been absent for {}s", time.as_secs()),
-            Self::Lost => "was given up by an operator, who accepts the loss of its data",
-            Self::Back => "is back",
+            Self::Lost => "was abandoned by an operator, who accepted the loss of its data",
+            Self::Returned => "is back",
         })
     }
 }
 
-/// Returns the last member record of the directory that a joining process runs on, or `None` if the
-/// map does not know the directory.
+/// Returns the last member record for the directory that a joining process is running on, or `None`
+/// if the map does not recognize the directory.
 fn recognize<'a>(
     map: &'a PartitionMap,
     node: &'a NodeId,
@@ -113,10 +117,11 @@ fn recognize<'a>(
     same.or(original.filter(|_| provenance.is_restored()))
 }
 
-/// Applies a [`Join`]. The process keeps an earlier holder only if it has all of that holder's data.
+/// Applies a [`Join`]. The process resumes an earlier incarnation only if it has all of that
+/// incarnation's data.
 pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChange> {
     let (before, index) = (map.members.get(&join.node), map.stamp.index);
-    // A late record would bring back a process that has since been replaced or removed.
+    // A late record could resurrect a process that has since been replaced or removed.
     let version = before.map_or(map.last_removal, |member| member.version);
     if join.seen.map != map.stamp.map || join.seen.index < version {
         return None;
@@ -134,8 +139,8 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     }
     let known = recognize(map, &join.node, provenance);
     let intact = known.filter(|known| provenance.coverage(known) == Some(Coverage::Complete));
-    // The index is a part of the number, so that a process that the map has forgotten never gets
-    // its old holder back.
+    // Mix in the record index, so that a process that was removed from the map never gets its old
+    // incarnation back.
     let new_id = xxh3_64_with_seed(&index.to_le_bytes(), join.token.0);
     let member = MapMember {
         process: join.process,
@@ -155,7 +160,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         Some(_) if same_process.is_some() => MapMemberChange::Rejoined,
         Some(before) if before.incarnation == member.incarnation => MapMemberChange::Restarted,
         Some(before) => {
-            // The old process may still run somewhere else, under its lease (rule 11).
+            // The old process may still be running elsewhere with a valid lease (rule 11).
             if !join.resources.excludes(&before.resources) {
                 map.awaits_leases = Some(index);
             }
@@ -164,6 +169,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
             }
         }
     };
+    // The node's previous directory is now missing, unless it is the one that just joined.
     let directory = member.directory;
     let before = map.members.insert(join.node.clone(), member);
     map.missing
@@ -173,8 +179,8 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     Some(change)
 }
 
-/// Returns a member, unless it has changed since a record was made for this version.
-fn unchanged<'a>(
+/// Returns the member if it is still at `version`.
+fn member_at_version<'a>(
     map: &'a mut PartitionMap,
     node: &NodeId,
     version: u64,
@@ -183,31 +189,32 @@ fn unchanged<'a>(
     member.filter(|member| member.version == version)
 }
 
-/// Marks a member as draining.
+/// Marks a member as leaving permanently.
 pub(super) fn leave(
     map: &mut PartitionMap,
     node: &NodeId,
     version: u64,
 ) -> Option<MapMemberChange> {
     let index = map.stamp.index;
-    let member = unchanged(map, node, version).filter(|member| !member.is_leaving)?;
-    (member.is_leaving, member.version) = (true, index);
+    let member = member_at_version(map, node, version).filter(|member| !member.is_leaving)?;
+    member.is_leaving = true;
+    member.version = index;
     Some(MapMemberChange::Leaving)
 }
 
-/// Removes a member. Unless it has removed itself, it may still have a lease (rule 11).
+/// Removes a member. Unless it removed itself, it may still hold a lease (rule 11).
 pub(super) fn remove(
     map: &mut PartitionMap,
     node: &NodeId,
     version: u64,
     reason: Removal,
 ) -> Option<MapMemberChange> {
-    let gone = unchanged(map, node, version)?.incarnation;
+    let gone = member_at_version(map, node, version)?.incarnation;
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
     } else if !map.goes_on_without(node) || map.entries.names(gone) {
-        // A node may not remove itself if all nodes drain, because they expect each other back. Nor
-        // may it while an entry still names its copies.
+        // A node may not remove itself while an entry still lists it, or when all nodes are
+        // draining, because they then expect each other to return.
         return None;
     }
     map.missing.extend(map.members.remove_entry(node));
@@ -215,16 +222,19 @@ pub(super) fn remove(
     Some(MapMemberChange::Removed { gone, reason })
 }
 
-/// Gives up the member or the missing directory of a node that has this version.
+/// Abandons the member or missing directory of `node` that has the given version.
 pub(super) fn accept_loss(
     map: &mut PartitionMap,
     node: &NodeId,
     version: u64,
     unix_ms: u64,
 ) -> Option<MapMemberChange> {
+    // If the version belongs to the current member, this moves its directory to `missing`.
     remove(map, node, version, Removal::Ordered);
-    let mut missing = map.missing.iter();
-    let position = missing.position(|(id, member)| id == node && member.version == version)?;
+    let position = map
+        .missing
+        .iter()
+        .position(|(id, member)| id == node && member.version == version)?;
     let (node, member) = map.missing.remove(position);
     let entries = map.entries.all.iter();
     if map.losses.len() >= LOSSES_MAX {
@@ -241,18 +251,19 @@ pub(super) fn accept_loss(
     Some(MapMemberChange::Lost)
 }
 
-/// Records for how long a member has been absent.
-pub(super) fn note_absence(
+/// Records how long a member has been absent.
+pub(super) fn record_absence(
     map: &mut PartitionMap,
     node: &NodeId,
     version: u64,
     absent: Duration,
 ) -> Option<MapMemberChange> {
     let index = map.stamp.index;
-    let member = unchanged(map, node, version).filter(|member| member.absent != absent)?;
-    (member.absent, member.version) = (absent, index);
+    let member = member_at_version(map, node, version).filter(|member| member.absent != absent)?;
+    member.absent = absent;
+    member.version = index;
     Some(if absent.is_zero() {
-        MapMemberChange::Back
+        MapMemberChange::Returned
     } else {
         MapMemberChange::Absent(absent)
     })

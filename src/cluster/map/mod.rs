@@ -1,21 +1,25 @@
-//! The partition map: what a majority of the nodes has agreed on. `docs/concepts/replication.md` has the
-//! rules.
+//! The partition map: the authoritative record of the cluster's members, and of each partition's
+//! owner and replicas.
 //!
-//! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a
-//! record, and repeats that until its own map shows the result. So a record may come late, twice or
-//! never, and each one names the state that it is meant for. This module does not order the
-//! records: in a node Raft does that, and in a simulation a list.
+//! The map is a replicated state machine. It changes only through [`Record`]s, which every node
+//! applies in the same order. This module does not do the ordering: Raft does in a real node, and a
+//! plain list does in simulations.
 //!
-//! | | |
-//! | --- | --- |
-//! | `members` | the records about members, and what they do to the map |
-//! | `directory` | how the map recognizes a data directory |
-//! | `identity` | the cluster ID, and which peers a node rejects |
-//! | `entries` | what the map says about each partition, and how that changes |
-//! | `applicant` | which of these records a process submits about itself |
-//! | `coordinator`, `elections` | which records the coordinator submits |
-//! | `voters` | who keeps the log of the records, and which of these nodes vote |
-//! | `founding` | how a node finds a map, or founds one |
+//! A node *submits* a record and retries until its own map reflects the change, so a record can
+//! arrive late, more than once, or not at all. To make that safe, records specify the version that
+//! they apply to, and are ignored otherwise.
+//!
+//! The map refers to nodes by [`Incarnation`] rather than by ID, because a node can restart with
+//! less data than it acknowledged. An incarnation is *gone* once it has been replaced or removed.
+//! `docs/concepts/replication.md` specifies the full protocol.
+//!
+//! - `members` and `entries` apply the records for members and for partitions.
+//! - `registration` decides which records a process submits about itself.
+//! - `coordinator` and `elections` decide which records the coordinator writes.
+//! - `directory` recognizes data directories across restarts.
+//! - [`identity`] rejects peers from other clusters.
+//! - [`voters`] chooses the Raft voters.
+//! - [`bootstrap`] finds an existing map or creates a new one.
 
 mod applicant;
 pub mod bootstrap;
@@ -48,73 +52,75 @@ pub use self::entries::{
 pub use self::members::{AcceptedLoss, Join, LOSSES_MAX, MEMBERS_MAX, MapMemberChange, Removal};
 use ringpost_base::id::{Generation, NodeId};
 
-/// Names one generation of the map. Each founding begins one.
+/// Identifies one generation of the map. Every bootstrap starts a new generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct MapId {
-    /// 1 for a new cluster, and one more with each later founding. 0 before a node knows a map.
+    /// Starts at 1 and increases with each bootstrap. 0 means that the node has no map yet.
     pub generation: u32,
-    /// A random number. It tells apart two clusters with one name.
+    /// A random number that distinguishes generations that were bootstrapped independently.
     pub name: u64,
 }
 
-/// How much of a map a node has seen.
+/// The version of a map: its generation and the number of records applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Stamp {
     pub map: MapId,
-    /// Number of records that were applied, in this generation and those before it.
+    /// The number of records applied, including those of earlier generations.
     pub index: u64,
 }
 
-/// What the map names in place of a node: one process without a disk, or an intact data directory.
-/// A random number.
+/// A random number that identifies a node for as long as it loses no data. It corresponds to an
+/// intact data directory, or to one run of a diskless process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
-/// A random number by which the map knows one process. A data directory has those of its last
-/// processes.
+/// A random number that identifies one process to the map. A data directory stores the tokens of
+/// its most recent processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token(pub u64);
 
-/// A node that belongs to the cluster, whether it lives or not.
+/// A node that belongs to the cluster, whether it is up or down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct MapMember {
-    /// The start of the last process that has joined, as gossip has it.
+    /// The gossip generation of the last process that joined.
     pub process: Generation,
     pub incarnation: Incarnation,
     pub directory: DirectoryId,
     pub has_disk: bool,
-    /// The process had copies of partitions when it joined.
+    /// Whether the process held replicas when it joined.
     pub had_copies: bool,
-    /// The process is leaving for good, and no longer counts for `--min-copies auto`.
+    /// Whether the process is leaving permanently, and so no longer counts toward
+    /// `--min-copies auto`.
     pub is_leaving: bool,
-    /// The process has joined this generation of the map, and not only an earlier one.
+    /// Whether the process has joined the current generation of the map, as opposed to an earlier
+    /// one.
     pub has_joined: bool,
     pub token: Token,
-    /// The address and the data directory of the process.
+    /// The process's peer address and data directory.
     pub resources: ExclusiveResources,
-    /// For how long the process has been absent, as far as coordinators have recorded it.
+    /// How long the process has been absent, as last recorded by a coordinator.
     pub absent: Duration,
-    /// The index of the last record that has changed this member. A record that was made before
-    /// that is late.
+    /// The index of the last record that changed this member. Records created before then are
+    /// ignored.
     pub version: u64,
 }
 
-/// A change of the map.
+/// A command for the map's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
-    /// A process becomes the member with its `--id`.
+    /// A process becomes the member for its `--id`.
     Join(Join),
-    /// A member has begun to leave for good. A restart needs no record.
+    /// A member has started to leave permanently. A restart needs no record.
     Leaving { node: NodeId, version: u64 },
-    /// A member no longer belongs to the cluster. Partitions that need its directory keep waiting.
+    /// Removes a member. Partitions that need its directory keep waiting for it.
     Remove {
         node: NodeId,
         version: u64,
         reason: Removal,
     },
-    /// An operator gives up the member or the missing directory with this version, and accepts the
-    /// loss of whatever only it has.
+    /// An operator abandons the member or missing directory with this version, accepting the loss
+    /// of any data stored only there.
     AcceptLoss {
         node: NodeId,
         version: u64,
@@ -122,21 +128,21 @@ pub enum Record {
     },
     /// The cluster has accepted its first write.
     Established,
-    /// A member has been absent for so long, or is back if the time is zero. The next coordinator
-    /// counts on from there.
+    /// Checkpoints how long a member has been absent, so that the next coordinator can resume
+    /// counting. Zero means that the member has returned.
     Absence {
         node: NodeId,
         version: u64,
         absent: Duration,
     },
-    /// No holder that was gone at this value of [`PartitionMap::awaits_leases`] can still have a
-    /// lease.
+    /// All leases have expired for the incarnations that were gone when
+    /// [`PartitionMap::awaits_leases`] had this value.
     LeasesOver { index: u64 },
-    /// The elections of the coordinator, or the proposals of an owner.
+    /// A batch of elections by the coordinator, or of proposals by owners.
     Entries(EntryChanges),
 }
 
-/// What a record has changed. Its text is the line of the log.
+/// The effect of a record. Its `Display` output is the log message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MapChange {
     Member {
@@ -154,37 +160,40 @@ impl fmt::Display for MapChange {
             Self::Member { node, change } => write!(f, "{node} {change}"),
             Self::Entries(summary) => summary.fmt(f),
             Self::Established => f.write_str("the cluster has accepted its first write"),
-            Self::LeasesOver => f.write_str("the leases of all former holders have ended"),
+            Self::LeasesOver => f.write_str("the leases of all former incarnations have expired"),
         }
     }
 }
 
-/// The agreed state of a cluster.
+/// The cluster state that all nodes agree on. See the [module documentation](self).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionMap {
     pub stamp: Stamp,
-    /// The cluster ID: a random number from the first bootstrap.
+    /// The cluster ID, a random number generated by the first bootstrap.
     pub cluster: u64,
-    /// The cluster has accepted a write, so it never dissolves.
+    /// Whether the cluster has ever accepted a write. A durable cluster that has done so never
+    /// dissolves.
     pub is_established: bool,
-    /// A holder that is neither here nor in `missing` is *gone*.
+    /// The current members. An incarnation that is neither here nor in `missing` can never return.
     pub members: BTreeMap<NodeId, MapMember>,
-    /// Data directories whose node was removed or came back with another one, as their last member
-    /// records. Each stays until it returns, no entry refers to it, or an operator gives it up.
+    /// The last member records of data directories whose node was removed or rejoined with a
+    /// different directory. A directory stays here until it returns, no entry refers to it, or an
+    /// operator abandons it.
     pub missing: Vec<(NodeId, MapMember)>,
     /// The last [`LOSSES_MAX`] losses that operators accepted, oldest first.
     pub losses: Vec<AcceptedLoss>,
-    /// The index of the last record that has ended a holder which may still have a lease. `None`
-    /// when all such leases are over.
+    /// The index of the last record that ended an incarnation that may still hold a lease. `None`
+    /// once all such leases have expired.
     pub awaits_leases: Option<u64>,
-    /// The index of the last record that has removed a member. It stands for the version of each
-    /// node that is no member.
+    /// The index of the last record that removed a member. It serves as the version of every
+    /// non-member.
     pub last_removal: u64,
     pub entries: Entries,
 }
 
 impl PartitionMap {
-    /// Returns the first map of a new cluster. It has no members: each process joins by a record.
+    /// Returns the initial map of a new cluster. It has no members, because every process joins by
+    /// submitting a record.
     pub fn founded(name: u64) -> Self {
         let map = MapId {
             generation: 1,
@@ -197,15 +206,16 @@ impl PartitionMap {
         }
     }
 
-    /// Returns the first map of the generation `id`, which is founded from this map. Without
-    /// `is_exact`, this map may lack records that its generation has committed.
+    /// Returns the initial map of generation `id`, which succeeds this map. If `is_exact` is false,
+    /// this map may be missing records that its generation committed.
     #[must_use]
     pub fn refounded(&self, id: MapId, is_exact: bool) -> Self {
         let mut map = self.clone();
         let index = self.stamp.index + 1;
         map.stamp = Stamp { map: id, index };
         for member in map.members.values_mut() {
-            (member.has_joined, member.version) = (false, index);
+            member.has_joined = false;
+            member.version = index;
         }
         let missing = self.missing.iter().map(|(node, member)| (node, member));
         let disks = self
@@ -221,19 +231,20 @@ impl PartitionMap {
             .collect();
         map.entries = self.entries.refounded(map.stamp, is_exact, &disks);
         if !is_exact && self.members.len() > 1 {
-            // The missing records may have named holders that this map does not know, and those may
-            // still have leases. That cannot happen with a single member: its last process must
-            // have ended, or there would be no new founding.
+            // The lost records may have added incarnations that this map does not know about, and
+            // those may still hold leases. A single-member cluster is exempt: its previous process
+            // must have exited, or there would be no new bootstrap.
             map.awaits_leases = Some(index);
         }
         map
     }
 
-    /// Applies the next record. Returns `None` if it is late or repeated, and so has changed
-    /// nothing but the index.
+    /// Applies the next record. Returns `None` if there is no change to report, as for a late or
+    /// duplicate record. The index advances either way.
     pub fn apply(&mut self, record: &Record) -> Option<MapChange> {
         self.stamp.index += 1;
-        let change = self.change(record);
+        let change = self.dispatch(record);
+        // A missing directory only matters while some entry refers to it.
         let entries = &self.entries.all;
         self.missing.retain(|(_, member)| {
             member.has_disk
@@ -244,7 +255,7 @@ impl PartitionMap {
         change
     }
 
-    fn change(&mut self, record: &Record) -> Option<MapChange> {
+    fn dispatch(&mut self, record: &Record) -> Option<MapChange> {
         let (node, change) = match record {
             Record::Join(join) => (&join.node, members::join(self, join)),
             Record::Leaving { node, version } => (node, members::leave(self, node, *version)),
@@ -257,7 +268,7 @@ impl PartitionMap {
                 node,
                 version,
                 absent,
-            } => (node, members::note_absence(self, node, *version, *absent)),
+            } => (node, members::record_absence(self, node, *version, *absent)),
             Record::AcceptLoss {
                 node,
                 version,
@@ -287,10 +298,11 @@ impl PartitionMap {
         change.map(|change| MapChange::Member { node, change })
     }
 
-    /// Merges all changes of entries into one last record, and leaves out those that are late or
-    /// repeated. Reordering is safe, because submitted records have no guaranteed order. Merging
-    /// pays, because each record costs every node of the cluster some work, however small it is.
-    pub fn condense(&self, records: impl IntoIterator<Item = Record>) -> Vec<Record> {
+    /// Merges all entry changes into a single trailing record, dropping late and duplicate changes.
+    ///
+    /// Reordering is safe because submitted records have no guaranteed order. Merging is worthwhile
+    /// because every record, however small, costs work on every node.
+    pub fn coalesce(&self, records: impl IntoIterator<Item = Record>) -> Vec<Record> {
         let (mut others, mut unix_us) = (Vec::new(), 0);
         let mut by_partition = BTreeMap::<_, EntryChange>::new();
         for record in records {
@@ -308,11 +320,13 @@ impl PartitionMap {
             }
         }
         let all: Vec<_> = by_partition.into_values().collect();
-        others.extend((!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all })));
+        if !all.is_empty() {
+            others.push(Record::Entries(EntryChanges { unix_us, all }));
+        }
         others
     }
 
-    /// Returns the record that removes a member of this map.
+    /// Returns the record that removes `node`, or `None` if it is not a member.
     pub fn removal(&self, node: &NodeId, reason: Removal) -> Option<Record> {
         self.members.get(node).map(|member| Record::Remove {
             node: node.clone(),
@@ -321,10 +335,10 @@ impl PartitionMap {
         })
     }
 
-    /// Returns the records that give up the missing directories of a node, and the member itself
-    /// unless it `stays`.
-    pub fn loss_acceptances(&self, node: &NodeId, stays: bool, unix_ms: u64) -> Vec<Record> {
-        let member = self.members.get(node).filter(|_| !stays);
+    /// Returns the records that abandon a node's missing directories and, unless `keep_member` is
+    /// true, the member itself.
+    pub fn loss_acceptances(&self, node: &NodeId, keep_member: bool, unix_ms: u64) -> Vec<Record> {
+        let member = self.members.get(node).filter(|_| !keep_member);
         let record = |lost: &MapMember| Record::AcceptLoss {
             node: node.clone(),
             version: lost.version,
@@ -333,54 +347,61 @@ impl PartitionMap {
         self.missing_of(node).chain(member).map(record).collect()
     }
 
-    /// Returns the missing directories of a node, oldest first.
+    /// Returns a node's missing directories, oldest first.
     pub fn missing_of(&self, node: &NodeId) -> impl Iterator<Item = &MapMember> {
-        let missing = self.missing.iter().filter(move |(id, _)| id == node);
-        missing.map(|(_, member)| member)
+        self.missing
+            .iter()
+            .filter(move |(id, _)| id == node)
+            .map(|(_, member)| member)
     }
 
-    /// Returns the current directory of a node, and then its missing ones.
+    /// Returns a node's current directory, followed by its missing ones.
     pub fn directories_of(&self, node: &NodeId) -> impl Iterator<Item = &MapMember> {
-        let current = self.members.get(node).into_iter();
-        current.chain(self.missing_of(node))
+        self.members
+            .get(node)
+            .into_iter()
+            .chain(self.missing_of(node))
     }
 
-    /// Returns the accepted loss by which a data directory was forced out, if it was.
+    /// Returns the accepted loss that forced out the given data directory, if any.
     fn loss_of(&self, node: &NodeId, provenance: Provenance<'_>) -> Option<&AcceptedLoss> {
         self.losses.iter().find(|loss| {
             loss.node == *node && loss.member.has_disk && provenance.is_directory_of(&loss.member)
         })
     }
 
-    /// Returns true if the cluster goes on without `node`: another member has joined, and does not
-    /// drain.
+    /// Returns true if the cluster would continue without `node`, because another member has joined
+    /// and is not leaving.
     pub fn goes_on_without(&self, node: &NodeId) -> bool {
-        let mut others = self.members.iter().filter(|(id, _)| *id != node);
-        others.any(|(_, member)| member.has_joined && !member.is_leaving)
+        self.members
+            .iter()
+            .filter(|(id, _)| *id != node)
+            .any(|(_, member)| member.has_joined && !member.is_leaving)
     }
 }
 
-/// What one node knows of the map, and of its own role in it.
+/// One node's copy of the map, together with its own role and lease.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
     pub map: Arc<PartitionMap>,
-    /// This node's holder, once this process has joined this generation of the map.
+    /// This node's incarnation, once the process has joined the current generation of the map.
     pub incarnation: Option<Incarnation>,
-    /// The end of this node's lease, as time since the start of the node. Until then it counts as
-    /// having a majority.
+    /// When this node's lease expires, measured from node startup. Until then, the node is
+    /// considered to have a quorum.
     pub lease_until: Duration,
     pub coordinator: Option<NodeId>,
-    /// Sorted.
+    /// The nodes of the Raft voters, sorted by ID.
     pub voters: Vec<NodeId>,
-    /// How often this process has given up its map for one that does not descend from it. The
-    /// copies that it had before belong to another history. [`PartitionMap::cluster`] does not
-    /// always show that, because two rival maps may have a common ancestor.
+    /// How many times this process has abandoned its map for one that does not descend from it.
+    /// Replicas from before such a switch belong to a different history. Comparing
+    /// [`PartitionMap::cluster`] is not enough to detect this, because two competing maps can share
+    /// an ancestor.
     pub maps_given_up: u32,
     pub obstacles: Obstacles,
 }
 
 impl Standing {
-    /// Compares everything but the map and the lease.
+    /// Compares all fields except the map and the lease.
     pub fn has_same_role(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation
             && self.coordinator == other.coordinator
@@ -390,16 +411,17 @@ impl Standing {
     }
 }
 
-/// What keeps a node from bootstrapping or voting, for operators.
+/// The conditions that prevent a node from bootstrapping or voting, as reported to operators.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Obstacles {
-    /// Before the first bootstrap: the seed addresses that have not responded.
+    /// The seed addresses that have not responded. Only set before the first bootstrap.
     pub missing_seeds: Vec<String>,
-    /// Before the first bootstrap: how many more nodes `--min-members` requires.
+    /// How many more nodes `--min-members` requires. Only set before the first bootstrap.
     pub missing_members: usize,
-    /// Without a quorum: the members that are running without their data directories.
+    /// The members that are running without their data directories. Only set while there is no
+    /// quorum.
     pub without_directory: Vec<NodeId>,
-    /// This node cannot write its Raft log, so it does not vote.
+    /// Whether this node has stopped voting because it cannot write its Raft log.
     pub has_failed_log: bool,
 }
 

@@ -26,31 +26,31 @@ pub(super) fn view(live: &[&str]) -> View {
     View::new(node(live[0]), seed, Partitions::DEFAULT, members.collect())
 }
 
-/// Lets a coordinator work once a second, in a view with only `a`. Returns the second of the first
-/// change that is `wanted`.
+/// Runs a new coordinator once per second with only `a` live. Returns the first second at which
+/// `condition` holds.
 fn coordinate(
     map: &mut PartitionMap,
     seconds: u32,
-    wanted: impl Fn(&PartitionMap) -> bool,
+    condition: impl Fn(&PartitionMap) -> bool,
 ) -> Option<u32> {
     let (mut coordinator, view) = (Coordinator::new(None), view(&["a"]));
     (0..=seconds).find(|second| {
         for record in coordinator.decide(SECOND * *second, 0, map, &view, |_| false) {
             assert!(map.apply(&record).is_some(), "{record:?}");
         }
-        wanted(map)
+        condition(map)
     })
 }
 
 #[test]
-fn a_incarnation_stays_only_with_a_directory_that_has_the_last_token() {
+fn an_incarnation_survives_only_on_a_directory_with_the_latest_token() {
     let (mut map, first) = (map_of(&["a"]), process("a", 1));
     let incarnation = first.incarnation(&map).unwrap();
     let after = |before: &Applicant, start| Applicant {
         inherited: before.tokens(),
         ..process("a", start)
     };
-    // Many processes end before they have joined.
+    // Many processes in a row exit before joining.
     let last = (2..200).fold(first.clone(), |before, start| after(&before, start));
     assert_eq!(last.tokens().len(), TOKENS_MAX);
     assert_eq!(step(&mut map, &last), Some(MapMemberChange::Restarted));
@@ -68,7 +68,8 @@ fn leases_are_awaited_unless_the_old_incarnation_has_provably_stopped() {
     let awaits = |peer: &str, directory| {
         let (mut map, mut first, mut second) = (map_of(&[]), process("a", 1), process("a", 2));
         first.resources.directory = Some(5);
-        (second.resources.peer, second.resources.directory) = (peer.into(), directory);
+        second.resources.peer = peer.into();
+        second.resources.directory = directory;
         step(&mut map, &first).unwrap();
         step(&mut map, &second).unwrap();
         map.awaits_leases.is_some()
@@ -78,7 +79,7 @@ fn leases_are_awaited_unless_the_old_incarnation_has_provably_stopped() {
 }
 
 #[test]
-fn no_record_changes_the_map_a_second_time() {
+fn records_are_idempotent() {
     let (mut map, mut history) = (map_of(&["a"]), Vec::new());
     let mut apply = |map: &mut PartitionMap, record: Option<Record>| {
         history.push(record.unwrap());
@@ -109,7 +110,7 @@ fn no_record_changes_the_map_a_second_time() {
     }
     assert_ne!(
         incarnations[0], incarnations[1],
-        "a holder that is gone stays gone"
+        "an incarnation is never reused"
     );
     let index = map.awaits_leases.unwrap();
     apply(&mut map, Some(Record::LeasesOver { index }));
@@ -118,14 +119,15 @@ fn no_record_changes_the_map_a_second_time() {
             let record = b.next_record(&map);
             apply(&mut map, record);
         }
-        (b.is_leaving, b.has_drained) = (true, true);
+        b.is_leaving = true;
+        b.has_drained = true;
     }
     assert_eq!((b.next_record(&map), map.awaits_leases), (None, None));
     assert_eq!(map.members.len(), 1);
 }
 
 #[test]
-fn nodes_that_all_drain_stay_members() {
+fn nodes_stay_members_if_all_of_them_drain() {
     let mut map = map_of(&["a", "b"]);
     let [a, b] = ["a", "b"].map(|name| Applicant {
         is_leaving: true,
@@ -142,7 +144,7 @@ fn nodes_that_all_drain_stay_members() {
 }
 
 #[test]
-fn each_process_joins_a_later_generation_again_as_the_same_incarnation() {
+fn a_process_rejoins_a_new_generation_as_the_same_incarnation() {
     let (old, a) = (map_of(&["a"]), process("a", 1));
     let id = MapId {
         generation: 2,
@@ -159,7 +161,7 @@ fn each_process_joins_a_later_generation_again_as_the_same_incarnation() {
 }
 
 #[test]
-fn a_full_map_takes_no_further_member() {
+fn a_full_map_rejects_new_members() {
     let names: Vec<String> = (0..MEMBERS_MAX)
         .map(|number| format!("n{number}"))
         .collect();
@@ -169,7 +171,7 @@ fn a_full_map_takes_no_further_member() {
 }
 
 #[test]
-fn an_absence_outlasts_its_coordinator_and_the_leases_outlast_the_member() {
+fn a_new_coordinator_resumes_the_absence_timer_but_restarts_the_lease_wait() {
     let mut map = map_of(&["a", "b"]);
     let mut with_disk = process("c", 1);
     with_disk.has_disk = true;
@@ -177,9 +179,9 @@ fn an_absence_outlasts_its_coordinator_and_the_leases_outlast_the_member() {
     let is_removed = |map: &PartitionMap| !map.members.contains_key("b");
     assert_eq!(coordinate(&mut map, 200, is_removed), None);
     assert_eq!(coordinate(&mut map, 200, is_removed), Some(120));
-    let are_over = |map: &PartitionMap| map.awaits_leases.is_none();
-    assert_eq!(coordinate(&mut map, 14, are_over), None);
-    assert_eq!(coordinate(&mut map, 200, are_over), Some(15));
+    let have_expired = |map: &PartitionMap| map.awaits_leases.is_none();
+    assert_eq!(coordinate(&mut map, 14, have_expired), None);
+    assert_eq!(coordinate(&mut map, 200, have_expired), Some(15));
     assert_eq!(coordinate(&mut map, 999, |map| map.members.len() < 2), None);
 }
 
@@ -198,16 +200,16 @@ fn a_member_that_is_live_or_has_a_lease_is_not_absent() {
 }
 
 #[test]
-fn condensed_records_have_each_change_once_and_no_late_one() {
+fn coalescing_drops_late_and_duplicate_changes() {
     let view = view(&["a", "b"]);
     let mut map = fixture::elected(&view);
-    let begin = |map: &PartitionMap, number| {
+    let initialize = |map: &PartitionMap, number| {
         let (partition, is_loss) = (crate::ring::PartitionId(number), false);
         map.entries
             .of(partition)
             .change(partition, EntryChangeKind::Rebuilt { is_loss })
     };
-    let [late, first, second] = [0, 1, 2].map(|number| begin(&map, number));
+    let [late, first, second] = [0, 1, 2].map(|number| initialize(&map, number));
     fixture::submit(&mut map, vec![late.clone()]).unwrap();
     let record = |all| Record::Entries(EntryChanges { unix_us: 1, all });
     let other = Record::LeasesOver { index: 1 };
@@ -217,7 +219,7 @@ fn condensed_records_have_each_change_once_and_no_late_one() {
         record(vec![first.clone(), second.clone()]),
     ];
     assert_eq!(
-        map.condense(submitted),
+        map.coalesce(submitted),
         [other, record(vec![first, second])]
     );
 }

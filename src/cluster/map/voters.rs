@@ -1,4 +1,7 @@
-//! The nodes that keep the log of the map, and the choice of those that vote.
+//! Raft membership, and the policy for choosing which nodes vote.
+//!
+//! Every node receives the map's log. Up to [`VOTERS_MAX`] of them are voters, and the rest are
+//! *learners*.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,18 +10,20 @@ use ringpost_base::id::{Generation, NodeId, ZoneName};
 
 use crate::ring::zones::spread;
 
-/// Five voters survive the loss of two. More would make each decision slower.
+/// Five voters tolerate two failures. More would slow down every commit.
 pub const VOTERS_MAX: usize = 5;
 
-/// The identity under which a node votes: a data directory, or a process without one. Raft requires
-/// that a voter never forgets its votes. So a node that has lost them, or has promised a ballot and
-/// returns, is a new voter.
+/// The identity under which a node participates in Raft. It corresponds to a data directory, or to
+/// a diskless process.
+///
+/// Raft requires that a voter never forgets its votes. A node therefore becomes a new voter if it
+/// loses its log, or if it returns to a generation after promising a bootstrap ballot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Voter {
     pub node: NodeId,
-    /// When it became this voter, on the clock by which gossip orders processes.
+    /// When this identity was created, on the clock that gossip uses to order processes.
     pub since: Generation,
-    /// A random number, in case the clock repeats itself.
+    /// A random number that keeps the identity unique if the clock goes backward.
     pub tag: u64,
 }
 
@@ -28,39 +33,41 @@ impl fmt::Display for Voter {
     }
 }
 
-/// Who gets the log: Raft's membership.
+/// The Raft membership configuration: all voters and learners.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Electorate {
-    /// One set of voters, or several during a change. A decision needs a majority of each.
+    /// One voter set, or several during joint consensus. A quorum is a majority of every set.
     pub sets: Vec<BTreeSet<Voter>>,
-    /// Those that get the log without a vote.
+    /// The nodes that receive the log but do not vote.
     pub learners: BTreeSet<Voter>,
 }
 
 impl Electorate {
-    /// Returns the voters of all sets. One may come twice.
+    /// Returns the voters of all sets, possibly with duplicates.
     pub fn voters(&self) -> impl Iterator<Item = &Voter> {
         self.sets.iter().flatten()
     }
 
-    /// Returns the nodes of the voters, sorted.
+    /// Returns the node IDs of the voters, sorted.
     pub fn voting_nodes(&self) -> Vec<NodeId> {
         let nodes: BTreeSet<_> = self.voters().map(|voter| &voter.node).collect();
         nodes.into_iter().cloned().collect()
     }
 
-    /// Returns the nodes of the voters and the learners.
+    /// Returns the node IDs of all voters and learners.
     pub fn nodes(&self) -> BTreeSet<&NodeId> {
-        let all = self.voters().chain(&self.learners);
-        all.map(|voter| &voter.node).collect()
+        self.voters()
+            .chain(&self.learners)
+            .map(|voter| &voter.node)
+            .collect()
     }
 
-    /// Returns true if the voters that meet a condition are a majority of each set.
+    /// Returns true if the voters that satisfy `counts` are a majority of every set.
     pub fn has_majority(&self, counts: impl Fn(&Voter) -> bool) -> bool {
         self.sets.iter().all(|set| is_majority(set, &counts))
     }
 
-    /// Returns true if they are a majority of any set.
+    /// Returns true if the voters that satisfy `counts` are a majority of at least one set.
     pub fn has_majority_of_a_set(&self, counts: impl Fn(&Voter) -> bool) -> bool {
         self.sets.iter().any(|set| is_majority(set, &counts))
     }
@@ -70,7 +77,7 @@ fn is_majority(set: &BTreeSet<Voter>, counts: impl Fn(&Voter) -> bool) -> bool {
     2 * set.iter().filter(|voter| counts(voter)).count() > set.len()
 }
 
-/// A voter or a learner, as the coordinator sees it.
+/// The coordinator's assessment of a voter or learner.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     pub voter: Voter,
@@ -79,94 +86,96 @@ pub struct Candidate {
     pub eligibility: Eligibility,
 }
 
-/// Whether a candidate answers the coordinator.
+/// Whether a candidate is responding to the coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// It has just answered, and has the log.
-    Answering,
-    /// It has not answered lately, but may only be slow.
+    /// Responded recently, and has caught up with the log.
+    Responsive,
+    /// Has not responded recently, but may just be slow.
     Late,
-    /// A voter that is down or cannot write, but is expected back with its log.
+    /// A voter that is down or cannot write, but is expected to return with its log.
     Away,
     Dead,
 }
 
-/// Whether a candidate stays in the cluster.
+/// Whether a candidate is expected to remain in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Eligibility {
-    /// It has joined the map, and does not drain.
+    /// Has joined the map and is not draining.
     Stays,
-    /// It drains, or has not joined yet. It keeps its vote if it has one, but does not get a new
-    /// one.
+    /// Is draining or has not joined yet. It keeps an existing vote, but is not promoted.
     Uncertain,
-    /// It has asked to give up its vote, or is dead and no member.
+    /// Has asked to resign its vote, or is dead and no longer a member.
     Retires,
 }
 
-/// Returns the next voters, or `None` if the `present` ones should stay. `candidates` has all of
-/// these, too.
+/// Returns the next voter set, or `None` to keep the `current` one. `candidates` must include the
+/// current voters.
 ///
-/// A majority of the new set has just responded, because a change cannot be undone until that set
-/// has committed it.
+/// A majority of the returned set has just responded. This matters because a membership change
+/// cannot be undone until the new set commits it.
 pub fn choose_voters(
-    present: &BTreeSet<Voter>,
+    current: &BTreeSet<Voter>,
     candidates: &[Candidate],
 ) -> Option<BTreeSet<Voter>> {
     let (voters, learners): (Vec<_>, Vec<_>) = candidates
         .iter()
-        .partition(|candidate| present.contains(&candidate.voter));
+        .partition(|candidate| current.contains(&candidate.voter));
     let (retiring, mut order): (Vec<_>, Vec<_>) = voters
         .into_iter()
         .partition(|voter| voter.eligibility == Eligibility::Retires);
-    // Wait until a late voter has answered or is dead. On a busy machine, votes would otherwise
-    // move back and forth.
+    // Wait until a late voter either responds or is declared dead. Otherwise, votes would move back
+    // and forth on a heavily loaded machine.
     if order.iter().any(|voter| voter.health == Health::Late) {
         return None;
     }
-    // Current voters come first, so that a learner replaces one only if that is better for the
-    // zones. That includes one voter that is away, so a restart moves no vote. Further ones yield
-    // to learners, or the next failure would cost the quorum.
+    // Current voters come first, so a learner displaces one only to improve the spread across
+    // zones. That includes one voter that is away, so that a restart does not move a vote. Any
+    // other away voters rank below the learners, or the next failure would cost the quorum.
     let is_away = |candidate: &&Candidate| candidate.health == Health::Away;
-    let is_answering = |candidate: &&Candidate| candidate.health == Health::Answering;
+    let is_responsive = |candidate: &&Candidate| candidate.health == Health::Responsive;
     let away: Vec<_> = order.iter().copied().filter(is_away).collect();
-    order.retain(is_answering);
+    order.retain(is_responsive);
     order.extend(away.first());
     let staying = learners
         .into_iter()
         .filter(|learner| learner.eligibility == Eligibility::Stays);
-    order.extend(staying.filter(is_answering));
+    order.extend(staying.filter(is_responsive));
     let mut in_zone = Vec::new();
-    // `spread` takes cubic time, so shorten its input. No zone can get more than `VOTERS_MAX`
+    // `spread` takes cubic time, so trim its input. No zone can receive more than `VOTERS_MAX`
     // votes.
     order.retain(|candidate| {
         in_zone.push(&candidate.zone);
-        let same = in_zone.iter().filter(|zone| ***zone == candidate.zone);
-        same.count() <= VOTERS_MAX
+        in_zone
+            .iter()
+            .filter(|zone| ***zone == candidate.zone)
+            .count()
+            <= VOTERS_MAX
     });
     spread(&mut order, 0, |candidate| candidate.zone.as_ref());
     order.extend(away.iter().skip(1));
     order.truncate(VOTERS_MAX);
-    while 2 * order.iter().copied().filter(is_answering).count() <= order.len() {
+    // Drop away voters until the responsive ones are a majority.
+    while 2 * order.iter().copied().filter(is_responsive).count() <= order.len() {
         order.remove(order.iter().rposition(is_away)?);
     }
-    let is_new = |candidate: &&Candidate| !present.contains(&candidate.voter);
-    // Do not remove a dead voter until another node can replace it. It does no harm, and it may
-    // come back.
+    let is_new = |candidate: &&Candidate| !current.contains(&candidate.voter);
+    // Keep a dead voter until another node can replace it. It does no harm, and it may return.
     let is_needed = !retiring.is_empty() || order.iter().any(is_new);
-    // If all nodes drain, they expect each other back.
-    let has_future = order
+    // If all nodes are draining, they expect each other to return, so change nothing.
+    let has_staying_voter = order
         .iter()
         .any(|candidate| candidate.eligibility == Eligibility::Stays);
     let chosen = order.iter().map(|candidate| candidate.voter.clone());
-    (is_needed && has_future).then(|| chosen.collect())
+    (is_needed && has_staying_voter).then(|| chosen.collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A name begins with its zone, or with `n`. After it, `?` is late, `-` away, `+` dead, `~`
-    /// uncertain and `!` retires.
+    /// Parses a candidate. The name starts with its zone, or with `n` for none. The suffix is `?`
+    /// for late, `-` for away, `+` for dead, `~` for uncertain, or `!` for retiring.
     fn candidate(text: &str) -> Candidate {
         Candidate {
             voter: Voter {
@@ -179,7 +188,7 @@ mod tests {
                 _ if text.contains('?') => Health::Late,
                 _ if text.contains('-') => Health::Away,
                 _ if text.contains('+') => Health::Dead,
-                _ => Health::Answering,
+                _ => Health::Responsive,
             },
             eligibility: match text {
                 _ if text.contains('~') => Eligibility::Uncertain,
@@ -191,21 +200,25 @@ mod tests {
 
     fn next(voters: &str, learners: &str) -> String {
         let read = |text: &str| text.split_whitespace().map(candidate).collect::<Vec<_>>();
-        let present = read(voters).into_iter().map(|candidate| candidate.voter);
-        let chosen = choose_voters(&present.collect(), &[read(learners), read(voters)].concat());
-        let names = chosen.iter().flatten().map(|voter| voter.node.as_str());
-        names.collect::<Vec<_>>().join(" ")
+        let current = read(voters).into_iter().map(|candidate| candidate.voter);
+        let chosen = choose_voters(&current.collect(), &[read(learners), read(voters)].concat());
+        chosen
+            .iter()
+            .flatten()
+            .map(|voter| voter.node.as_str())
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
-    fn up_to_five_members_that_answer_become_voters() {
+    fn up_to_five_responsive_members_become_voters() {
         assert_eq!(next("n7", "n1? n2+ n3~ n4"), "n4 n7");
         assert_eq!(next("n7", "n1 n2 n3 n4 n5"), "n1 n2 n3 n4 n7");
         assert_eq!(next("n2 n3 n4 n5 n6~", "n1"), "");
     }
 
     #[test]
-    fn a_dead_voter_goes_only_for_another_node_and_a_late_one_holds_up_changes() {
+    fn a_dead_voter_stays_until_replaced_and_a_late_voter_blocks_changes() {
         assert_eq!(next("n1 n2 n3+", ""), "");
         assert_eq!(next("n1 n2 n3+", "n4"), "n1 n2 n4");
         assert_eq!(next("n1 n2 n3?", "n4"), "");
@@ -226,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_are_spread_over_zones_and_then_stay() {
+    fn voters_are_spread_across_zones_and_then_stay_stable() {
         assert_eq!(next("a1 a2 a3 a4 a5", "a6 b1 b2 b3 c1"), "a1 a2 b1 b2 c1");
         assert_eq!(next("a1 a2 b1 b2 c1", "a3 b3 c2"), "");
     }

@@ -1,17 +1,18 @@
-//! The health of this node: how long it waits before it suspects others, and whether it should give
-//! up its partitions.
+//! Local health: adaptive failure detection timeouts, and detecting that this node is unstable.
 //!
-//! A node that is late, or that others suspect, waits longer before it suspects anybody. That is
-//! the *local health* of Lifeguard (A. Dadgar et al., "Lifeguard", DSN-W 2018). Unlike there, a
-//! probe without an answer does not count: in a cluster of three, a real death fails every second
-//! probe, and would be noticed late.
+//! A node whose timers fire late, or that its peers suspect, stretches its own timeouts before it
+//! suspects anyone else. This is the *local health* mechanism of Lifeguard (A. Dadgar et al.,
+//! "Lifeguard", DSN-W 2018). Unlike in Lifeguard, failed probes do not count: in a three-node
+//! cluster, a real crash fails every other probe and would be detected late.
 //!
-//! A node cannot tell alone whether it is the one that is unsteady. If it is late, all nodes may be
-//! late. If it has lost contact with the others, they may be the ones that were cut off. If it has
-//! crashed, it does not remember that. So each answer of an exchange carries an [`Opinion`], and a
-//! node calls itself unsteady only if most opinions are against it. Opinions are not part of the
-//! identity: packets to a former identity are lost, so an overload of all nodes must not change all
-//! identities.
+//! A node is *unstable* if it is persistently slow or keeps flapping, and then asks to be left off
+//! the ring. It cannot determine this on its own. If it is slow, all nodes may be slow. If it lost
+//! contact with its peers, they may be the ones that were cut off. If it crashed, it has no memory
+//! of that. Every exchange response therefore carries [`HealthFeedback`] for the requester, and a
+//! node declares itself unstable only if most of its *witnesses*, the peers that it asked, agree.
+//!
+//! Feedback is deliberately not part of the gossip identity. Packets addressed to an old identity
+//! are dropped, so a cluster-wide overload must not change every node's identity.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,64 +21,64 @@ use ringpost_base::id::NodeId;
 
 use crate::ring::view::{Member, MemberState, Unstable, View};
 
-/// Lateness and refutations lose about two thirds of their weight in this time.
-const FADE: Duration = Duration::from_secs(5);
-/// One stall counts for at most this time. So a single pause, however long, does not make a node
+/// The time constant of the exponential decay. Stalls and refutations lose about two thirds of
+/// their weight in this time.
+const DECAY_TIME: Duration = Duration::from_secs(5);
+/// Caps the weight of one stall, so that a single pause, however long, does not mark a node as
 /// slow.
 const STALL_MAX: Duration = Duration::from_secs(1);
-/// A node that loses all of its time in stalls adds this many times the configured timeouts.
-const STRETCH_BY_LATENESS: f64 = 6.0;
-/// The same for each suspicion that the node has just refuted.
-const STRETCH_BY_REFUTATION: f64 = 0.5;
-/// The bound of the factor. memberlist has the same one for suspicions.
-const STRETCH_MAX: f64 = 6.0;
+/// How much the timeout multiplier increases for a node that is stalled all the time.
+const MULTIPLIER_PER_LATENESS: f64 = 6.0;
+/// How much the timeout multiplier increases for each recently refuted suspicion.
+const MULTIPLIER_PER_REFUTATION: f64 = 0.5;
+/// The upper bound of the timeout multiplier. memberlist uses the same bound for suspicions.
+const MULTIPLIER_MAX: f64 = 6.0;
 
-/// A node that loses this share of its time is *late*, and its opinion does not count against
-/// others. The share is far below [`SLOW_SHARE`], so that in an overload of all nodes each one is
-/// late before the first one is slow.
-const LATE_SHARE: f64 = 0.08;
-/// A node is slow if it has lost this share of its time for [`SLOW_AFTER`]. One that stands still
-/// for 400 ms of each 500 ms has about 0.4.
-const SLOW_SHARE: f64 = 0.25;
+/// A node that spends this fraction of its time stalled is *late*, and its feedback does not count
+/// against its peers. The threshold is far below [`SLOW_THRESHOLD`], so that under cluster-wide
+/// overload every node is late before the first becomes slow.
+const LATE_THRESHOLD: f64 = 0.08;
+/// A node is *slow* once it has spent this fraction of its time stalled for [`SLOW_AFTER`]. A node
+/// that is paused for 400 ms out of every 500 ms measures about 0.4.
+const SLOW_THRESHOLD: f64 = 0.25;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// A member is *flapping* from this number of falls on. A *fall* is a crash, or a time in which the
-/// member counts as down.
-const FLAPPING_FALLS: u32 = 3;
-/// Time after a member's return in which it is told of its falls.
-const TELL_FALLS_FOR: Duration = Duration::from_secs(10);
+/// A member is *flapping* after this many consecutive outages. An *outage* is a crash, or a period
+/// during which the member is considered down.
+const FLAPPING_OUTAGES: u32 = 3;
+/// How long after a member returns its peers keep reporting its outages to it.
+const REPORT_OUTAGES_FOR: Duration = Duration::from_secs(10);
 
-/// Number of members that a node asks when it doubts itself.
+/// The number of members that a node queries when it may be unstable.
 pub(super) const WITNESSES: usize = 4;
-/// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so a slow node never goes by
-/// an opinion from before it became slow.
-const OPINION_LASTS: Duration = Duration::from_secs(4);
-/// Time for which a node must be steady before it gets its partitions back. It doubles with each
-/// repeat. The first one is shorter than the default of `--repair-after` for a node with a disk, so
-/// that a short trouble copies no old data. For a node that flaps it begins when the others stop
-/// telling it of its falls.
-const STEADY_FOR: Duration = Duration::from_secs(30);
+/// How long feedback stays valid. Shorter than [`SLOW_AFTER`], so that a slow node never relies on
+/// feedback from before it became slow.
+const FEEDBACK_TTL: Duration = Duration::from_secs(4);
+/// How long a node must be stable before it gets its partitions back. The period doubles with each
+/// relapse. It starts out shorter than the default `--repair-after` for a node with a disk, so that
+/// a brief episode does not trigger a backfill. For a flapping node, it starts when its peers stop
+/// reporting its outages.
+const COOLDOWN: Duration = Duration::from_secs(30);
 const DOUBLINGS_MAX: u32 = 3;
-/// Falls and repeats are forgotten after this time without trouble. It is the longest time that a
-/// node must be steady for.
-const FORGIVE_AFTER: Duration = Duration::from_secs(STEADY_FOR.as_secs() << DOUBLINGS_MAX);
+/// Outages and relapses are reset after this long without trouble. Equal to the longest cooldown.
+const RESET_AFTER: Duration = Duration::from_secs(COOLDOWN.as_secs() << DOUBLINGS_MAX);
 
-/// What a node that answers an exchange tells the one that has asked.
+/// Health information that the responder in an exchange returns to the requester.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Opinion {
-    /// The answering node is late itself.
+    /// Whether the responder is late itself.
     pub is_late: bool,
-    /// Number of falls in a row that it has seen of the asking node, if that has just returned.
-    /// Otherwise 0.
+    /// How many consecutive outages of the requester the responder has observed. Zero unless the
+    /// requester returned recently.
     pub falls: u32,
 }
 
 impl Opinion {
-    fn says_flapping(self) -> bool {
-        !self.is_late && self.falls >= FLAPPING_FALLS
+    fn reports_flapping(self) -> bool {
+        !self.is_late && self.falls >= FLAPPING_OUTAGES
     }
 }
 
-/// A sum whose parts fade exponentially, by [`FADE`].
+/// A sum that decays exponentially with time constant [`DECAY_TIME`].
 #[derive(Debug, Clone, Copy, Default)]
 struct DecayingSum {
     sum: f64,
@@ -86,123 +87,131 @@ struct DecayingSum {
 
 impl DecayingSum {
     fn get(self, now: Duration) -> f64 {
-        self.sum * (-now.saturating_sub(self.at).div_duration_f64(FADE)).exp()
+        self.sum * (-now.saturating_sub(self.at).div_duration_f64(DECAY_TIME)).exp()
     }
 
     fn add(&mut self, now: Duration, part: f64) {
-        (self.sum, self.at) = (self.get(now) + part, now);
+        self.sum = self.get(now) + part;
+        self.at = now;
     }
 }
 
-/// The falls of another member, as this node has seen them.
+/// The outages of another member, as observed by this node.
 #[derive(Debug, Clone, Copy, Default)]
-struct Falls {
+struct Outages {
     count: u32,
-    /// The time of its last return; `None` while it is down.
-    back_at: Option<Duration>,
+    /// When the member last returned, or `None` while it is down.
+    returned_at: Option<Duration>,
 }
 
-impl Falls {
+impl Outages {
     fn is_within(self, time: Duration, now: Duration) -> bool {
-        self.back_at.is_none_or(|back_at| now < back_at + time)
+        self.returned_at
+            .is_none_or(|returned_at| now < returned_at + time)
     }
 }
 
-/// The last time that this node was unsteady.
+/// The most recent period during which this node was unstable.
 #[derive(Debug, Clone, Copy)]
 struct Episode {
     reason: Unstable,
-    /// Number of such times that came before it in a row.
-    repeats: u32,
+    /// The number of consecutive episodes that preceded this one.
+    relapses: u32,
     until: Duration,
 }
 
-/// The health of this node, and the falls of the others. Its maps have at most one entry for each
+/// Tracks this node's health and the outages of its peers. Each map holds at most one entry per
 /// member.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// The share of recent time that this node has lost in stalls, 0 to about 1.
+    /// The fraction of recent time that this node spent stalled, from 0 to about 1.
     lateness: DecayingSum,
     refutations: DecayingSum,
-    /// Since when `lateness` has been above [`SLOW_SHARE`].
+    /// When `lateness` last rose above [`SLOW_THRESHOLD`], if it is still above it.
     slow_since: Option<Duration>,
-    falls: BTreeMap<NodeId, Falls>,
-    /// The latest opinions about this node, each with the time of its arrival.
-    opinions: BTreeMap<NodeId, (Duration, Opinion)>,
+    falls: BTreeMap<NodeId, Outages>,
+    /// The latest feedback from each peer, with its arrival time.
+    recent_feedback: BTreeMap<NodeId, (Duration, Opinion)>,
     episode: Option<Episode>,
 }
 
 impl Health {
-    /// Notes that the node's timers have run, and how much later than a busy machine explains.
-    pub fn note_timers(&mut self, now: Duration, stall: Duration) {
+    /// Records that the timers ran. `stall` is their delay beyond what is normal on a busy machine.
+    pub fn record_stall(&mut self, now: Duration, stall: Duration) {
         self.lateness
-            .add(now, stall.min(STALL_MAX).div_duration_f64(FADE));
-        let is_above = self.lateness.get(now) >= SLOW_SHARE;
+            .add(now, stall.min(STALL_MAX).div_duration_f64(DECAY_TIME));
+        let is_above = self.lateness.get(now) >= SLOW_THRESHOLD;
         self.slow_since = is_above.then(|| self.slow_since.unwrap_or(now));
     }
 
-    /// Notes that this node had to refute a suspicion.
-    pub fn note_refutation(&mut self, now: Duration) {
+    /// Records that this node had to refute a suspicion.
+    pub fn record_refutation(&mut self, now: Duration) {
         self.refutations.add(now, 1.0);
     }
 
-    /// Returns the factor for the times of probes and suspicions, from 1 to [`STRETCH_MAX`].
-    pub fn stretch(&self, now: Duration) -> f64 {
-        let by_lateness = STRETCH_BY_LATENESS * self.lateness.get(now);
-        (1.0 + by_lateness + STRETCH_BY_REFUTATION * self.refutations.get(now)).min(STRETCH_MAX)
+    /// Returns the multiplier for probe and suspicion timeouts, from 1 to [`MULTIPLIER_MAX`].
+    pub fn timeout_multiplier(&self, now: Duration) -> f64 {
+        let by_lateness = MULTIPLIER_PER_LATENESS * self.lateness.get(now);
+        (1.0 + by_lateness + MULTIPLIER_PER_REFUTATION * self.refutations.get(now))
+            .min(MULTIPLIER_MAX)
     }
 
-    /// Counts the falls and notes the returns between two views. The end of a member that drains is
-    /// no fall.
-    pub fn note_view(&mut self, now: Duration, before: &View, after: &View) {
+    /// Records the outages and returns that happened between two views. A draining member's exit is
+    /// not an outage.
+    pub fn record_view_change(&mut self, now: Duration, before: &View, after: &View) {
         self.falls.retain(|node, falls| {
-            falls.is_within(FORGIVE_AFTER, now) && after.member(node).is_some()
+            falls.is_within(RESET_AFTER, now) && after.member(node).is_some()
         });
         for member in after.members.iter().filter(|member| member.id != after.me) {
-            let Some(was) = before.member(&member.id) else {
+            let Some(previous) = before.member(&member.id) else {
                 continue;
             };
             let is_down = member.state == MemberState::Down;
-            let has_ended = is_down || member.generation != was.generation;
-            if has_ended && was.state != MemberState::Down && !was.draining && !member.draining {
+            let has_ended = is_down || member.generation != previous.generation;
+            if has_ended
+                && previous.state != MemberState::Down
+                && !previous.draining
+                && !member.draining
+            {
                 let falls = self.falls.entry(member.id.clone()).or_default();
-                (falls.count, falls.back_at) = (falls.count.saturating_add(1), None);
+                (falls.count, falls.returned_at) = (falls.count.saturating_add(1), None);
             }
             if !is_down && let Some(falls) = self.falls.get_mut(&member.id) {
-                falls.back_at.get_or_insert(now);
+                falls.returned_at.get_or_insert(now);
             }
         }
     }
 
-    /// Returns what this node tells a member that asks it.
-    pub fn opinion_of(&self, now: Duration, node: &NodeId, view: &View) -> Opinion {
-        // If many members fall again and again, the cause is this node, the network, or the load on
-        // all.
-        let repeaters = self
+    /// Returns the feedback to send to `node`.
+    pub fn feedback_for(&self, now: Duration, node: &NodeId, view: &View) -> Opinion {
+        // If many members fail repeatedly, the cause is this node, the network or cluster-wide
+        // load, so blame none of them.
+        let unreliable = self
             .falls
             .values()
-            .filter(|falls| falls.count > 1 && falls.is_within(FORGIVE_AFTER, now));
-        let are_few = 2 * repeaters.count() < view.members.len();
+            .filter(|falls| falls.count > 1 && falls.is_within(RESET_AFTER, now));
+        let are_few = 2 * unreliable.count() < view.members.len();
         let falls = self.falls.get(node);
-        let falls = falls.filter(|falls| are_few && falls.is_within(TELL_FALLS_FOR, now));
+        let falls = falls.filter(|falls| are_few && falls.is_within(REPORT_OUTAGES_FOR, now));
         Opinion {
-            is_late: self.lateness.get(now) >= LATE_SHARE,
+            is_late: self.lateness.get(now) >= LATE_THRESHOLD,
             falls: falls.map_or(0, |falls| falls.count),
         }
     }
 
-    /// Notes what another member has answered.
-    pub fn hear(&mut self, now: Duration, from: NodeId, opinion: Opinion) {
-        self.opinions
-            .retain(|_, (heard_at, _)| now < *heard_at + OPINION_LASTS);
-        self.opinions.insert(from, (now, opinion));
+    /// Records feedback from a peer.
+    pub fn record_feedback(&mut self, now: Duration, from: NodeId, opinion: Opinion) {
+        self.recent_feedback
+            .retain(|_, (received_at, _)| now < *received_at + FEEDBACK_TTL);
+        self.recent_feedback.insert(from, (now, opinion));
     }
 
-    fn opinions(&self, now: Duration) -> impl Iterator<Item = Opinion> {
-        let all = self.opinions.values();
-        all.filter_map(move |(heard_at, opinion)| {
-            (now < *heard_at + OPINION_LASTS).then_some(*opinion)
-        })
+    fn valid_feedback(&self, now: Duration) -> impl Iterator<Item = Opinion> {
+        self.recent_feedback
+            .values()
+            .filter_map(move |(received_at, opinion)| {
+                (now < *received_at + FEEDBACK_TTL).then_some(*opinion)
+            })
     }
 
     fn is_slow(&self, now: Duration) -> bool {
@@ -210,51 +219,58 @@ impl Health {
             .is_some_and(|since| now >= since + SLOW_AFTER)
     }
 
-    /// Returns true if this node may be unsteady, and so needs the opinions of [`WITNESSES`].
-    pub fn is_in_doubt(&self, now: Duration) -> bool {
-        self.is_slow(now) || self.opinions(now).any(Opinion::says_flapping)
+    /// Returns true if this node may be unstable, and should query [`WITNESSES`] peers.
+    pub fn may_be_unstable(&self, now: Duration) -> bool {
+        self.is_slow(now) || self.valid_feedback(now).any(Opinion::reports_flapping)
     }
 
-    /// Decides whether this node is unsteady now.
-    pub fn judge(&mut self, now: Duration, view: &View) -> Option<Unstable> {
-        if let Some((reason, earlier)) = self.fault(now, view) {
-            let repeats = match self.episode {
-                Some(last) if now < last.until => last.repeats,
-                Some(last) if now < last.until + FORGIVE_AFTER => last.repeats + 1,
+    /// Updates and returns the verdict on whether this node is unstable.
+    pub fn evaluate(&mut self, now: Duration, view: &View) -> Option<Unstable> {
+        if let Some((reason, earlier)) = self.diagnose(now, view) {
+            let relapses = match self.episode {
+                Some(last) if now < last.until => last.relapses,
+                Some(last) if now < last.until + RESET_AFTER => last.relapses + 1,
                 _ => 0,
             };
-            let repeats = repeats.max(earlier).min(DOUBLINGS_MAX);
-            let present = self.episode.filter(|last| now < last.until);
+            let relapses = relapses.max(earlier).min(DOUBLINGS_MAX);
+            let current = self.episode.filter(|last| now < last.until);
             self.episode = Some(Episode {
-                // Keep the first reason. A new one would change the node's identity, and tell the
-                // others nothing that they need.
-                reason: present.map_or(reason, |present| present.reason),
-                repeats,
-                until: now + STEADY_FOR * 2_u32.pow(repeats),
+                // Keep the original reason. Changing it would change the node's gossip identity
+                // without telling its peers anything useful.
+                reason: current.map_or(reason, |current| current.reason),
+                relapses,
+                until: now + COOLDOWN * 2_u32.pow(relapses),
             });
         }
-        let present = self.episode.filter(|episode| now < episode.until);
-        present.map(|episode| episode.reason)
+        self.episode
+            .filter(|episode| now < episode.until)
+            .map(|episode| episode.reason)
     }
 
-    /// Returns why this node is unsteady, if most witnesses agree on that. Also returns the number
-    /// of earlier episodes that they know of.
-    fn fault(&self, now: Duration, view: &View) -> Option<(Unstable, u32)> {
-        if !self.is_in_doubt(now) {
+    /// If most witnesses agree that this node is unstable, returns the reason and the number of
+    /// earlier episodes that their feedback implies.
+    fn diagnose(&self, now: Duration, view: &View) -> Option<(Unstable, u32)> {
+        if !self.may_be_unstable(now) {
             return None;
         }
         let is_other = |member: &&Member| member.id != view.me && member.state != MemberState::Down;
         let others = view.members.iter().filter(is_other).count();
-        // A witness that has not answered counts for this node. One witness alone is not enough,
-        // because it may be the unsteady one itself.
-        let witnesses = self.opinions(now).count().max(others.clamp(2, WITNESSES));
-        let flapping = || self.opinions(now).filter(|opinion| opinion.says_flapping());
+        // A witness that has not responded counts in this node's favor. A single witness is never
+        // enough, because it may be the unstable one.
+        let witnesses = self
+            .valid_feedback(now)
+            .count()
+            .max(others.clamp(2, WITNESSES));
+        let flapping = || {
+            self.valid_feedback(now)
+                .filter(|opinion| opinion.reports_flapping())
+        };
         if 2 * flapping().count() > witnesses {
             let falls = flapping().map(|opinion| opinion.falls).min()?;
-            return Some((Unstable::Flapping, falls - FLAPPING_FALLS));
+            return Some((Unstable::Flapping, falls - FLAPPING_OUTAGES));
         }
-        let in_time = self.opinions(now).filter(|opinion| !opinion.is_late);
-        (self.is_slow(now) && 2 * in_time.count() > witnesses).then_some((Unstable::Slow, 0))
+        let punctual = self.valid_feedback(now).filter(|opinion| !opinion.is_late);
+        (self.is_slow(now) && 2 * punctual.count() > witnesses).then_some((Unstable::Slow, 0))
     }
 }
 
@@ -273,14 +289,14 @@ mod tests {
         NodeId::new(name).unwrap()
     }
 
-    /// Returns the view of `n1` in a cluster of three, after a change of the members.
+    /// Returns `n1`'s view of a three-node cluster, after applying `change` to the members.
     fn view(change: impl FnOnce(&mut [Member])) -> View {
         let mut members = ["n1", "n2", "n3"].map(|name| Member::clone(&node(name, 1)));
         change(&mut members);
         View::new(id("n1"), Seed(7), Partitions(10), members.into())
     }
 
-    /// The health of `n1`, with its clock.
+    /// The health tracker of `n1`, with a simulated clock.
     #[derive(Default)]
     struct Run {
         health: Health,
@@ -288,119 +304,129 @@ mod tests {
     }
 
     impl Run {
-        /// Lets time pass, with this stall and these opinions of `n2` and `n3` at each tick.
-        /// Returns the last verdict.
-        fn pass(&mut self, secs: u32, stall: Duration, heard: [Opinion; 2]) -> Option<Unstable> {
+        /// Advances the clock, applying `stall` and the feedback from `n2` and `n3` on every tick.
+        /// Returns the final verdict.
+        fn advance(
+            &mut self,
+            secs: u32,
+            stall: Duration,
+            reports: [Opinion; 2],
+        ) -> Option<Unstable> {
             let (view, mut verdict) = (view(|_| {}), None);
             for _ in 0..2 * secs {
                 self.now += TICK;
-                self.health.note_timers(self.now, stall);
-                self.health.hear(self.now, id("n2"), heard[0]);
-                self.health.hear(self.now, id("n3"), heard[1]);
-                verdict = self.health.judge(self.now, &view);
+                self.health.record_stall(self.now, stall);
+                self.health.record_feedback(self.now, id("n2"), reports[0]);
+                self.health.record_feedback(self.now, id("n3"), reports[1]);
+                verdict = self.health.evaluate(self.now, &view);
             }
             verdict
         }
 
-        fn steady(&mut self, secs: u32) -> Option<Unstable> {
-            self.pass(secs, Duration::ZERO, Default::default())
+        fn advance_stable(&mut self, secs: u32) -> Option<Unstable> {
+            self.advance(secs, Duration::ZERO, Default::default())
         }
     }
 
     #[test]
-    fn the_stretch_is_bounded_and_fades() {
+    fn the_timeout_multiplier_is_bounded_and_decays() {
         let mut run = Run::default();
-        assert!(run.health.stretch(run.now) < 1.01);
+        assert!(run.health.timeout_multiplier(run.now) < 1.01);
         for _ in 0..100 {
-            run.health.note_refutation(run.now);
+            run.health.record_refutation(run.now);
         }
-        assert!((run.health.stretch(run.now) - STRETCH_MAX).abs() < 0.01);
-        run.steady(40);
-        assert!(run.health.stretch(run.now) < 1.1);
+        assert!((run.health.timeout_multiplier(run.now) - MULTIPLIER_MAX).abs() < 0.01);
+        run.advance_stable(40);
+        assert!(run.health.timeout_multiplier(run.now) < 1.1);
     }
 
     #[test]
     fn one_long_pause_does_not_make_a_node_slow() {
         let mut run = Run::default();
-        run.health.note_timers(run.now, Duration::from_secs(600));
-        assert_eq!(run.steady(10), None);
+        run.health.record_stall(run.now, Duration::from_secs(600));
+        assert_eq!(run.advance_stable(10), None);
     }
 
     #[test]
-    fn the_time_to_be_steady_doubles_with_each_repeat_up_to_a_bound_and_is_forgiven() {
+    fn the_cooldown_doubles_up_to_a_limit_and_eventually_resets() {
         let mut run = Run::default();
-        for (calm, steady_for) in [(0, 30), (0, 60), (0, 120), (0, 240), (0, 240), (240, 30)] {
-            run.steady(calm);
-            let verdict = run.pass(15, STALL, Default::default());
+        for (stable_for, cooldown) in [(0, 30), (0, 60), (0, 120), (0, 240), (0, 240), (240, 30)] {
+            run.advance_stable(stable_for);
+            let verdict = run.advance(15, STALL, Default::default());
             assert_eq!(verdict, Some(Unstable::Slow));
-            assert_eq!(run.steady(steady_for), Some(Unstable::Slow));
-            assert_eq!(run.steady(5), None);
+            assert_eq!(run.advance_stable(cooldown), Some(Unstable::Slow));
+            assert_eq!(run.advance_stable(5), None);
         }
     }
 
     #[test]
     fn one_witness_of_two_is_not_enough() {
-        let (is_late, falls) = (false, FLAPPING_FALLS);
-        let flapping = Opinion { is_late, falls };
+        let flapping = Opinion {
+            is_late: false,
+            falls: FLAPPING_OUTAGES,
+        };
         let late = Opinion {
             is_late: true,
             ..flapping
         };
         let mut run = Run::default();
-        assert_eq!(run.pass(60, STALL, [late, flapping]), None);
-        let verdict = run.pass(1, Duration::ZERO, [flapping; 2]);
+        assert_eq!(run.advance(60, STALL, [late, flapping]), None);
+        let verdict = run.advance(1, Duration::ZERO, [flapping; 2]);
         assert_eq!(verdict, Some(Unstable::Flapping));
     }
 
     #[test]
-    fn crashes_are_falls_and_drains_are_not() {
-        let falls_after = |draining| {
+    fn crashes_are_outages_but_drains_are_not() {
+        let outages_after = |draining| {
             let mut health = Health::default();
             for generation in 1..=3 {
                 let before = view(|members| {
-                    (members[1].generation, members[1].draining) =
-                        (Generation(generation), draining);
+                    members[1].generation = Generation(generation);
+                    members[1].draining = draining;
                 });
                 let after = view(|members| members[1].generation = Generation(generation + 1));
-                health.note_view(Duration::ZERO, &before, &after);
+                health.record_view_change(Duration::ZERO, &before, &after);
             }
-            let told_at = |now| health.opinion_of(now, &id("n2"), &view(|_| {})).falls;
-            (told_at(Duration::ZERO), told_at(TELL_FALLS_FOR))
+            let reported_at = |now| health.feedback_for(now, &id("n2"), &view(|_| {})).falls;
+            (reported_at(Duration::ZERO), reported_at(REPORT_OUTAGES_FOR))
         };
-        assert_eq!(falls_after(false), (3, 0));
-        assert_eq!(falls_after(true), (0, 0));
+        assert_eq!(outages_after(false), (3, 0));
+        assert_eq!(outages_after(true), (0, 0));
     }
 
     #[test]
-    fn a_node_that_loses_all_others_again_and_again_blames_none_of_them() {
-        let (mut health, whole) = (Health::default(), view(|_| {}));
+    fn a_repeatedly_isolated_node_blames_none_of_its_peers() {
+        let (mut health, all_up) = (Health::default(), view(|_| {}));
         let alone = view(|members| {
-            (members[1].state, members[2].state) = (MemberState::Down, MemberState::Down);
+            members[1].state = MemberState::Down;
+            members[2].state = MemberState::Down;
         });
-        for _ in 0..FLAPPING_FALLS {
-            health.note_view(Duration::ZERO, &whole, &alone);
-            health.note_view(Duration::ZERO, &alone, &whole);
+        for _ in 0..FLAPPING_OUTAGES {
+            health.record_view_change(Duration::ZERO, &all_up, &alone);
+            health.record_view_change(Duration::ZERO, &alone, &all_up);
         }
-        let opinion = health.opinion_of(Duration::ZERO, &id("n2"), &whole);
+        let opinion = health.feedback_for(Duration::ZERO, &id("n2"), &all_up);
         assert_eq!(opinion.falls, 0);
     }
 
     #[test]
     fn an_unstable_member_stays_on_the_ring_while_the_others_need_it() {
-        let stands_aside = |change: fn(&mut [Member])| {
+        let is_excluded_after = |change: fn(&mut [Member])| {
             let view = view(|members| {
                 members[0].unstable = Some(Unstable::Slow);
                 change(members);
             });
-            let is_aside = view.stands_aside(&view.members[0]);
-            assert_eq!(is_aside, view.share(&view.me) < 0.01);
-            is_aside
+            let is_off_ring = view.stands_aside(&view.members[0]);
+            assert_eq!(is_off_ring, view.share(&view.me) < 0.01);
+            is_off_ring
         };
-        assert!(stands_aside(|_| {}));
-        assert!(!stands_aside(|members| members[1].draining = true));
-        assert!(!stands_aside(|members| members[1].replicas = 3));
-        assert!(!stands_aside(|members| members[1].state = MemberState::Down));
-        assert!(!stands_aside(|members| {
+        assert!(is_excluded_after(|_| {}));
+        assert!(!is_excluded_after(|members| members[1].draining = true));
+        assert!(!is_excluded_after(|members| members[1].replicas = 3));
+        assert!(!is_excluded_after(
+            |members| members[1].state = MemberState::Down
+        ));
+        assert!(!is_excluded_after(|members| {
             members[1].unstable = Some(Unstable::Flapping);
             for member in members {
                 member.replicas = 1;

@@ -1,23 +1,27 @@
-//! The members of the cluster, by SWIM with suspicion (A. Das et al., "SWIM", DSN 2002).
+//! Gossip membership and failure detection, based on SWIM with suspicion (A. Das et al., "SWIM",
+//! DSN 2002).
 //!
-//! foca is the failure detector. This module adds:
+//! The `foca` crate implements SWIM itself. This module adds:
 //!
-//! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on
-//!   gossip that they have missed, and find each other again after a network partition.
-//! - **Generations**: a restarted node is a new member that replaces the old one at once.
-//! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when
-//!   it returns. So for a while after its return it is not believed about deaths. Otherwise each
-//!   heal would make healthy nodes drop each other.
-//! - **Health**: a node that is late waits longer for others, and one that is slow or flaps says
-//!   so. See `health.rs`.
-//! - **Views**: every change becomes an immutable [`View`] with its ring.
-//! - **Checks**: a member may be malicious, so a record that would break others or could not be
-//!   replaced never reaches foca. Other processes with this node's name do not either: foca would
-//!   spread that they are down, even a later one.
+//! - **Exchanges.** A node periodically requests a peer's full member list. This anti-entropy
+//!   mechanism is how nodes join, catch up on missed gossip, and reconnect after a network
+//!   partition.
+//! - **Generations.** Each process has a higher generation than its predecessor, so a restarted
+//!   node replaces its old record immediately.
+//! - **Stale verdicts.** A member that was cut off has marked its peers as down, and gossips that
+//!   when it returns. Its reports of down nodes are therefore ignored for a while. Otherwise,
+//!   healing a network partition would make healthy nodes evict each other.
+//! - **Local health.** An overloaded node stretches its timeouts, and a slow or flapping node
+//!   announces that it is unstable. See `health.rs`.
+//! - **Views.** Every change is published as an immutable [`View`] with its ring.
+//! - **Validation.** A member may be malicious, so records that would break other nodes or could
+//!   never be superseded are filtered out before foca sees them. So are records of other processes
+//!   with this node's ID, because foca would declare those down even if they are newer.
 //!
-//! Gossip says only who lives. Who belongs to the cluster is in the partition map.
+//! Gossip only determines which nodes are up. The [partition map](crate::map) determines which
+//! nodes belong to the cluster.
 //!
-//! Time is a [`Duration`] since the start of the node and never runs backwards.
+//! All times are monotonic [`Duration`]s since node startup.
 
 mod health;
 pub mod seeds;
@@ -55,59 +59,63 @@ use crate::ring::{Partitions, Seed};
 
 pub use self::health::Opinion;
 
-/// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100
-/// nodes that join together took 67 s instead of 1.2 s (measured).
-const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(32 * 1024).expect("a bound");
-/// Members that probe a silent one indirectly, and that get each round of gossip. foca and
-/// memberlist use 3.
-const FANOUT: NonZeroUsize = NonZeroUsize::new(3).expect("a bound");
-/// Number of times that a node forwards an update. foca advises 5 for small clusters and 15 for
+/// Maximum size of a gossip packet. Packets travel over gRPC, so there is no MTU to respect. With
+/// foca's default of 1,400 bytes, 100 nodes that started together took 67 s to converge instead of
+/// 1.2 s.
+const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(32 * 1024).expect("nonzero");
+/// The number of members asked to probe an unresponsive node, and the number that receive each
+/// gossip round. foca and memberlist both default to 3.
+const FANOUT: NonZeroUsize = NonZeroUsize::new(3).expect("nonzero");
+/// How many times a node retransmits an update. foca recommends 5 for small clusters and 15 for
 /// very large ones.
-const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
+const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("nonzero");
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
-/// A member that is down is kept and contacted for this time.
-const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
-/// How often a node exchanges all that it knows with another one, a seed and a few lost nodes. After a network partition,
-/// nodes find each other again within this time.
+/// How long a node remembers a member that is down, and keeps trying to contact it.
+const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(3600);
+/// The interval between exchange rounds, each of which contacts a live member, some seeds and some
+/// unreachable members. Nodes rediscover each other within this time after a network partition
+/// heals.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval of exchanges while others may be about to start: a node has no other members, or it is
-/// young and misses a seed, or it is young and its members have changed since the last round.
+/// The exchange interval while the cluster may still be forming. It applies if a node is alone, or
+/// if it started less than [`STARTUP_PERIOD`] ago and is missing a seed or has seen the members
+/// change since the last round.
 const EAGER_INTERVAL: Duration = Duration::from_millis(400);
-const YOUNG: Duration = Duration::from_secs(10);
-/// Number of seeds, and of members that are suspect or down, in each round of exchanges.
-const ASKED_AT_ONCE: usize = 3;
-/// Minimum time between two questions to a process that may have this node's name.
-const ASK_RIVAL_EVERY: Duration = Duration::from_secs(1);
-/// If a timer fires later than this, the node was paused or is overloaded. The time is shorter than
-/// the timeout of a probe. It is longer than the usual delays of a busy machine, or the wait of a
-/// container that has used up its quota of processor time.
-const LATE: Duration = Duration::from_millis(100);
-/// For this time after a member has returned, its reports that others are down are ignored. A
-/// network partition heals within this time, and then the member has heard from the others itself.
-const DOUBT_RETURNED_FOR: Duration = Duration::from_secs(10);
-/// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is
-/// further ahead.
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
+/// The number of seeds contacted in each exchange round, and likewise the number of suspect or down
+/// members.
+const EXCHANGE_FANOUT: usize = 3;
+/// Minimum interval between queries to a process that may be using this node's ID.
+const DUPLICATE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+/// A timer that fires later than this indicates that the node was paused or is overloaded. The
+/// threshold is below the probe timeout, but above the usual delays caused by a busy machine or by
+/// CPU throttling in a container.
+const STALL_THRESHOLD: Duration = Duration::from_millis(100);
+/// How long after a member returns to ignore its reports that other nodes are down. By then the
+/// network partition has healed, and the member has reached those nodes itself.
+const DISTRUST_RETURNED_FOR: Duration = Duration::from_secs(10);
+/// Maximum clock skew between nodes, in milliseconds. Generations further in the future are
+/// rejected, because a restarted node could not supersede them.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The identity of a node for foca, which includes all its properties. If one of them changes, foca
-/// sees another member. The `state` in it is always alive.
+/// A node's identity in foca, which includes all of its advertised properties. Changing any of them
+/// makes it a different identity to foca. The `state` field is always `Alive`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity(Arc<Member>);
 
 impl Identity {
-    /// Returns the identity of a member, whatever its state is.
+    /// Creates the identity of a member, ignoring its state.
     pub fn new(node: Member) -> Self {
         let state = MemberState::Alive;
         Self(Arc::new(Member { state, ..node }))
     }
 
-    /// Returns whether this is a later process of the same name. If both started together, the
-    /// greater address wins.
+    /// Returns true if this is a later process than `other`, which has the same node ID. If both
+    /// started at the same time, the greater address wins.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.generation, &self.peer) > (other.generation, &other.peer)
     }
 
-    /// Returns the next revision of this identity, with a change.
+    /// Returns the next revision of this identity, with `change` applied.
     #[must_use]
     pub fn revised(&self, change: impl FnOnce(&mut Member)) -> Self {
         let mut node = Member::clone(self);
@@ -128,8 +136,8 @@ impl std::ops::Deref for Identity {
 impl foca::Identity for Identity {
     type Addr = NodeId;
 
-    /// A node that counted as dead rejoins with the next revision. It is the same process, so the
-    /// generation stays.
+    /// A node that was declared down rejoins with the next revision. It is still the same process,
+    /// so its generation is unchanged.
     fn renew(&self) -> Option<Self> {
         Some(self.revised(|_| {}))
     }
@@ -138,7 +146,7 @@ impl foca::Identity for Identity {
         self.id.clone()
     }
 
-    /// All nodes must choose the same winner, or they would gossip about both for ever.
+    /// Every node must pick the same winner, or both identities would be gossiped forever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         let order = |identity: &Self| {
             (
@@ -151,13 +159,13 @@ impl foca::Identity for Identity {
     }
 }
 
-/// What gossip says about one member: its identity, its incarnation and its state.
+/// A member's gossip record: its identity, SWIM incarnation number and state.
 pub type Record = foca::Member<Identity>;
 
-/// Why the record of a member is ignored.
+/// Why a member record was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum InvalidRecord {
-    #[error("its generation is not 1 to 2^53 - 1")]
+    #[error("its generation is outside the range 1 to 2^53 - 1")]
     Generation,
     #[error("its generation is more than a day ahead of this node's clock")]
     FromTheFuture,
@@ -169,42 +177,41 @@ enum InvalidRecord {
     Outside(IpAddr),
 }
 
-/// The records that were refused since the last report.
+/// A summary of the records rejected since the last report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejected {
     pub count: u64,
-    /// The node in the last one, or this node if a packet cannot be decoded.
+    /// The subject of the last rejected record, or this node if a packet could not be decoded.
     pub node: NodeId,
     pub reason: String,
 }
 
-/// Another process with this node's name.
+/// Another process that is using this node's ID.
 #[derive(Debug)]
-struct Rival {
+struct DuplicateNode {
     record: Record,
-    /// The process itself has sent the record.
+    /// Whether the record came from that process itself rather than from a third node.
     first_hand: bool,
 }
 
-/// Checks records before foca sees them. A membership shares it with its codec, which decodes the
-/// records in packets.
+/// Validates records before foca sees them. It is shared between [`Membership`] and
+/// [`FilteringCodec`], which decodes the records in packets.
 #[derive(Debug)]
 struct RecordFilter {
     identity: Identity,
-    /// Number of times that this node has refuted a suspicion. foca shows it only in the packets
-    /// that it sends.
+    /// This node's SWIM incarnation number, which increases each time it refutes a suspicion. foca
+    /// only exposes it in outgoing packets.
     incarnation: Incarnation,
-    /// The latest process with this node's name, if it is later than this one.
-    rival: Option<Rival>,
-    /// Networks of the members; empty if they may be anywhere.
+    /// The newest process seen with this node's ID, if it is newer than this one.
+    duplicate: Option<DuplicateNode>,
+    /// The networks that peer addresses must belong to. Empty allows any address.
     networks: Vec<IpNet>,
-    /// The wall clock, in milliseconds since 1970, if it is known.
+    /// The wall clock time in milliseconds since the Unix epoch, if known.
     unix_ms: Option<u64>,
     rejected: Option<Rejected>,
-    /// The processes that are down or have just returned, each with the last time at which it was
-    /// down.
-    away: BTreeMap<(NodeId, Generation), Duration>,
-    /// The members that are suspect.
+    /// The processes that are down or have recently returned, and when each was last seen down.
+    recently_down: BTreeMap<(NodeId, Generation), Duration>,
+    /// The members that this node currently suspects.
     suspects: BTreeSet<NodeId>,
 }
 
@@ -213,21 +220,21 @@ impl RecordFilter {
         Self {
             identity,
             incarnation: Incarnation::default(),
-            rival: None,
+            duplicate: None,
             networks: Vec::new(),
             unix_ms: None,
             rejected: None,
-            away: BTreeMap::new(),
+            recently_down: BTreeMap::new(),
             suspects: BTreeSet::new(),
         }
     }
 
-    /// Sets the clock. Ignores a clock that is set back, so that accepted members stay valid.
+    /// Advances the wall clock. Backward jumps are ignored, so that accepted members stay valid.
     fn set_clock(&mut self, unix_ms: u64) {
         self.unix_ms = self.unix_ms.max(Some(unix_ms));
     }
 
-    /// Sets this node's identity. Returns true if it has changed.
+    /// Sets this node's identity. Returns true if it changed.
     fn set_identity(&mut self, identity: Identity) -> bool {
         let changed = self.identity != identity;
         if changed {
@@ -237,9 +244,9 @@ impl RecordFilter {
         changed
     }
 
-    /// Returns whether foca may see a record: one of this very identity, or a valid one of another
-    /// node. Other records with this node's name become the [`Rival`]. `first_hand` means that the
-    /// node itself has sent the record.
+    /// Returns true if foca may see `record`, which must describe either this exact identity or a
+    /// valid identity of another node. A record of a newer process with this node's ID is set aside
+    /// as a [`DuplicateNode`] instead. `first_hand` is true if the record's subject sent it.
     fn admits(&mut self, record: &Record, first_hand: bool) -> bool {
         let identity = record.id();
         if *identity == self.identity {
@@ -251,47 +258,54 @@ impl RecordFilter {
         if identity.id != self.identity.id {
             return true;
         }
-        let known = self.rival.as_ref().map(|rival| rival.record.id());
+        let known = self
+            .duplicate
+            .as_ref()
+            .map(|duplicate| duplicate.record.id());
         let is_confirmed = first_hand && known == Some(identity);
         if is_confirmed || identity.supersedes(known.unwrap_or(&self.identity)) {
             let record = record.clone();
-            self.rival = Some(Rival { record, first_hand });
+            self.duplicate = Some(DuplicateNode { record, first_hand });
         }
         false
     }
 
-    /// Notes which members are suspect or down now, and forgets those that have been back for
-    /// [`DOUBT_RETURNED_FOR`].
+    /// Updates the sets of suspect and down members, and evicts members that have been back for
+    /// [`DISTRUST_RETURNED_FOR`].
     fn observe(&mut self, now: Duration, members: &[Member]) {
         let in_state = |state| members.iter().filter(move |member| member.state == state);
-        self.away
-            .retain(|_, down_at| now < *down_at + DOUBT_RETURNED_FOR);
+        self.recently_down
+            .retain(|_, down_at| now < *down_at + DISTRUST_RETURNED_FOR);
         let down = in_state(MemberState::Down);
-        self.away
+        self.recently_down
             .extend(down.map(|member| ((member.id.clone(), member.generation), now)));
         self.suspects = in_state(MemberState::Suspect)
             .map(|member| member.id.clone())
             .collect();
     }
 
-    /// Returns true if a record says that a third node is down, and `sender` may have concluded
-    /// that only because it was cut off itself. A real death is preceded by a suspicion, so the
-    /// record is believed if this node suspects that node, too.
+    /// Returns true if `record` reports a third node as down, and `sender` may only think so
+    /// because it was cut off itself. A real failure is preceded by a suspicion, so the record is
+    /// trusted if this node also suspects that node.
     fn is_stale_verdict(&self, record: &Record, sender: &Identity) -> bool {
-        let about = &record.id().id;
+        let subject = &record.id().id;
         record.state() == State::Down
-            && ![&self.identity.id, &sender.id].contains(&about)
-            && !self.suspects.contains(about)
+            && ![&self.identity.id, &sender.id].contains(&subject)
+            && !self.suspects.contains(subject)
             && self
-                .away
+                .recently_down
                 .contains_key(&(sender.id.clone(), sender.generation))
     }
 
-    /// Returns whether an identity is valid, and counts those that are not.
+    /// Returns true if `identity` is valid, and records a rejection otherwise.
     fn validate(&mut self, identity: &Identity) -> bool {
-        let checked = self.check(identity);
-        let checked = checked.inspect_err(|reason| self.reject(identity.id.clone(), reason));
-        checked.is_ok()
+        match self.check(identity) {
+            Ok(()) => true,
+            Err(reason) => {
+                self.reject(identity.id.clone(), reason);
+                false
+            }
+        }
     }
 
     fn reject(&mut self, node: NodeId, reason: impl Display) {
@@ -311,12 +325,12 @@ impl RecordFilter {
             return Err(InvalidRecord::FromTheFuture);
         }
         if identity.id == self.identity.id {
-            // An earlier process of this node may have had an address that is not valid any more.
+            // An earlier process of this node may have used an address that is no longer valid.
             return Ok(());
         }
         let host = address::dialable(&identity.peer).map_err(InvalidRecord::Peer)?;
         address::client_url(&identity.url).map_err(InvalidRecord::Url)?;
-        // The addresses of a name are checked when it is dialled.
+        // For a hostname, the resolved addresses are checked when connecting.
         match host.parse::<IpAddr>() {
             Ok(ip) if !permits(&self.networks, ip) => Err(InvalidRecord::Outside(ip)),
             _ => Ok(()),
@@ -328,21 +342,22 @@ fn is_ahead(generation: Generation, unix_ms: u64) -> bool {
     generation.0 > unix_ms.saturating_add(DAY_MS)
 }
 
-/// Explains why two nodes cannot be in one cluster, if their clocks differ by more than a day.
+/// Returns an error message if the clocks of two nodes differ by more than a day, which prevents
+/// them from forming a cluster.
 pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) -> Option<String> {
     let is_behind = caller_ms < own_ms;
     let side = if is_behind { "behind" } else { "ahead of" };
     (caller_ms.abs_diff(own_ms) > DAY_MS).then(|| {
-        format!("the clock of {caller} is more than a day {side} that of {me}: set the wrong one")
+        format!("the clock of {caller} is more than a day {side} that of {me}: correct whichever is wrong")
     })
 }
 
-/// A codec that hides refused records from foca.
+/// A codec wrapper that hides rejected records from foca.
 #[derive(Debug)]
 struct FilteringCodec<C> {
     codec: C,
     record_filter: Arc<Mutex<RecordFilter>>,
-    /// The sender of the packet that is being decoded. foca decodes the header before the records.
+    /// The sender of the packet being decoded. foca decodes the header before the records.
     sender: Identity,
 }
 
@@ -363,7 +378,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Identity>, C::Error> {
         let mut header = self.codec.decode_header(buf)?;
-        let about = match &header.message {
+        let subject = match &header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target),
             Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => {
                 Some(origin)
@@ -373,11 +388,11 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
         self.sender = header.src.clone();
         let mut record_filter = locked(&self.record_filter);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
-        if !about.is_none_or(|about| record_filter.validate(about))
+        if !subject.is_none_or(|subject| record_filter.validate(subject))
             || !record_filter.admits(&sender, true)
         {
-            // A codec cannot drop a packet without an error. But foca drops packets that have its
-            // own name as the sender.
+            // A codec can only drop a packet by returning an error. However, foca drops packets
+            // that appear to come from the node itself.
             header.src = record_filter.identity.clone();
         }
         Ok(header)
@@ -395,7 +410,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
         {
             return Ok(record);
         }
-        // Replace the record by one that foca ignores: that this node is alive.
+        // Substitute a record that foca ignores: one stating that this node is alive.
         Ok(Record::alive(record_filter.identity.clone()))
     }
 }
@@ -405,62 +420,62 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
 pub enum Input {
     Packet(Bytes),
     ExchangeAnswered(Exchange),
-    /// Leave the ring, and stay a member.
+    /// Leave the ring but remain a member.
     Drain {
-        /// The clients have moved, so this node gives up its places in the partition map, too.
+        /// Whether the clients have moved, so that the node also withdraws from its partition
+        /// entries.
         is_leaving: bool,
-        /// This node is expected back with its data directory.
+        /// Whether the node is expected to return with its data directory.
         restarts: bool,
     },
-    /// This node's disk is in this state.
+    /// The state of this node's disk.
     Disk(DiskState),
     /// Leave the cluster. All later events are ignored.
     Leave,
 }
 
-/// An action for the caller.
+/// An action for the caller to perform.
 #[derive(Debug)]
 pub enum Output {
     /// Send a gossip packet to this `host:port`, without retries.
     Send(Arc<str>, Bytes),
-    /// Send an exchange, and return the answer as [`Input::ExchangeAnswered`].
+    /// Send an exchange request, and pass the response back as [`Input::ExchangeResponse`].
     Exchange(Target, Exchange),
     ViewChanged(Arc<View>),
-    /// Stop the node: a later process runs under the same id.
+    /// Shut down, because a newer process is running with the same node ID.
     Replaced {
         by: Generation,
         peer: Arc<str>,
     },
 }
 
-/// The receiver of an exchange.
+/// The destination of an exchange request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Target {
-    /// The seed with this index, at all addresses to which its name resolves.
+    /// The seed with this index, at every address that its name resolves to.
     Seed(usize),
-    /// A member, by its `host:port`.
+    /// The member at this `host:port`.
     Peer(Arc<str>),
 }
 
-/// One side of an exchange of records, the request or its answer.
+/// The request or response of a member list exchange.
 #[derive(Debug, Clone)]
 pub struct Exchange {
-    /// The sender: alive, or down if it leaves.
+    /// The sender's own record: alive, or down if it is leaving.
     pub from: Record,
-    /// Fingerprint of all live members that the sender knows.
+    /// A hash of the live members known to the sender.
     pub digest: u64,
-    /// All records of the sender. An answer has none if the fingerprints are equal, and a request
-    /// of a node that has other members has at most the record of the receiver.
+    /// The sender's records. A response omits them if the digests match. A request contains at most
+    /// the receiver's record, unless the sender has no other live members.
     pub members: Vec<Record>,
-    /// What the sender of an answer thinks of the node that has asked. It means nothing in a
-    /// request.
+    /// The responder's feedback on the requester's health. Unused in requests.
     pub opinion: Opinion,
 }
 
-/// The state machine of membership on one node. `C` encodes foca's packets.
+/// The membership state machine of one node. `C` is the codec for foca's packets.
 ///
 /// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at
-/// [`Self::next_deadline`], and after each call takes all outputs with [`Self::poll_output`].
+/// [`Self::next_deadline`], and drains [`Self::poll_output`] after every call.
 pub struct Membership<C: foca::Codec<Identity>> {
     foca: Foca<Identity, FilteringCodec<C>, StdRng, NoCustomBroadcast>,
     record_filter: Arc<Mutex<RecordFilter>>,
@@ -470,20 +485,21 @@ pub struct Membership<C: foca::Codec<Identity>> {
     /// The seeds, as `host:port`.
     seeds: Vec<String>,
     exchange_at: Duration,
-    /// Fingerprint of the members at the last round of exchanges.
-    exchanged: u64,
-    ask_rival_at: Duration,
-    /// This node's incarnation at the last check of its health. A higher one means that it has
-    /// refuted a suspicion since.
+    /// The member digest at the last exchange round.
+    last_digest: u64,
+    query_duplicate_at: Duration,
+    /// This node's SWIM incarnation number at the last health check. A higher number means that it
+    /// has refuted a suspicion since.
     incarnation: Incarnation,
-    /// An exchange with another node has succeeded.
+    /// Whether an exchange with another node has succeeded.
     accepted: bool,
-    /// The node has left or was replaced, and ignores all events.
+    /// Whether the node has left or been replaced, after which it ignores all events.
     left: bool,
 }
 
 impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
-    /// A node without contact to others yet. `random` seeds the random generator.
+    /// Creates the membership of a node that knows no peers yet. `random` seeds the random number
+    /// generator.
     pub fn new(
         identity: Identity,
         cluster: &str,
@@ -507,10 +523,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             num_indirect_probes: FANOUT,
             max_transmissions: TRANSMISSIONS,
             suspect_to_down_after: config.suspicion_timeout,
-            remove_down_after: Some(FORGET_DOWN_AFTER),
+            remove_down_after: Some(REMOVE_DOWN_AFTER),
             max_packet_size: PACKET_BYTES_MAX,
             notify_down_members: true,
-            // Exchanges do both.
+            // Exchanges replace both kinds of announcement.
             periodic_announce: None,
             periodic_announce_to_down_members: None,
             periodic_gossip: Some(PeriodicParams {
@@ -527,55 +543,55 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             view: Arc::new(view),
             seeds,
             exchange_at: Duration::ZERO,
-            exchanged: 0,
-            ask_rival_at: Duration::ZERO,
+            last_digest: 0,
+            query_duplicate_at: Duration::ZERO,
             incarnation: Incarnation::default(),
             accepted: false,
             left: false,
         }
     }
 
-    /// Accepts only members in these networks, or from anywhere if the list is empty.
+    /// Restricts members to the given networks. An empty list allows any address.
     #[must_use]
     pub fn with_networks(self, networks: Vec<IpNet>) -> Self {
         self.record_filter().networks = networks;
         self
     }
 
-    /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are
-    /// refused.
+    /// Sets the wall clock time, in milliseconds since the Unix epoch. Generations more than a day
+    /// ahead of it are rejected.
     pub fn set_wall_clock(&mut self, unix_ms: u64) {
         self.record_filter().set_clock(unix_ms);
         let own = self.foca.identity();
         if !self.accepted && !self.left && is_ahead(own.generation, unix_ms) {
-            // The clock was ahead when this node started. Other nodes would refuse the generation.
+            // The clock was ahead when this node started, so peers would reject its generation.
             let own = own.revised(|own| own.generation = Generation(unix_ms));
             self.change_identity(own);
             self.after_event();
         }
     }
 
-    /// Returns the present members and their ring.
+    /// Returns the current members and their ring.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.view)
     }
 
-    /// Returns this node as the others see it.
+    /// Returns the identity that this node advertises.
     pub fn identity(&self) -> &Identity {
         self.foca.identity()
     }
 
-    /// Returns the records that were refused since the last call.
+    /// Returns a summary of the records rejected since the last call.
     pub fn take_rejected(&mut self) -> Option<Rejected> {
         self.record_filter().rejected.take()
     }
 
-    /// Takes the oldest task for the caller.
+    /// Returns the next action for the caller, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.runtime.outputs.pop_front()
     }
 
-    /// When to call [`Self::on_timeout`]; `None` after the node has left.
+    /// Returns when to call [`Self::on_timeout`] next, or `None` if the node has left.
     pub fn next_deadline(&self) -> Option<Duration> {
         let timer = self.runtime.next_timer().unwrap_or(self.exchange_at);
         (!self.left).then_some(timer.min(self.exchange_at))
@@ -589,22 +605,22 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.runtime.set_now(now);
         match input {
             Input::Packet(packet) => {
-                // A packet that cannot be decoded or is for another node changes nothing.
-                let taken = self.foca.handle_data(&packet, &mut self.runtime);
-                if let Err(foca::Error::Decode(_)) = taken {
+                // A packet that is malformed or addressed to another node has no effect.
+                let result = self.foca.handle_data(&packet, &mut self.runtime);
+                if let Err(foca::Error::Decode(_)) = result {
                     let own = self.foca.identity().id.clone();
                     self.record_filter()
-                        .reject(own, "a packet cannot be decoded");
+                        .reject(own, "a packet could not be decoded");
                 }
             }
-            Input::ExchangeAnswered(answer) => {
-                let (from, opinion) = (answer.from.id().clone(), answer.opinion);
+            Input::ExchangeAnswered(response) => {
+                let (from, opinion) = (response.from.id().clone(), response.opinion);
                 // This node may be one of its own seeds.
-                if from != *self.foca.identity() && self.apply_exchange(answer) {
-                    self.handle_rival();
+                if from != *self.foca.identity() && self.apply_exchange(response) {
+                    self.handle_duplicate();
                     if from.id != self.foca.identity().id {
                         self.accepted = true;
-                        self.hear(from.id.clone(), opinion);
+                        self.record_feedback(from.id.clone(), opinion);
                     }
                 }
             }
@@ -613,7 +629,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 restarts,
             } => {
                 let own = self.foca.identity().revised(|own| {
-                    (own.draining, own.leaving, own.restarts) = (true, is_leaving, restarts);
+                    own.draining = true;
+                    own.leaving = is_leaving;
+                    own.restarts = restarts;
                 });
                 self.change_identity(own);
                 self.gossip();
@@ -627,23 +645,25 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 }
             }
             Input::Leave => {
-                let members = self.foca.iter_members();
-                let some = members.map(|record| Arc::clone(&record.id().peer));
-                let some = some.sample(&mut self.rng, FANOUT.get());
+                let peers = self
+                    .foca
+                    .iter_members()
+                    .map(|record| Arc::clone(&record.id().peer))
+                    .sample(&mut self.rng, FANOUT.get());
                 let _ = self.foca.leave_cluster(&mut self.runtime);
                 self.left = true;
                 self.gossip();
-                // Also tell a few members by an exchange. A member that drains at the same time
-                // changes its identity, and so ignores packets to the old one.
-                for peer in some {
-                    self.ask(Target::Peer(peer), Vec::new());
+                // Also notify a few members through an exchange. A member that is draining at the
+                // same time changes its identity, and ignores packets addressed to the old one.
+                for peer in peers {
+                    self.send_exchange(Target::Peer(peer), Vec::new());
                 }
             }
         }
         self.after_event();
     }
 
-    /// Does the work that is due: probes, gossip and exchanges.
+    /// Runs any probes, gossip rounds and exchanges that are due.
     pub fn on_timeout(&mut self, now: Duration) {
         if self.left {
             return;
@@ -652,7 +672,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.runtime.postpone_late_timers();
         while let Some(timer) = self.runtime.due_timer() {
             if !self.is_refuted(&timer) {
-                // foca recovers from its errors by itself, as documented.
+                // foca documents that it recovers from these errors on its own.
                 let _ = self.foca.handle_timer(timer, &mut self.runtime);
             }
         }
@@ -662,33 +682,33 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.after_event();
     }
 
-    /// Returns true for the timer of a suspicion that the suspect has refuted meanwhile. foca 2.0
-    /// would still tell the suspect that it is down, and a healthy member would have to rejoin.
+    /// Returns true if `timer` belongs to a suspicion that has since been refuted. foca 2.0 would
+    /// still tell the suspect that it is down, forcing a healthy member to rejoin.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let mut all = self.foca.iter_membership_state();
         matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
             if !all.any(|record| record.id() == member_id && record.incarnation() == *incarnation))
     }
 
-    /// Records another node's opinion about this one. After the first bad opinion this node asks
-    /// more nodes at once, so that it can stand aside before it is given partitions.
-    fn hear(&mut self, from: NodeId, opinion: Opinion) {
+    /// Records a peer's feedback. The first negative report triggers an immediate exchange round,
+    /// so that an unstable node can leave the ring before it is assigned partitions.
+    fn record_feedback(&mut self, from: NodeId, opinion: Opinion) {
         let FocaRuntime { now, health, .. } = &mut self.runtime;
-        let was_in_doubt = health.is_in_doubt(*now);
-        health.hear(*now, from, opinion);
-        if !was_in_doubt && health.is_in_doubt(*now) {
+        let was_uncertain = health.may_be_unstable(*now);
+        health.record_feedback(*now, from, opinion);
+        if !was_uncertain && health.may_be_unstable(*now) {
             self.exchange_at = *now;
         }
     }
 
-    /// Counts a refuted suspicion, and tells the others when this node has become unsteady or
-    /// steady.
+    /// Records any refuted suspicion, and notifies the cluster if this node has become unstable or
+    /// has recovered.
     fn check_health(&mut self) {
         let (now, incarnation) = (self.runtime.now, self.record_filter().incarnation);
         if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
-            self.runtime.health.note_refutation(now);
+            self.runtime.health.record_refutation(now);
         }
-        let unstable = self.runtime.health.judge(now, &self.view);
+        let unstable = self.runtime.health.evaluate(now, &self.view);
         let own = self.foca.identity();
         if own.unstable != unstable && !own.draining && !self.left {
             let own = own.revised(|own| own.unstable = unstable);
@@ -697,15 +717,15 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Runs after each event: handles a rival, checks this node's health, and publishes a new view
-    /// if the members have changed.
+    /// Runs after every event. Resolves a duplicate node ID, checks local health, and publishes a
+    /// new view if the members changed.
     fn after_event(&mut self) {
-        self.handle_rival();
+        self.handle_duplicate();
         self.check_health();
         let own = self.foca.identity().clone();
         if self.record_filter().set_identity(own) && !self.left {
-            // After a change of identity foca probes nobody until it hears from somebody. An empty
-            // update ends that.
+            // After an identity change, foca stops probing until it receives an update. An empty
+            // update is enough to resume.
             let none = std::iter::empty();
             let _ = self.foca.apply_many(none, false, &mut self.runtime);
         }
@@ -721,7 +741,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             view.accepted = self.accepted;
             self.runtime
                 .health
-                .note_view(self.runtime.now, &self.view, &view);
+                .record_view_change(self.runtime.now, &self.view, &view);
             self.view = Arc::new(view);
             self.runtime
                 .outputs
@@ -729,14 +749,15 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Handles a later identity with this node's name.
+    /// Handles a newer identity with this node's ID.
     ///
-    /// If it has the same address or is down, or if this node has not joined yet, it is a former
-    /// process of this node and the clock was set back. Then this node takes a later generation.
-    /// Otherwise a newer process runs elsewhere, and this one must stop. Only that process itself
-    /// can say so, since other nodes may be malicious.
-    fn handle_rival(&mut self) {
-        let Some(Rival { record, first_hand }) = self.record_filter().rival.take() else {
+    /// If it has the same address, is down, or was seen before this node joined, it is an earlier
+    /// process of this node and the clock has gone backward. This node then takes a higher
+    /// generation. Otherwise, a newer process is running elsewhere and this one must stop. Only
+    /// that process itself can confirm this, because other nodes may be malicious.
+    fn handle_duplicate(&mut self) {
+        let Some(DuplicateNode { record, first_hand }) = self.record_filter().duplicate.take()
+        else {
             return;
         };
         let own = self.foca.identity().clone();
@@ -744,11 +765,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             return;
         }
         let (by, peer) = (record.id().generation, Arc::clone(&record.id().peer));
-        let was_us = peer == own.peer || record.state() == State::Down || !self.accepted;
-        // `by.next()` is `None` for the greatest generation. No clock gives that value, so it is
-        // from another process, which then keeps the name for ever.
+        let is_predecessor = peer == own.peer || record.state() == State::Down || !self.accepted;
+        // `by.next()` is `None` for the maximum generation. No clock produces that value, so it
+        // comes from another process, which then keeps the ID forever.
         if let Some(next) = by.next()
-            && was_us
+            && is_predecessor
         {
             self.change_identity(own.revised(|own| own.generation = next));
         } else if first_hand {
@@ -757,83 +778,89 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.runtime
                 .outputs
                 .push_back(Output::Replaced { by, peer });
-        } else if self.runtime.now >= self.ask_rival_at {
-            // If that process does not answer, other nodes will find it down, and this node takes
-            // its name back.
-            self.ask_rival_at = self.runtime.now + ASK_RIVAL_EVERY;
-            self.ask(Target::Peer(peer), Vec::new());
+        } else if self.runtime.now >= self.query_duplicate_at {
+            // If that process does not respond, other nodes will mark it as down, and this node
+            // reclaims the ID.
+            self.query_duplicate_at = self.runtime.now + DUPLICATE_QUERY_INTERVAL;
+            self.send_exchange(Target::Peer(peer), Vec::new());
         }
     }
 
     fn change_identity(&mut self, identity: Identity) {
-        // This fails only if the identity is unchanged, and each caller has raised the revision.
+        // This only fails if the identity is unchanged, and every caller bumps the revision.
         let _ = self.foca.change_identity(identity, &mut self.runtime);
     }
 
-    /// Spreads news of this node at once. foca would tell a few members, and leave the rest to
-    /// them.
+    /// Runs several gossip rounds immediately. On its own, foca would notify only a few members and
+    /// rely on them to spread the update.
     fn gossip(&mut self) {
         for _ in 0..FANOUT.get() {
             let _ = self.foca.gossip(&mut self.runtime);
         }
     }
 
-    /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is
-    /// no other member. A node that may be unsteady asks several live members.
+    /// Starts an exchange round with one live member, a few suspect or down members, and a few
+    /// seeds. A node that is alone contacts all seeds, and a node that may be unstable contacts
+    /// several live members.
     ///
-    /// A node never stops asking its seeds: after a network partition only they know members of the
-    /// other side.
+    /// A node never stops contacting its seeds, because after a network partition they may be its
+    /// only route to the other side.
     fn exchange(&mut self) {
         let alone = self.foca.num_members() == 0;
-        let mut pause = EXCHANGE_INTERVAL;
+        let mut interval = EXCHANGE_INTERVAL;
         let (digest, members) = (self.digest(), &self.view.members);
-        let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
-        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the
-        // advertised address.
+        let has_changed = std::mem::replace(&mut self.last_digest, digest) != digest;
+        // This compares strings, so a seed appears to be missing if it is a DNS name for several
+        // nodes or differs from the advertised address.
         let is_member = |seed: &String| {
             members
                 .iter()
                 .any(|member| *member.peer == **seed && member.state == MemberState::Alive)
         };
         let is_forming = has_changed || !self.seeds.iter().all(is_member);
-        if alone || (is_forming && self.runtime.now < YOUNG) {
-            pause = pause.min(EAGER_INTERVAL);
+        if alone || (is_forming && self.runtime.now < STARTUP_PERIOD) {
+            interval = interval.min(EAGER_INTERVAL);
         }
-        // Jitter, since nodes may have been started together.
-        pause = pause.mul_f64(self.rng.random_range(0.8..=1.2));
-        self.exchange_at = self.runtime.now + pause;
+        // Add jitter, because the nodes may have started at the same time.
+        interval = interval.mul_f64(self.rng.random_range(0.8..=1.2));
+        self.exchange_at = self.runtime.now + interval;
         let count = self.seeds.len();
-        let seeds = (0..count).sample(&mut self.rng, if alone { count } else { ASKED_AT_ONCE });
-        let live = if self.runtime.health.is_in_doubt(self.runtime.now) {
+        let seeds = (0..count).sample(&mut self.rng, if alone { count } else { EXCHANGE_FANOUT });
+        let live = if self.runtime.health.may_be_unstable(self.runtime.now) {
             self.foca.iter_members().sample(&mut self.rng, WITNESSES)
         } else {
-            let one = self.foca.iter_members().choose(&mut self.rng);
-            one.into_iter().collect()
+            self.foca
+                .iter_members()
+                .choose(&mut self.rng)
+                .into_iter()
+                .collect()
         };
-        let all = self.foca.iter_membership_state();
-        let doubted = all.filter(|record| record.state() != State::Alive);
-        let doubted = doubted.sample(&mut self.rng, ASKED_AT_ONCE);
-        let members: Vec<Record> = live.into_iter().chain(doubted).cloned().collect();
+        let unreachable = self
+            .foca
+            .iter_membership_state()
+            .filter(|record| record.state() != State::Alive)
+            .sample(&mut self.rng, EXCHANGE_FANOUT);
+        let members: Vec<Record> = live.into_iter().chain(unreachable).cloned().collect();
         let known = if alone { self.records() } else { Vec::new() };
         for seed in seeds {
-            self.ask(Target::Seed(seed), known.clone());
+            self.send_exchange(Target::Seed(seed), known.clone());
         }
         for member in members {
             let target = Target::Peer(Arc::clone(&member.id().peer));
             // Send the member its own record, so that it can refute being suspect or down. It may
-            // have missed the gossip about that.
-            self.ask(target, if alone { known.clone() } else { vec![member] });
+            // have missed the gossip.
+            self.send_exchange(target, if alone { known.clone() } else { vec![member] });
         }
     }
 
-    fn ask(&mut self, target: Target, members: Vec<Record>) {
+    fn send_exchange(&mut self, target: Target, members: Vec<Record>) {
         let exchange = self.exchange_with(members);
         self.runtime
             .outputs
             .push_back(Output::Exchange(target, exchange));
     }
 
-    /// Returns this node's side of an exchange.
+    /// Builds this node's half of an exchange.
     fn exchange_with(&self, members: Vec<Record>) -> Exchange {
         Exchange {
             from: self.own_record(),
@@ -843,39 +870,39 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Handles the request of an exchange, and returns the answer.
-    pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
-        let (known, from) = (asked.digest, asked.from.id().clone());
+    /// Handles an exchange request and returns the response.
+    pub fn exchange_asked(&mut self, now: Duration, request: Exchange) -> Exchange {
+        let (their_digest, from) = (request.digest, request.from.id().clone());
         if !self.left {
             self.runtime.set_now(now);
-            if self.apply_exchange(asked) && !self.accepted && from.id != self.identity().id {
-                // The caller now knows this node and may send clients to it. They are refused until
-                // this node has joined, so ask back at once.
+            if self.apply_exchange(request) && !self.accepted && from.id != self.identity().id {
+                // The requester now knows this node and may redirect clients to it. They are
+                // rejected until this node has joined, so start an exchange in return right away.
                 let members = self.records();
-                self.ask(Target::Peer(from.peer.clone()), members);
+                self.send_exchange(Target::Peer(from.peer.clone()), members);
             }
             self.after_event();
         }
-        let is_same = self.digest() == known;
+        let is_same = self.digest() == their_digest;
         Exchange {
-            opinion: self.runtime.health.opinion_of(now, &from.id, &self.view),
+            opinion: self.runtime.health.feedback_for(now, &from.id, &self.view),
             ..self.exchange_with(if is_same { Vec::new() } else { self.records() })
         }
     }
 
-    /// Takes over the records of another node. Returns false if that node's own record is refused.
+    /// Merges a peer's records. Returns false if the peer's own record was rejected.
     fn apply_exchange(&mut self, exchange: Exchange) -> bool {
         if !self.record_filter().validate(exchange.from.id()) {
             return false;
         }
         let mut records = exchange.members;
         records.retain(|record| {
-            // Ignore unknown members that are down. Otherwise nodes would teach each other the dead
-            // members that they have forgotten, and no node would ever forget one for good.
+            // Ignore down members that this node does not know. Otherwise, nodes would keep
+            // reintroducing dead members to each other, and would never be rid of them.
             let is_known = self.view.member(&record.id().id).is_some();
-            let is_news = record.state() != State::Down || !self.accepted || is_known;
+            let is_relevant = record.state() != State::Down || !self.accepted || is_known;
             let mut record_filter = self.record_filter();
-            is_news
+            is_relevant
                 && !record_filter.is_stale_verdict(record, exchange.from.id())
                 && record_filter.admits(record, false)
         });
@@ -888,8 +915,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 
     fn records(&self) -> Vec<Record> {
-        let known = self.foca.iter_membership_state().cloned();
-        known.chain([self.own_record()]).collect()
+        self.foca
+            .iter_membership_state()
+            .cloned()
+            .chain([self.own_record()])
+            .collect()
     }
 
     fn own_record(&self) -> Record {
@@ -898,15 +928,19 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         Record::new(self.foca.identity().clone(), incarnation, state)
     }
 
-    /// Fingerprint of all live members, including this node. It ignores suspicion, which changes
-    /// too fast, and members that are down, which each node forgets at another time.
+    /// Returns a hash of all live members, including this node. It ignores suspicion, which changes
+    /// too quickly, and down members, which each node evicts at a different time.
     pub fn digest(&self) -> u64 {
-        let live = self.foca.iter_members().map(Record::id);
-        let hashes = live.chain([self.foca.identity()]).map(|node| {
-            let (generation, revision) = (node.generation.0, node.revision);
-            xxh3_64(format!("{} {} {generation} {revision}", node.id, node.peer).as_bytes())
-        });
-        // The order of members differs from node to node.
+        let hashes = self
+            .foca
+            .iter_members()
+            .map(Record::id)
+            .chain([self.foca.identity()])
+            .map(|node| {
+                let (generation, revision) = (node.generation.0, node.revision);
+                xxh3_64(format!("{} {} {generation} {revision}", node.id, node.peer).as_bytes())
+            });
+        // Addition is commutative, so the result does not depend on the order of the members.
         hashes.fold(0, u64::wrapping_add)
     }
 
@@ -915,12 +949,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 }
 
-/// The runtime for foca: it collects the packets to send, and keeps the timers.
+/// foca's runtime, which buffers outgoing packets and keeps its timers.
 #[derive(Debug, Default)]
 struct FocaRuntime {
     now: Duration,
     outputs: VecDeque<Output>,
-    /// Ordered by time, then in the order that foca demands.
+    /// Ordered by deadline, with ties broken in the order that foca requires.
     timers: BinaryHeap<Reverse<(Duration, Timer<Identity>)>>,
     health: Health,
 }
@@ -935,21 +969,26 @@ impl FocaRuntime {
     }
 
     fn due_timer(&mut self) -> Option<Timer<Identity>> {
-        self.next_timer().filter(|at| *at <= self.now)?;
+        if self.next_timer()? > self.now {
+            return None;
+        }
         self.timers.pop().map(|Reverse((_, timer))| timer)
     }
 
-    /// Postpones all timers by the delay of the earliest one, if that is long. A process that was
-    /// stopped finds all timers due and its packets unread. It must read the packets before it
-    /// suspects members. The delay also counts against its health.
+    /// If the earliest timer is very late, postpones all timers by that delay.
+    ///
+    /// A process that resumes from a pause finds every timer expired and its packets unread. It
+    /// must read those packets before it suspects any members. The delay also counts against its
+    /// local health.
     pub fn postpone_late_timers(&mut self) {
         let earliest = self.next_timer().unwrap_or(self.now);
         let missed = self.now.saturating_sub(earliest);
         self.health
-            .note_timers(self.now, missed.saturating_sub(LATE));
-        if missed > LATE {
-            let timers = std::mem::take(&mut self.timers).into_iter();
-            let later = timers.map(|Reverse((at, timer))| Reverse((at + missed, timer)));
+            .record_stall(self.now, missed.saturating_sub(STALL_THRESHOLD));
+        if missed > STALL_THRESHOLD {
+            let later = std::mem::take(&mut self.timers)
+                .into_iter()
+                .map(|Reverse((at, timer))| Reverse((at + missed, timer)));
             self.timers = later.collect();
         }
     }
@@ -957,7 +996,7 @@ impl FocaRuntime {
 
 impl Runtime<Identity> for &mut FocaRuntime {
     fn notify(&mut self, _: Notification<'_, Identity>) {
-        // `Membership::after_event` finds all changes.
+        // `Membership::after_event` detects all changes by comparing member lists.
     }
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
@@ -970,8 +1009,10 @@ impl Runtime<Identity> for &mut FocaRuntime {
         let after = match event {
             Timer::ProbeRandomMember(_)
             | Timer::SendIndirectProbe { .. }
-            | Timer::ChangeSuspectToDown { .. } => after.mul_f64(self.health.stretch(self.now)),
-            // Gossip keeps its pace, because it carries the refutations.
+            | Timer::ChangeSuspectToDown { .. } => {
+                after.mul_f64(self.health.timeout_multiplier(self.now))
+            }
+            // Gossip keeps its normal rate, because it carries the refutations.
             _ => after,
         };
         self.timers.push(Reverse((self.now + after, event)));

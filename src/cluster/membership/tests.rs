@@ -1,4 +1,4 @@
-//! A single membership with simulated peers.
+//! Unit tests that drive [`Membership`] with hand-built messages.
 
 use std::cell::RefCell;
 
@@ -27,8 +27,10 @@ fn intern<T: Clone>(table: &mut Vec<T>, value: &T, mut buffer: impl BufMut) -> s
 }
 
 fn look_up<T: Clone>(table: &[T], mut buffer: impl Buf) -> std::io::Result<T> {
-    let value = table.get(buffer.try_get_u32()? as usize);
-    value.cloned().ok_or(std::io::ErrorKind::InvalidData.into())
+    table
+        .get(buffer.try_get_u32()? as usize)
+        .cloned()
+        .ok_or(std::io::ErrorKind::InvalidData.into())
 }
 
 impl foca::Codec<Identity> for TableCodec {
@@ -55,7 +57,7 @@ impl foca::Codec<Identity> for TableCodec {
     }
 }
 
-/// Returns a node whose addresses contain its name.
+/// Returns an identity whose addresses are derived from its ID.
 pub fn node(id: &str, generation: u64) -> Identity {
     Identity::new(Member {
         id: NodeId::new(id).unwrap(),
@@ -88,30 +90,30 @@ fn membership(id: &str, generation: u64) -> Membership<TableCodec> {
 }
 
 /// Runs an exchange between two memberships.
-fn exchange(asking: &mut Membership<TableCodec>, asked: &mut Membership<TableCodec>) {
+fn exchange(requester: &mut Membership<TableCodec>, responder: &mut Membership<TableCodec>) {
     let exchange = Exchange {
         opinion: Opinion::default(),
-        from: asking.own_record(),
-        digest: asking.digest(),
+        from: requester.own_record(),
+        digest: requester.digest(),
         members: Vec::new(),
     };
-    let answer = asked.exchange_asked(NOW, exchange);
-    asking.handle(NOW, Input::ExchangeAnswered(answer));
+    let response = responder.exchange_asked(NOW, exchange);
+    requester.handle(NOW, Input::ExchangeAnswered(response));
 }
 
-/// Simulates an answer of the peer `from` with these members.
-fn hear(membership: &mut Membership<TableCodec>, from: &str, members: Vec<Record>) {
-    hear_from(membership, node(from, 1), members);
+/// Delivers an exchange response from the peer `from` that contains `members`.
+fn receive(membership: &mut Membership<TableCodec>, from: &str, members: Vec<Record>) {
+    receive_from(membership, node(from, 1), members);
 }
 
-fn hear_from(membership: &mut Membership<TableCodec>, from: Identity, members: Vec<Record>) {
-    let answer = Exchange {
+fn receive_from(membership: &mut Membership<TableCodec>, from: Identity, members: Vec<Record>) {
+    let response = Exchange {
         opinion: Opinion::default(),
         from: Record::alive(from),
         digest: 0,
         members,
     };
-    membership.handle(NOW, Input::ExchangeAnswered(answer));
+    membership.handle(NOW, Input::ExchangeAnswered(response));
 }
 
 fn state(membership: &Membership<TableCodec>, id: &str) -> Option<MemberState> {
@@ -127,22 +129,22 @@ fn replaced_by(membership: &mut Membership<TableCodec>) -> Option<Generation> {
 }
 
 #[test]
-fn only_a_new_node_learns_of_dead_nodes_that_it_never_knew() {
+fn only_a_new_node_accepts_records_of_unknown_dead_nodes() {
     let mut newcomer = membership("n1", 1);
-    hear(&mut newcomer, "n2", vec![Record::down(node("n3", 1))]);
+    receive(&mut newcomer, "n2", vec![Record::down(node("n3", 1))]);
     assert_eq!(state(&newcomer, "n3"), Some(MemberState::Down));
-    hear(&mut newcomer, "n2", vec![Record::down(node("n4", 1))]);
+    receive(&mut newcomer, "n2", vec![Record::down(node("n4", 1))]);
     assert_eq!(
         state(&newcomer, "n4"),
         None,
-        "the others may have forgotten the dead node"
+        "other nodes may already have evicted the dead node"
     );
 }
 
 #[test]
 fn a_node_that_has_not_joined_starts_an_exchange_with_the_first_caller() {
     let (mut early, mut late) = (membership("n1", 1), membership("n2", 1));
-    let asked_peers = |membership: &mut Membership<TableCodec>| {
+    let queried_peers = |membership: &mut Membership<TableCodec>| {
         let outputs = std::iter::from_fn(|| membership.poll_output());
         let peer = |output| match output {
             Output::Exchange(Target::Peer(peer), _) => Some(peer),
@@ -151,34 +153,34 @@ fn a_node_that_has_not_joined_starts_an_exchange_with_the_first_caller() {
         outputs.filter_map(peer).collect::<Vec<_>>()
     };
     exchange(&mut late, &mut early);
-    assert_eq!(asked_peers(&mut early), ["n2:7101".into()]);
+    assert_eq!(queried_peers(&mut early), ["n2:7101".into()]);
     exchange(&mut early, &mut late);
     exchange(&mut late, &mut early);
-    assert!(asked_peers(&mut early).is_empty(), "the node has joined");
+    assert!(queried_peers(&mut early).is_empty(), "the node has joined");
 }
 
 #[test]
-fn a_node_learns_of_the_death_of_a_known_member() {
+fn an_exchange_marks_a_known_member_as_down() {
     let mut membership = membership("n1", 1);
-    hear(&mut membership, "n2", vec![Record::alive(node("n3", 1))]);
-    hear(&mut membership, "n2", vec![Record::down(node("n3", 1))]);
+    receive(&mut membership, "n2", vec![Record::alive(node("n3", 1))]);
+    receive(&mut membership, "n2", vec![Record::down(node("n3", 1))]);
     assert_eq!(state(&membership, "n3"), Some(MemberState::Down));
 }
 
 #[test]
 fn dead_members_do_not_change_the_digest() {
     let (mut one, mut other) = (membership("n1", 1), membership("n2", 1));
-    hear(&mut one, "n3", vec![Record::down(node("n4", 1))]);
+    receive(&mut one, "n3", vec![Record::down(node("n4", 1))]);
     exchange(&mut one, &mut other);
     exchange(&mut other, &mut one);
     assert_eq!(one.digest(), other.digest());
 }
 
 #[test]
-fn a_node_that_others_declare_dead_returns_with_a_new_revision() {
+fn a_node_declared_down_rejoins_with_a_new_revision() {
     let mut membership = membership("n1", 7);
-    hear(&mut membership, "n2", Vec::new());
-    hear(&mut membership, "n2", vec![Record::down(node("n1", 7))]);
+    receive(&mut membership, "n2", Vec::new());
+    receive(&mut membership, "n2", vec![Record::down(node("n1", 7))]);
     let identity = membership.identity();
     assert_eq!((identity.generation, identity.revision), (Generation(7), 1));
 }
@@ -193,7 +195,7 @@ fn a_node_that_has_left_does_not_report_itself_as_alive() {
 }
 
 #[test]
-fn a_member_learns_that_another_one_has_left_although_its_packets_are_lost() {
+fn a_leave_is_noticed_even_if_its_packets_are_lost() {
     let (mut leaving, mut other) = (membership("n1", 1), membership("n2", 1));
     exchange(&mut leaving, &mut other);
     exchange(&mut other, &mut leaving);
@@ -206,8 +208,8 @@ fn a_member_learns_that_another_one_has_left_although_its_packets_are_lost() {
     while leaving.poll_output().is_some() {}
     leaving.handle(NOW, Input::Leave);
     while let Some(output) = leaving.poll_output() {
-        if let Output::Exchange(Target::Peer(_), asked) = output {
-            other.exchange_asked(NOW, asked);
+        if let Output::Exchange(Target::Peer(_), request) = output {
+            other.exchange_asked(NOW, request);
         }
     }
     let view = other.view();
@@ -216,17 +218,17 @@ fn a_member_learns_that_another_one_has_left_although_its_packets_are_lost() {
 }
 
 #[test]
-fn an_exchange_does_not_revive_a_denied_suspicion() {
+fn an_exchange_does_not_revive_a_refuted_suspicion() {
     let (mut suspect, mut other) = (membership("n1", 1), membership("n2", 1));
     exchange(&mut suspect, &mut other);
-    hear(
+    receive(
         &mut suspect,
         "n2",
         vec![Record::new(node("n1", 1), 0, State::Suspect)],
     );
     let mut newcomer = membership("n3", 1);
     exchange(&mut newcomer, &mut suspect);
-    hear(
+    receive(
         &mut newcomer,
         "n2",
         vec![Record::new(node("n1", 1), 0, State::Suspect)],
@@ -235,22 +237,22 @@ fn an_exchange_does_not_revive_a_denied_suspicion() {
 }
 
 #[test]
-fn a_suspect_is_told_until_it_denies_the_suspicion() {
+fn a_suspect_is_notified_until_it_refutes_the_suspicion() {
     let (mut suspect, mut other) = (membership("n1", 1), membership("n2", 1));
     exchange(&mut suspect, &mut other);
     exchange(&mut other, &mut suspect);
-    let rumour = Record::new(node("n1", 1), 0, State::Suspect);
-    hear(&mut other, "n3", vec![rumour]);
+    let rumor = Record::new(node("n1", 1), 0, State::Suspect);
+    receive(&mut other, "n3", vec![rumor]);
     assert_eq!(state(&other, "n1"), Some(MemberState::Suspect));
     // Drop all gossip about the suspect.
     let _ = std::iter::from_fn(|| other.poll_output()).count();
     other.on_timeout(NOW);
-    let question = std::iter::from_fn(|| other.poll_output()).find_map(|output| match output {
+    let request = std::iter::from_fn(|| other.poll_output()).find_map(|output| match output {
         Output::Exchange(Target::Peer(peer), exchange) if &*peer == "n1:7101" => Some(exchange),
         _ => None,
     });
-    let answer = suspect.exchange_asked(NOW, question.unwrap());
-    other.handle(NOW, Input::ExchangeAnswered(answer));
+    let response = suspect.exchange_asked(NOW, request.unwrap());
+    other.handle(NOW, Input::ExchangeAnswered(response));
     assert_eq!(state(&other, "n1"), Some(MemberState::Alive));
 }
 
@@ -265,20 +267,20 @@ fn a_restarted_node_takes_a_higher_generation_than_its_previous_process() {
     ] {
         let mut membership = membership("n1", 5);
         if accepted {
-            hear(&mut membership, "n2", Vec::new());
+            receive(&mut membership, "n2", Vec::new());
         }
-        hear(&mut membership, "n2", vec![former]);
+        receive(&mut membership, "n2", vec![former]);
         assert_eq!(membership.identity().generation, Generation(10));
         assert_eq!(replaced_by(&mut membership), None);
     }
 }
 
 #[test]
-fn a_later_process_with_the_same_name_ends_this_one_silently() {
+fn a_newer_process_with_the_same_id_stops_this_one_without_gossip() {
     let mut membership = membership("n1", 5);
-    hear(&mut membership, "n2", Vec::new());
-    let rival = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
-    hear_from(&mut membership, rival, Vec::new());
+    receive(&mut membership, "n2", Vec::new());
+    let duplicate = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    receive_from(&mut membership, duplicate, Vec::new());
     assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
     let mut rest = std::iter::from_fn(|| membership.poll_output());
     assert!(rest.all(|output| matches!(output, Output::ViewChanged(_))));
@@ -288,15 +290,15 @@ fn a_later_process_with_the_same_name_ends_this_one_silently() {
 #[test]
 fn the_last_generation_cannot_be_exceeded() {
     let mut membership = membership("n1", 5);
-    hear(&mut membership, "n2", Vec::new());
+    receive(&mut membership, "n2", Vec::new());
     let last = Generation::END - 1;
-    hear(
+    receive(
         &mut membership,
         "n2",
         vec![Record::alive(node("n1", last - 1))],
     );
     assert_eq!(membership.identity().generation, Generation(last));
-    hear(&mut membership, "n2", vec![Record::alive(node("n1", last))]);
+    receive(&mut membership, "n2", vec![Record::alive(node("n1", last))]);
     assert_eq!(
         replaced_by(&mut membership),
         None,
@@ -304,9 +306,9 @@ fn the_last_generation_cannot_be_exceeded() {
     );
 
     let mut membership = self::membership("n1", 5);
-    hear_from(&mut membership, node("n1", last), Vec::new());
+    receive_from(&mut membership, node("n1", last), Vec::new());
     assert_eq!(replaced_by(&mut membership), Some(Generation(last)));
-    let answer = membership.exchange_asked(
+    let response = membership.exchange_asked(
         NOW,
         Exchange {
             opinion: Opinion::default(),
@@ -315,7 +317,7 @@ fn the_last_generation_cannot_be_exceeded() {
             members: Vec::new(),
         },
     );
-    let records = answer.members.iter().chain([&answer.from]);
+    let records = response.members.iter().chain([&response.from]);
     assert!(
         records
             .map(Record::id)
@@ -325,12 +327,12 @@ fn the_last_generation_cannot_be_exceeded() {
 }
 
 #[test]
-fn one_packet_reveals_another_process_with_the_same_name() {
+fn one_packet_reveals_a_duplicate_node_id() {
     let mut membership = membership("n1", 5);
-    hear(&mut membership, "n2", Vec::new());
-    let rival = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    receive(&mut membership, "n2", Vec::new());
+    let duplicate = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
     let header = foca::Header {
-        src: rival,
+        src: duplicate,
         src_incarnation: 0,
         dst: membership.identity().clone(),
         message: foca::Message::Announce,
@@ -342,16 +344,16 @@ fn one_packet_reveals_another_process_with_the_same_name() {
 }
 
 #[test]
-fn an_earlier_process_with_the_same_name_is_ignored() {
+fn an_older_process_with_the_same_id_is_ignored() {
     let mut membership = membership("n1", 5);
-    hear(&mut membership, "n2", Vec::new());
+    receive(&mut membership, "n2", Vec::new());
     let earlier = node("n1", 3).revised(|parts| parts.peer = "other:7101".into());
-    hear(&mut membership, "n2", vec![Record::alive(earlier)]);
+    receive(&mut membership, "n2", vec![Record::alive(earlier)]);
     assert_eq!(replaced_by(&mut membership), None);
     assert_eq!(*membership.identity(), node("n1", 5));
 }
 
-/// Encodes a gossip packet with these members.
+/// Encodes a gossip packet that contains `members`.
 fn packet(from: Identity, to: &Membership<TableCodec>, members: &[Record]) -> Bytes {
     let header = foca::Header {
         src: from,
@@ -375,17 +377,17 @@ fn packet(from: Identity, to: &Membership<TableCodec>, members: &[Record]) -> By
 fn invalid_records_are_rejected() {
     let elsewhere = |id: &str| node(id, 1).revised(|parts| parts.peer = "192.168.0.1:1".into());
     let networks = || vec!["10.0.0.0/8".parse().unwrap()];
-    let told = vec![
+    let records = vec![
         Record::alive(elsewhere("n3")),
         Record::alive(node("n4", 1)),
         Record::alive(node("n5", u64::MAX >> 11)),
     ];
     let mut by_exchange = membership("n1", 1).with_networks(networks());
     by_exchange.set_wall_clock(1_732_350_000_123);
-    hear(&mut by_exchange, "n2", told.clone());
+    receive(&mut by_exchange, "n2", records.clone());
     let mut by_packet = membership("n1", 1).with_networks(networks());
     by_packet.set_wall_clock(1_732_350_000_123);
-    let gossip = packet(node("n2", 1), &by_packet, &told);
+    let gossip = packet(node("n2", 1), &by_packet, &records);
     by_packet.handle(NOW, Input::Packet(gossip));
     for membership in [&mut by_exchange, &mut by_packet] {
         assert_eq!(state(membership, "n2"), Some(MemberState::Alive));
@@ -393,7 +395,7 @@ fn invalid_records_are_rejected() {
         assert_eq!(
             state(membership, "n3"),
             None,
-            "n3 is not in the networks of the cluster"
+            "n3 is outside the peer networks"
         );
         assert_eq!(
             state(membership, "n5"),
@@ -409,19 +411,19 @@ fn invalid_records_are_rejected() {
 
 #[test]
 fn senders_with_invalid_records_are_ignored() {
-    let stranger = node("n2", 1).revised(|parts| parts.url = "http://n2".into());
+    let invalid = node("n2", 1).revised(|parts| parts.url = "http://n2".into());
     let mut membership = membership("n1", 1);
     let members = [Record::alive(node("n3", 1))];
-    let gossip = packet(stranger.clone(), &membership, &members);
+    let gossip = packet(invalid.clone(), &membership, &members);
     membership.handle(NOW, Input::Packet(gossip));
     let exchange = Exchange {
         opinion: Opinion::default(),
-        from: Record::alive(stranger.clone()),
+        from: Record::alive(invalid.clone()),
         digest: 0,
         members: members.to_vec(),
     };
     membership.exchange_asked(NOW, exchange);
-    hear_from(&mut membership, stranger, members.to_vec());
+    receive_from(&mut membership, invalid, members.to_vec());
     assert_eq!(membership.view().members.len(), 1);
     assert!(!membership.view().accepted);
     assert_eq!(
@@ -431,31 +433,31 @@ fn senders_with_invalid_records_are_ignored() {
 }
 
 #[test]
-fn an_impossible_generation_of_the_own_name_is_ignored() {
+fn an_impossible_generation_for_the_local_id_is_ignored() {
     let mut membership = membership("n1", 5);
     membership.set_wall_clock(1_732_350_000_123);
-    hear(&mut membership, "n2", Vec::new());
+    receive(&mut membership, "n2", Vec::new());
     let absurd = Record::alive(node("n1", (1 << 53) - 1));
-    hear(&mut membership, "n2", vec![absurd]);
+    receive(&mut membership, "n2", vec![absurd]);
     assert_eq!(*membership.identity(), node("n1", 5));
     assert_eq!(replaced_by(&mut membership), None);
 }
 
 #[test]
-fn a_later_process_with_the_same_name_must_confirm_itself() {
+fn a_duplicate_node_id_must_be_confirmed_first_hand() {
     let mut membership = membership("n1", 5);
-    hear(&mut membership, "n2", Vec::new());
-    let twin = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
-    let rumour = || vec![Record::alive(twin.clone())];
-    hear(&mut membership, "n2", rumour());
-    hear(&mut membership, "n2", rumour());
+    receive(&mut membership, "n2", Vec::new());
+    let duplicate = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    let rumor = || vec![Record::alive(duplicate.clone())];
+    receive(&mut membership, "n2", rumor());
+    receive(&mut membership, "n2", rumor());
     let outputs: Vec<Output> = std::iter::from_fn(|| membership.poll_output()).collect();
-    let asked = outputs.iter().filter(|output| {
-        let target = Target::Peer(Arc::clone(&twin.peer));
-        matches!(output, Output::Exchange(asked, _) if *asked == target)
+    let queries = outputs.iter().filter(|output| {
+        let target = Target::Peer(Arc::clone(&duplicate.peer));
+        matches!(output, Output::Exchange(to, _) if *to == target)
     });
     assert_eq!(
-        asked.count(),
+        queries.count(),
         1,
         "one exchange with the other process: {outputs:?}"
     );
@@ -464,7 +466,7 @@ fn a_later_process_with_the_same_name_must_confirm_itself() {
             .iter()
             .any(|output| matches!(output, Output::Replaced { .. }))
     );
-    hear_from(&mut membership, twin, Vec::new());
+    receive_from(&mut membership, duplicate, Vec::new());
     assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
 }
 
@@ -479,7 +481,7 @@ fn a_renewed_identity_replaces_the_old_one_of_the_same_process() {
 }
 
 #[test]
-fn two_identities_with_the_same_name_have_one_winner() {
+fn identities_with_the_same_id_have_exactly_one_winner() {
     let elsewhere = node("n1", 7).revised(|parts| parts.peer = "other:7101".into());
     let all = [
         node("n1", 7),
@@ -509,7 +511,7 @@ fn due(runtime: &mut FocaRuntime, now: Duration) -> Vec<Timer<Identity>> {
 }
 
 #[test]
-fn timers_fire_when_they_are_due_and_the_earliest_first() {
+fn timers_fire_in_deadline_order() {
     let mut runtime = FocaRuntime::default();
     after(&mut runtime, 30 * MS, Timer::PeriodicGossip(1));
     after(&mut runtime, 10 * MS, Timer::PeriodicGossip(2));
@@ -536,7 +538,7 @@ fn an_indirect_probe_comes_before_the_next_probe_at_the_same_time() {
 }
 
 #[test]
-fn after_a_long_pause_all_timers_are_postponed_by_its_length() {
+fn a_long_pause_postpones_all_timers() {
     let mut runtime = FocaRuntime::default();
     after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
     after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
@@ -547,7 +549,7 @@ fn after_a_long_pause_all_timers_are_postponed_by_its_length() {
 }
 
 #[test]
-fn after_a_short_delay_timers_keep_their_times() {
+fn a_short_delay_does_not_postpone_timers() {
     let mut runtime = FocaRuntime::default();
     after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
     after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
@@ -565,7 +567,7 @@ fn the_clock_never_goes_backwards() {
     assert_eq!(runtime.next_timer(), Some(6 * MS));
 }
 
-// Checks of records.
+// ---- Record validation ----
 
 const CLOCK: u64 = 1_732_350_000_123;
 
@@ -577,7 +579,7 @@ fn record_filter() -> RecordFilter {
     }
 }
 
-/// Checks a valid record after a change.
+/// Applies `change` to a valid record and validates the result.
 fn check(change: impl FnOnce(&mut Member)) -> Result<(), InvalidRecord> {
     record_filter().check(&node("n1", CLOCK).revised(change))
 }
@@ -675,17 +677,23 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
 }
 
 #[test]
-fn a_young_node_exchanges_often_only_while_it_misses_a_seed_or_its_members_change() {
-    let pause = |membership: &mut Membership<TableCodec>| {
+fn a_new_node_exchanges_eagerly_only_while_the_cluster_is_forming() {
+    let next_interval = |membership: &mut Membership<TableCodec>| {
         membership.exchange();
         membership.exchange_at.saturating_sub(NOW)
     };
     let eager = EAGER_INTERVAL.mul_f64(1.2);
     let mut membership = membership("a", 1);
-    hear(&mut membership, "b", Vec::new());
-    assert!(pause(&mut membership) <= eager);
-    assert!(pause(&mut membership) <= eager, "the seed is missing");
-    hear(&mut membership, "seed", Vec::new());
-    assert!(pause(&mut membership) <= eager, "the members have changed");
-    assert!(pause(&mut membership) > eager);
+    receive(&mut membership, "b", Vec::new());
+    assert!(next_interval(&mut membership) <= eager);
+    assert!(
+        next_interval(&mut membership) <= eager,
+        "the seed is missing"
+    );
+    receive(&mut membership, "seed", Vec::new());
+    assert!(
+        next_interval(&mut membership) <= eager,
+        "the members have changed"
+    );
+    assert!(next_interval(&mut membership) > eager);
 }

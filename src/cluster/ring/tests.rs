@@ -16,7 +16,7 @@ fn node(id: &str, weight: u16) -> RingNode {
     }
 }
 
-/// Puts nodes into the zones with these numbers.
+/// Assigns each node to the zone with the corresponding number.
 fn in_zones(nodes: &[RingNode], zones: impl IntoIterator<Item = Option<usize>>) -> Vec<RingNode> {
     let nodes = nodes.iter().zip(zones).map(|(node, zone)| RingNode {
         zone: zone.map(|zone| ZoneName::new(&format!("z{zone}")).unwrap()),
@@ -25,12 +25,12 @@ fn in_zones(nodes: &[RingNode], zones: impl IntoIterator<Item = Option<usize>>) 
     nodes.collect()
 }
 
-/// Returns nodes that take turns in this number of zones.
+/// Returns `count` nodes, assigned round-robin to `zones` zones.
 fn in_even_zones(count: usize, zones: usize) -> Vec<RingNode> {
-    in_zones(&named(count), (0..zones).cycle().map(Some))
+    in_zones(&numbered_nodes(count), (0..zones).cycle().map(Some))
 }
 
-fn named(count: usize) -> Vec<RingNode> {
+fn numbered_nodes(count: usize) -> Vec<RingNode> {
     (1..=count).map(|i| node(&format!("n{i}"), 1)).collect()
 }
 
@@ -45,42 +45,43 @@ fn small_ring_of(nodes: &[RingNode]) -> Ring {
 }
 
 fn ids(ring: &Ring, partition: PartitionId) -> Vec<&str> {
-    let list = ring.preference(partition).iter();
-    list.map(|&place| ring.nodes[usize::from(place)].id.as_str())
+    ring.preference(partition)
+        .iter()
+        .map(|&slot| ring.nodes[usize::from(slot)].id.as_str())
         .collect()
 }
 
-/// Returns for each node the number of partitions in which it has one of the first `copies`.
-fn loads(ring: &Ring, copies: usize) -> Vec<u32> {
+/// Returns the number of partitions in which each node holds one of the first `replicas` slots.
+fn loads(ring: &Ring, replicas: usize) -> Vec<u32> {
     let mut loads = vec![0; ring.nodes.len()];
     for partition in ring.partitions.all() {
-        for node in ring.preference(partition).iter().take(copies) {
+        for node in ring.preference(partition).iter().take(replicas) {
             loads[usize::from(*node)] += 1;
         }
     }
     loads
 }
 
-/// Returns the highest load of a node, divided by the mean.
-fn peak(ring: &Ring, copies: usize) -> f64 {
-    let loads = loads(ring, copies);
+/// Returns the ratio of the highest load to the mean load.
+fn peak(ring: &Ring, replicas: usize) -> f64 {
+    let loads = loads(ring, replicas);
     let most = loads.iter().max().copied().unwrap_or(0);
     f64::from(most) * f64::from(u32::try_from(loads.len()).unwrap())
         / f64::from(loads.iter().sum::<u32>())
 }
 
-/// Returns the number of copies that a change of the ring moves.
-fn moved(before: &Ring, after: &Ring, copies: usize) -> u32 {
+/// Returns the number of replicas that move between two rings.
+fn moved(before: &Ring, after: &Ring, replicas: usize) -> u32 {
     let moved = |partition| {
-        let before = &ids(before, partition)[..copies];
-        let after = &ids(after, partition)[..copies];
+        let before = &ids(before, partition)[..replicas];
+        let after = &ids(after, partition)[..replicas];
         after.iter().filter(|id| !before.contains(id)).count()
     };
     let moved: usize = before.partitions.all().map(moved).sum();
     u32::try_from(moved).unwrap()
 }
 
-/// Returns the sorted points of these nodes, calculated independently.
+/// Computes the sorted points of `nodes` independently of the code under test.
 fn points(seed: Seed, nodes: &[RingNode]) -> BTreeMap<u64, String> {
     let mut points = BTreeMap::new();
     let mut sorted = nodes.to_vec();
@@ -96,7 +97,7 @@ fn points(seed: Seed, nodes: &[RingNode]) -> BTreeMap<u64, String> {
     points
 }
 
-/// Returns up to 12 nodes with different ids and weights from 1 to 3, in any order.
+/// Generates up to 11 nodes with distinct IDs and weights from 1 to 3, in random order.
 fn some_nodes() -> impl Strategy<Value = Vec<RingNode>> {
     prop::collection::btree_map("[a-z0-9._-]{1,12}", 1_u16..=3, 1..12)
         .prop_map(|nodes| {
@@ -108,13 +109,13 @@ fn some_nodes() -> impl Strategy<Value = Vec<RingNode>> {
         .prop_shuffle()
 }
 
-// Nodes with other golden values would send the same user to different places, so a change of them
-// needs a new protocol version. The values come from an independent implementation of the same
-// rules, which uses the reference xxHash in C.
+// Nodes that disagree on these golden values would route the same user to different owners, so
+// changing them requires a new protocol version. The values come from an independent implementation
+// that uses the reference C version of xxHash.
 
 #[test]
 fn golden_owners_and_successors_never_change() {
-    let ring = ring_of(&named(5));
+    let ring = ring_of(&numbered_nodes(5));
     let longest = "x".repeat(256);
     let golden: [(&str, u64, &[&str]); 12] = [
         (
@@ -179,7 +180,7 @@ fn golden_owners_and_successors_never_change() {
 }
 
 #[test]
-fn golden_owners_under_weights_never_change() {
+fn golden_weighted_owners_never_change() {
     let seed = Seed(0x1266_fe33_5b08_cc53);
     let nodes = vec![
         node("eu-1", 1),
@@ -200,7 +201,7 @@ fn golden_owners_under_weights_never_change() {
 
 #[test]
 fn golden_owners_with_bounded_loads_never_change() {
-    let ring = Ring::build(Seed::of_cluster(CLUSTER), Partitions(6), named(12));
+    let ring = Ring::build(Seed::of_cluster(CLUSTER), Partitions(6), numbered_nodes(12));
     let golden: [[u8; 64]; 3] = [
         [
             3, 1, 2, 8, 4, 11, 7, 8, 4, 7, 9, 1, 5, 8, 5, 8, 11, 11, 9, 10, 5, 4, 2, 2, 9, 2, 7, 4,
@@ -218,13 +219,13 @@ fn golden_owners_with_bounded_loads_never_change() {
             5, 6, 12, 2, 9, 6, 7, 10, 11, 7, 8, 1,
         ],
     ];
-    for (place, golden) in golden.iter().enumerate() {
+    for (slot, golden) in golden.iter().enumerate() {
         let nodes = ring
             .partitions
             .all()
-            .map(|partition| ids(&ring, partition)[place]);
+            .map(|partition| ids(&ring, partition)[slot]);
         let golden: Vec<_> = golden.iter().map(|number| format!("n{number}")).collect();
-        assert_eq!(nodes.collect::<Vec<_>>(), golden, "{place}");
+        assert_eq!(nodes.collect::<Vec<_>>(), golden, "{slot}");
     }
 }
 
@@ -232,15 +233,31 @@ fn golden_owners_with_bounded_loads_never_change() {
 fn golden_digests_never_change() {
     let golden = [
         (Seed::of_cluster(CLUSTER), vec![], "9ab8ced228cd8d6e"),
-        (Seed::of_cluster(CLUSTER), named(1), "d67f5876ee713918"),
-        (Seed::of_cluster(CLUSTER), named(5), "2b90260309c6b351"),
-        (Seed::of_cluster("other"), named(5), "ef6019997c276f18"),
+        (
+            Seed::of_cluster(CLUSTER),
+            numbered_nodes(1),
+            "d67f5876ee713918",
+        ),
+        (
+            Seed::of_cluster(CLUSTER),
+            numbered_nodes(5),
+            "2b90260309c6b351",
+        ),
+        (
+            Seed::of_cluster("other"),
+            numbered_nodes(5),
+            "ef6019997c276f18",
+        ),
         (
             Seed::of_cluster(CLUSTER),
             vec![node("n1", 1), node("n2", 3)],
             "3f1541c0cda4e990",
         ),
-        (Seed(0x1266_fe33_5b08_cc53), named(5), "3f03650e35e3b4e6"),
+        (
+            Seed(0x1266_fe33_5b08_cc53),
+            numbered_nodes(5),
+            "3f03650e35e3b4e6",
+        ),
     ];
     for (seed, nodes, digest) in golden {
         let ring = Ring::build(seed, Partitions(15), nodes);
@@ -295,10 +312,10 @@ fn a_digest_depends_on_seed_ids_weights_zones_and_number_of_partitions() {
         digest_of(seed, large, &[node("a", 1), node("b", 1)]),
         digest_of(Seed::of_cluster("other"), large, &[node("ab", 1)]),
         digest_of(seed, Partitions(12), &[node("ab", 1)]),
-        digest_of(seed, large, &named(2)),
-        digest_of(seed, large, &in_zones(&named(2), [Some(1), None])),
-        digest_of(seed, large, &in_zones(&named(2), [None, Some(1)])),
-        digest_of(seed, large, &in_zones(&named(2), [None, Some(2)])),
+        digest_of(seed, large, &numbered_nodes(2)),
+        digest_of(seed, large, &in_zones(&numbered_nodes(2), [Some(1), None])),
+        digest_of(seed, large, &in_zones(&numbered_nodes(2), [None, Some(1)])),
+        digest_of(seed, large, &in_zones(&numbered_nodes(2), [None, Some(2)])),
     ];
     for (i, digest) in digests.iter().enumerate() {
         assert!(!digests[..i].contains(digest), "{i}");
@@ -320,11 +337,15 @@ fn partitions_are_equal_ranges_of_hashes() {
 }
 
 #[test]
-fn no_node_has_much_more_than_its_share_of_partitions_or_copies() {
+fn no_node_greatly_exceeds_its_fair_share() {
     for (count, most) in [(3, 1.10), (10, 1.10), (100, 1.13)] {
         for cluster in ["ringpost", "eu", "staging"] {
-            let ring = Ring::build(Seed::of_cluster(cluster), Partitions(15), named(count));
-            let peaks = [1, 2, 3].map(|copies| peak(&ring, copies));
+            let ring = Ring::build(
+                Seed::of_cluster(cluster),
+                Partitions(15),
+                numbered_nodes(count),
+            );
+            let peaks = [1, 2, 3].map(|replicas| peak(&ring, replicas));
             assert!(
                 peaks.iter().all(|peak| *peak < most),
                 "{cluster}, {count} nodes: {peaks:?}"
@@ -334,14 +355,17 @@ fn no_node_has_much_more_than_its_share_of_partitions_or_copies() {
 }
 
 #[test]
-fn a_join_moves_about_1_of_n_partitions() {
+fn a_join_moves_about_one_nth_of_the_partitions() {
     for (count, share) in [(10, 3276.8), (100, 327.68)] {
-        let (before, after) = (ring_of(&named(count - 1)), ring_of(&named(count)));
-        for (copies, share) in [(1, share), (2, 2.0 * share), (3, 3.0 * share)] {
-            let moved = f64::from(moved(&before, &after, copies)) / share;
+        let (before, after) = (
+            ring_of(&numbered_nodes(count - 1)),
+            ring_of(&numbered_nodes(count)),
+        );
+        for (replicas, share) in [(1, share), (2, 2.0 * share), (3, 3.0 * share)] {
+            let moved = f64::from(moved(&before, &after, replicas)) / share;
             assert!(
                 (0.9..1.1).contains(&moved),
-                "{count} nodes, {copies} copies: {moved}"
+                "{count} nodes, {replicas} replicas: {moved}"
             );
         }
     }
@@ -349,33 +373,33 @@ fn a_join_moves_about_1_of_n_partitions() {
 
 #[test]
 fn shares_match_the_distribution_of_users() {
-    let ring = ring_of(&named(10));
+    let ring = ring_of(&numbered_nodes(10));
     let mut owned = [0_u32; 10];
     for i in 0..100_000 {
         let partition = ring.partition(format!("user-{i}").as_bytes());
         owned[usize::from(ring.owner(partition).unwrap())] += 1;
     }
-    for (place, owned) in owned.into_iter().enumerate() {
+    for (slot, owned) in owned.into_iter().enumerate() {
         let seen = f64::from(owned) / 100_000.0;
-        let share = ring.share(place);
-        assert!((seen - share).abs() < 0.005, "{place}: {seen} {share}");
+        let share = ring.share(slot);
+        assert!((seen - share).abs() < 0.005, "{slot}: {seen} {share}");
     }
 }
 
 #[test]
 fn weights_give_proportional_shares() {
     let ring = ring_of(&[node("a", 1), node("b", 2), node("c", 4), node("d", 8)]);
-    for (place, weight) in [1.0, 2.0, 4.0, 8.0].into_iter().enumerate() {
-        let got = ring.share(place) * 15.0 / weight;
-        assert!((0.85..1.121).contains(&got), "{place}: {got}");
+    for (slot, weight) in [1.0, 2.0, 4.0, 8.0].into_iter().enumerate() {
+        let got = ring.share(slot) * 15.0 / weight;
+        assert!((0.85..1.121).contains(&got), "{slot}: {got}");
     }
 }
 
 #[test]
-fn even_zones_keep_the_load_even_and_a_join_small() {
+fn even_zones_keep_the_load_balanced_and_limit_movement_on_a_join() {
     for (count, zones) in [(6, 3), (6, 2), (30, 3)] {
         let ring = small_ring_of(&in_even_zones(count, zones));
-        let peaks = [1, 2, 3].map(|copies| peak(&ring, copies));
+        let peaks = [1, 2, 3].map(|replicas| peak(&ring, replicas));
         assert!(peaks.iter().all(|peak| *peak < 1.15), "{count}: {peaks:?}");
         let larger = small_ring_of(&in_even_zones(count + 1, zones));
         let (moved, taken) = (moved(&ring, &larger, 2), loads(&larger, 2));
@@ -385,21 +409,21 @@ fn even_zones_keep_the_load_even_and_a_join_small() {
 }
 
 #[test]
-fn a_small_zone_is_found_far_behind_the_first_nodes_of_the_ring() {
+fn a_single_node_zone_holds_a_replica_of_every_partition() {
     let zones = std::iter::once(Some(0)).chain(std::iter::repeat(Some(1)));
-    let ring = small_ring_of(&in_zones(&named(40), zones));
+    let ring = small_ring_of(&in_zones(&numbered_nodes(40), zones));
     let has_it = |partition| ids(&ring, partition)[..2].contains(&"n1");
     assert!(ring.partitions.all().all(has_it));
 }
 
 #[test]
-fn nodes_that_are_alone_in_their_zones_move_no_copy() {
-    let plain = small_ring_of(&named(12));
+fn single_node_zones_do_not_change_placement() {
+    let plain = small_ring_of(&numbered_nodes(12));
     let zones = [Some(0), Some(1)]
         .into_iter()
         .chain(std::iter::repeat(None));
     assert_eq!(
-        small_ring_of(&in_zones(&named(12), zones)).lists,
+        small_ring_of(&in_zones(&numbered_nodes(12), zones)).lists,
         plain.lists
     );
 }
@@ -408,12 +432,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
     #[test]
-    fn zones_keep_all_owners_and_get_a_further_copy_only_when_no_other_zone_has_fewer(
+    fn zones_keep_owners_and_each_slot_goes_to_a_least_used_zone(
         zones in (1_usize..12).prop_flat_map(|count| {
             prop::collection::vec(prop::option::weighted(0.9, 0..count), 1..24)
         }),
     ) {
-        let nodes = named(zones.len());
+        let nodes = numbered_nodes(zones.len());
         let build = |nodes| Ring::build(Seed::of_cluster(CLUSTER), Partitions(8), nodes);
         let (ring, plain) = (build(in_zones(&nodes, zones)), build(nodes));
         let zone = |node: NodeIndex| ring.nodes[usize::from(node)].zone.as_ref();
@@ -421,15 +445,15 @@ proptest! {
             prop_assert_eq!(ring.owner(partition), plain.owner(partition));
             let list = ring.preference(partition);
             prop_assert_eq!(list.len(), ring.nodes.len().min(PREFERENCE_MAX));
-            for place in 0..list.len() {
-                let earlier = &list[..place];
-                let copies = |node: NodeIndex| {
-                    let is_near = |other: &&NodeIndex| zone(node).is_some() && zone(**other) == zone(node);
-                    earlier.iter().filter(is_near).count()
+            for slot in 0..list.len() {
+                let earlier = &list[..slot];
+                let replicas = |node: NodeIndex| {
+                    let is_same_zone = |other: &&NodeIndex| zone(node).is_some() && zone(**other) == zone(node);
+                    earlier.iter().filter(is_same_zone).count()
                 };
                 let others = (0..).take(ring.nodes.len()).filter(|node| !earlier.contains(node));
-                prop_assert!(!earlier.contains(&list[place]));
-                prop_assert_eq!(Some(copies(list[place])), others.map(copies).min());
+                prop_assert!(!earlier.contains(&list[slot]));
+                prop_assert_eq!(Some(replicas(list[slot])), others.map(replicas).min());
             }
         }
     }
@@ -440,31 +464,30 @@ proptest! {
         other in any::<prop::sample::Index>(),
     ) {
         let ring = small_ring_of(&nodes);
-        let mut turned = nodes.clone();
-        turned.rotate_left(other.index(nodes.len()));
-        turned.reverse();
-        let turned = small_ring_of(&turned);
-        prop_assert_eq!(ring.digest, turned.digest);
-        prop_assert_eq!(&ring.nodes, &turned.nodes);
+        let mut reordered = nodes.clone();
+        reordered.rotate_left(other.index(nodes.len()));
+        reordered.reverse();
+        let reordered = small_ring_of(&reordered);
+        prop_assert_eq!(ring.digest, reordered.digest);
+        prop_assert_eq!(&ring.nodes, &reordered.nodes);
         for partition in ring.partitions.all() {
-            prop_assert_eq!(ring.preference(partition), turned.preference(partition));
+            prop_assert_eq!(ring.preference(partition), reordered.preference(partition));
         }
     }
 
-    /// Compares with an independent `hashring`.
+    /// Compares the ring with one built directly on `hashring`.
     #[test]
     fn preferences_match_hashring_and_skip_only_full_nodes(
         nodes in some_nodes(),
     ) {
         let ring = small_ring_of(&nodes);
-        let mut theirs = HashRing::with_hasher(AsItIs);
+        let mut theirs = HashRing::with_hasher(BuildIdentityHasher);
         let points = points(Seed::of_cluster(CLUSTER), &nodes);
         theirs.batch_add(points.into_iter().map(TestPoint).collect());
         let owned = loads(&ring, 1);
         let weights: u32 = nodes.iter().map(|node| u32::from(node.weight)).sum();
         let is_full = |id: &str| {
-            let index = ring.nodes.iter().position(|node| node.id.as_str() == id);
-            let index = index.unwrap();
+            let index = ring.nodes.iter().position(|node| node.id.as_str() == id).unwrap();
             let share = 2048.0 * f64::from(ring.nodes[index].weight) / f64::from(weights);
             f64::from(owned[index]) >= 1.12 * share
         };
@@ -479,8 +502,8 @@ proptest! {
                 key = end.wrapping_add(1);
             }
             let mut list = ids(&ring, partition);
-            let passed_over = expected.iter().take_while(|id| **id != list[0]);
-            prop_assert!(passed_over.copied().all(is_full), "{:?} {:?}", expected, list);
+            let skipped = expected.iter().take_while(|id| **id != list[0]);
+            prop_assert!(skipped.copied().all(is_full), "{:?} {:?}", expected, list);
             expected.sort_unstable();
             list.sort_unstable();
             prop_assert_eq!(list, expected);
@@ -488,7 +511,7 @@ proptest! {
     }
 }
 
-/// A point of the independent `hashring`.
+/// A point in the reference `hashring`.
 struct TestPoint((u64, String));
 
 impl Hash for TestPoint {
@@ -497,18 +520,18 @@ impl Hash for TestPoint {
     }
 }
 
-struct AsItIs;
+struct BuildIdentityHasher;
 
-impl BuildHasher for AsItIs {
-    type Hasher = Last;
-    fn build_hasher(&self) -> Last {
-        Last(0)
+impl BuildHasher for BuildIdentityHasher {
+    type Hasher = LastWriteHasher;
+    fn build_hasher(&self) -> LastWriteHasher {
+        LastWriteHasher(0)
     }
 }
 
-struct Last(u64);
+struct LastWriteHasher(u64);
 
-impl Hasher for Last {
+impl Hasher for LastWriteHasher {
     fn write(&mut self, bytes: &[u8]) {
         self.0 = u64::from_ne_bytes(bytes.try_into().unwrap());
     }

@@ -1,4 +1,4 @@
-//! Finds out whether the zones of a ring are uneven, for the warning to operators.
+//! Detects unbalanced zones, so that operators can be warned.
 
 use std::collections::BTreeMap;
 
@@ -6,63 +6,63 @@ use ringpost_base::id::{NodeId, ZoneName};
 
 use super::RingNode;
 
-/// Zones are even while the heaviest has at most this percentage of the weight of the lightest.
+/// Zones are considered even if the heaviest has at most this percentage of the lightest's weight.
 const EVEN_PERCENT: u64 = 120;
 
-/// Why the zones of a ring protect less than they could, or load some nodes more than others. The
-/// text is for operators.
+/// A zone layout that weakens fault tolerance or skews the load. The `Display` output is shown to
+/// operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnevenZones {
     /// Only some nodes have a zone.
     #[error(
-        "the zones are uneven: {count} of {nodes} nodes have no --zone, such as {first}; all copies of a message may be in one zone"
+        "the zones are uneven: {count} of {nodes} nodes have no --zone, such as {first}; all replicas of a message may be in one zone"
     )]
     Missing {
-        /// Number of nodes without a zone.
+        /// The number of nodes without a zone.
         count: usize,
-        /// Number of all nodes.
+        /// The total number of nodes.
         nodes: usize,
         /// The first node without a zone.
         first: NodeId,
     },
-    /// The zones differ in the sum of their nodes' weights.
+    /// The zones differ in total node weight.
     #[error(
-        "the zones are uneven: the nodes of {heaviest} have the weight {most}, those of {lightest} only {least}; each node of {lightest} holds more copies"
+        "the zones are uneven: zone {heaviest} has a total weight of {max_weight}, but zone {lightest} only {min_weight}; each node in {lightest} holds more replicas"
     )]
-    #[expect(missing_docs, reason = "the text says it")]
+    #[expect(missing_docs, reason = "the error message describes the fields")]
     Weights {
         heaviest: ZoneName,
-        most: u64,
+        max_weight: u64,
         lightest: ZoneName,
-        least: u64,
+        min_weight: u64,
     },
 }
 
 impl UnevenZones {
-    /// Examines the nodes of a ring. Returns `None` if their zones are even, or if none of them has
-    /// a zone.
-    pub fn among(nodes: &[RingNode]) -> Option<Self> {
+    /// Checks the zones of a ring's nodes. Returns `None` if they are even, or if no node has a
+    /// zone.
+    pub fn check(nodes: &[RingNode]) -> Option<Self> {
         let mut weights = BTreeMap::<&ZoneName, u64>::new();
         for node in nodes {
             if let Some(zone) = &node.zone {
                 *weights.entry(zone).or_default() += u64::from(node.weight);
             }
         }
-        let (&heaviest, &most) = weights.iter().max_by_key(|(_, weight)| **weight)?;
-        let (&lightest, &least) = weights.iter().min_by_key(|(_, weight)| **weight)?;
-        let mut without = nodes.iter().filter(|node| node.zone.is_none());
-        if let Some(first) = without.next() {
+        let (&heaviest, &max_weight) = weights.iter().max_by_key(|(_, weight)| **weight)?;
+        let (&lightest, &min_weight) = weights.iter().min_by_key(|(_, weight)| **weight)?;
+        let mut unzoned = nodes.iter().filter(|node| node.zone.is_none());
+        if let Some(first) = unzoned.next() {
             return Some(Self::Missing {
-                count: 1 + without.count(),
+                count: 1 + unzoned.count(),
                 nodes: nodes.len(),
                 first: first.id.clone(),
             });
         }
-        (most * 100 > least * EVEN_PERCENT).then(|| Self::Weights {
+        (max_weight * 100 > min_weight * EVEN_PERCENT).then(|| Self::Weights {
             heaviest: heaviest.clone(),
-            most,
+            max_weight,
             lightest: lightest.clone(),
-            least,
+            min_weight,
         })
     }
 }
@@ -72,21 +72,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_are_uneven_if_their_weights_differ_much_or_some_nodes_have_none() {
+    fn detects_unbalanced_weights_and_nodes_without_a_zone() {
         let uneven = |nodes: &[(&str, u16)]| {
             let nodes = (1..).zip(nodes).map(|(number, (zone, weight))| RingNode {
                 id: NodeId::new(&format!("n{number}")).unwrap(),
                 weight: *weight,
                 zone: ZoneName::new(zone).ok(),
             });
-            UnevenZones::among(&nodes.collect::<Vec<_>>()).map(|uneven| uneven.to_string())
+            UnevenZones::check(&nodes.collect::<Vec<_>>()).map(|uneven| uneven.to_string())
         };
         assert_eq!(uneven(&[("", 1), ("", 5)]), None);
         assert_eq!(uneven(&[("a", 1), ("a", 5)]), None);
         assert_eq!(uneven(&[("a", 1), ("a", 1), ("b", 2)]), None);
         assert_eq!(uneven(&[("a", 12), ("b", 10), ("c", 11)]), None);
         let weights = uneven(&[("a", 1), ("b", 1), ("a", 1)]).unwrap();
-        assert!(weights.contains("of a have the weight 2, those of b only 1"));
+        assert!(weights.contains("zone a has a total weight of 2, but zone b only 1"));
         let missing = uneven(&[("a", 1), ("", 1), ("", 1)]).unwrap();
         assert!(missing.contains("2 of 3 nodes have no --zone, such as n2"));
     }

@@ -1,4 +1,4 @@
-//! An immutable snapshot of the members, with the ring built from them.
+//! Immutable snapshots of the gossip membership, each with the ring built from it.
 
 use std::sync::{Arc, LazyLock};
 
@@ -8,53 +8,53 @@ use ringpost_base::id::{Generation, NodeId, ZoneName};
 use super::uneven::UnevenZones;
 use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 
-/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to
-/// refute the suspicion.
+/// A member's liveness, as seen by this node. A suspect member stays on the ring while it has time
+/// to refute the suspicion.
 pub use foca::State as MemberState;
 
-/// A node as the others see it.
+/// The properties that a node advertises through gossip, together with its liveness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub id: NodeId,
-    /// Grows at every start.
+    /// Increases every time the node starts.
     pub generation: Generation,
-    /// Grows within a generation when a field changes or the node rejoins.
+    /// Increases within a generation whenever a field changes or the node rejoins.
     pub revision: u32,
-    /// `host:port` for other nodes.
+    /// The peer address, as `host:port`.
     pub peer: Arc<str>,
-    /// The URL at which clients reach the node.
+    /// The URL that clients connect to.
     pub url: Arc<str>,
-    /// Share of the ring, relative to other members.
+    /// The node's share of the ring relative to other members.
     pub weight: u16,
     /// The node's `--zone`.
     pub zone: Option<ZoneName>,
-    /// The node's `--replicas`. The highest value of all live members counts.
+    /// The node's `--replicas`. The cluster uses the highest value among the live members.
     pub replicas: u8,
-    /// The node is about to stop: alive, but not on the ring.
+    /// Whether the node is shutting down. It is still alive, but no longer on the ring.
     pub draining: bool,
-    /// The node's clients have moved, so it gives up its places in the partition map.
+    /// Whether the node's clients have moved, so that it is withdrawing from its partition entries.
     pub leaving: bool,
-    /// The node drains, and is expected back with its data directory.
+    /// Whether the node is draining but expected to return with its data directory.
     pub restarts: bool,
-    /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it
-    /// is.
+    /// Why the node is asking to be left off the ring temporarily. [`View::is_excluded`] reports
+    /// whether it actually is.
     pub unstable: Option<Unstable>,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
     pub state: MemberState,
 }
 
-/// Why a member should hold no partitions until it has been steady for a while.
+/// Why a member should hold no partitions until it has been stable for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unstable {
-    /// It stands still for much of its time, and most other nodes do not.
+    /// It is stalled for much of the time, while most other nodes are not.
     Slow,
-    /// It has crashed or was cut off several times in a row.
+    /// It has crashed or been disconnected several times in a row.
     Flapping,
 }
 
 impl Unstable {
-    /// Returns the word for operators.
+    /// Returns the label shown to operators.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Slow => "slow",
@@ -63,34 +63,35 @@ impl Unstable {
     }
 }
 
-/// What a member is about to do.
+/// What a member is about to do, which determines what happens to its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     Stay,
-    /// It drains, and is expected back with its copies. They stay in sync while its clients move.
+    /// Draining, and expected to return. Its replicas stay in sync while its clients move.
     RestartSoon,
-    /// Its clients have moved, so stand-ins take the places of its copies.
+    /// Like `RestartSoon`, but its clients have moved, so temporary replicas take over.
     RestartNow,
-    /// It drains, and others take its copies for good.
+    /// Draining, and other nodes take over its replicas permanently.
     Leave,
-    /// It is unsteady, so stand-ins take the places of its copies, as if it were absent.
+    /// Unstable, so temporary replicas take over as if it were down.
     StandAside,
 }
 
 impl Intent {
-    /// Returns true if the member drains, and is expected back.
+    /// Returns true if the member is draining but expected to return.
     pub fn is_restart(self) -> bool {
         matches!(self, Self::RestartSoon | Self::RestartNow)
     }
 
-    /// Returns true if no commit should wait for the member any more.
+    /// Returns true if commits should no longer wait for the member.
     pub fn yields_to_temp_replicas(self) -> bool {
         matches!(self, Self::RestartNow | Self::StandAside)
     }
 }
 
 impl Member {
-    /// Returns what the node is about to do, or was when it went down.
+    /// Returns what the node is about to do. For a node that is down, this is its last announced
+    /// intent.
     pub fn intent(&self) -> Intent {
         match (self.draining, self.restarts, self.leaving) {
             (false, ..) => Intent::Stay,
@@ -100,12 +101,12 @@ impl Member {
         }
     }
 
-    /// Returns true if the node lives, stays, and can store messages.
+    /// Returns true if the node is up, is not draining, and can store messages.
     pub fn takes_copies(&self) -> bool {
         self.state != MemberState::Down && !self.draining && !self.rejects_copies()
     }
 
-    /// Returns true if the node can confirm no message, because its disk has failed under
+    /// Returns true if the node cannot acknowledge messages because its disk has failed under
     /// `--sync always`.
     pub fn rejects_copies(&self) -> bool {
         self.disk
@@ -113,7 +114,7 @@ impl Member {
     }
 }
 
-/// The data directory of a member.
+/// A member's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
     pub state: DiskState,
@@ -123,62 +124,71 @@ pub struct Disk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskState {
     Working,
-    /// Writes fail. The node keeps its copies in memory.
+    /// Writes are failing. The node keeps its replicas in memory.
     Failed,
-    /// Writes fail under `--sync always`. The node holds no copies, and only serves sessions.
+    /// Writes are failing under `--sync always`. The node holds no replicas and only serves
+    /// sessions.
     Rejecting,
 }
 
-/// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the
-/// publisher of a view builds its ring beforehand ([`LazyLock::force`]).
+/// A ring that is built on first use. Building takes milliseconds and views arrive in bursts, so
+/// the publisher of a view builds its ring in advance with [`LazyLock::force`].
 pub type LazyRing = LazyLock<Ring, Box<dyn FnOnce() -> Ring + Send>>;
 
-/// The members and the ring at one moment.
+/// A snapshot of the members and the ring, as seen by one node.
 pub struct View {
     pub me: NodeId,
-    /// All members, sorted by id. Includes this node and members that are down.
+    /// All members, sorted by ID, including this node and members that are down.
     pub members: Vec<Member>,
-    /// This node has received the member list of another node. Until then `members` may be
+    /// Whether this node has received a peer's member list. Until then, `members` may be
     /// incomplete.
     pub accepted: bool,
     pub seed: Seed,
     pub partitions: Partitions,
     pub ring: Arc<LazyRing>,
-    /// The nodes of the ring, sorted by id.
+    /// The nodes on the ring, sorted by ID.
     nodes: Vec<RingNode>,
-    /// The index in `members` of each of `nodes`.
+    /// Maps an index into `nodes` to the corresponding index into `members`.
     member_indexes: Vec<usize>,
-    /// The normalized URL of each of `members`.
+    /// The normalized URL of each element of `members`.
     normalized_urls: Vec<String>,
-    /// The unsteady members are left off the ring.
-    spares_unstable: bool,
+    /// Whether unstable members are left off the ring.
+    excludes_unstable: bool,
 }
 
-/// Returns true if the unsteady members can be left off the ring: the steady ones can hold all
-/// copies, and are the majority. Otherwise the steady ones would become overloaded in their turn.
-fn can_spare_unstable(members: &[Member]) -> bool {
+/// Returns true if the unstable members can be left off the ring. The stable members must be a
+/// majority and be able to hold all replicas, or they would become overloaded in turn.
+fn can_exclude_unstable(members: &[Member]) -> bool {
     let live = members
         .iter()
         .filter(|member| member.state != MemberState::Down);
     let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
-    let able = || members.iter().filter(|member| member.takes_copies());
-    let steady = able().filter(|member| member.unstable.is_none()).count();
-    steady >= usize::from(replicas) && 2 * steady > able().count()
+    let eligible = || members.iter().filter(|member| member.takes_copies());
+    let stable = eligible()
+        .filter(|member| member.unstable.is_none())
+        .count();
+    stable >= usize::from(replicas) && 2 * stable > eligible().count()
 }
 
 impl View {
-    /// Creates the view of the node `me`. The ring has the members that are neither down nor
-    /// draining, whose ids must differ. It leaves out those that refuse copies, unless all of them
-    /// do, and those that [stand aside](Self::stands_aside).
+    /// Creates the view of node `me`.
+    ///
+    /// The ring consists of the members that are neither down nor draining. It omits
+    /// [excluded](Self::stands_aside) members, and members that reject replicas unless all of them
+    /// do.
+    ///
+    /// # Panics
+    ///
+    /// Panics if two members on the ring have the same ID.
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());
         let all_reject = !members.iter().any(Member::takes_copies);
-        let spares_unstable = can_spare_unstable(&members);
+        let excludes_unstable = can_exclude_unstable(&members);
         for (index, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
-            let is_spared = spares_unstable && member.unstable.is_some();
-            if stays && !is_spared && (all_reject || !member.rejects_copies()) {
+            let is_left_off = excludes_unstable && member.unstable.is_some();
+            if stays && !is_left_off && (all_reject || !member.rejects_copies()) {
                 member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),
@@ -202,17 +212,17 @@ impl View {
             ring: Arc::new(LazyLock::new(Box::new(build))),
             nodes,
             member_indexes,
-            spares_unstable,
+            excludes_unstable,
         }
     }
 
-    /// Returns true if a member is off the ring only because it is unsteady. It returns to the ring
-    /// at once if too few steady members are left.
+    /// Returns true if `member` is off the ring only because it is unstable. It returns to the ring
+    /// immediately if too few stable members remain.
     pub fn stands_aside(&self, member: &Member) -> bool {
-        self.spares_unstable && member.unstable.is_some() && member.takes_copies()
+        self.excludes_unstable && member.unstable.is_some() && member.takes_copies()
     }
 
-    /// This node's view of other members. Keeps the ring if it has the same nodes.
+    /// Returns a view with a new member list. The ring is reused if its nodes are unchanged.
     #[must_use]
     pub fn with_members(&self, members: Vec<Member>) -> Self {
         let mut view = Self::new(self.me.clone(), self.seed, self.partitions, members);
@@ -222,31 +232,33 @@ impl View {
         view
     }
 
-    /// The node that should own a user; `None` on an empty ring.
+    /// Returns a user's desired owner, or `None` if the ring is empty.
     #[inline]
     pub fn owner(&self, user: &str) -> Option<&Member> {
         self.preference(user).next()
     }
 
-    /// The node that should own a user, then its successors.
+    /// Returns a user's desired owner, followed by its successors.
     pub fn preference(&self, user: &str) -> impl Iterator<Item = &Member> {
         let member_indexes = self.home(self.partition(user));
         member_indexes.map(|index| &self.members[index])
     }
 
-    /// Returns the partition of a user id or room name.
+    /// Returns the partition of a user ID or room name.
     #[inline]
     pub fn partition(&self, name: &str) -> PartitionId {
         self.ring.partition(name.as_bytes())
     }
 
-    /// Returns the ring's order of preference for a partition, as indexes of `members`.
+    /// Returns a partition's preference list as indexes into `members`.
     pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
-        let indexes = self.ring.preference(partition).iter();
-        indexes.map(|index| self.member_indexes[usize::from(*index)])
+        self.ring
+            .preference(partition)
+            .iter()
+            .map(|index| self.member_indexes[usize::from(*index)])
     }
 
-    /// Returns a member, also one that is down.
+    /// Looks up a member, including one that is down.
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
         let index = self
             .members
@@ -255,28 +267,32 @@ impl View {
         self.members.get(index)
     }
 
-    /// The other live members with the URL of `id`, as behind a load balancer.
+    /// Returns the other live members that advertise the same client URL as `id`, as nodes behind a
+    /// load balancer do.
     pub fn at_url_of(&self, id: &NodeId) -> impl Iterator<Item = &Member> {
         let index = self.members.binary_search_by(|member| member.id.cmp(id));
         let url = index.ok().map(|index| &self.normalized_urls[index]);
-        let members = self.members.iter().zip(&self.normalized_urls);
-        let others = members.filter(move |(member, at)| {
-            Some(*at) == url && member.id != *id && member.state != MemberState::Down
-        });
+        let others = self
+            .members
+            .iter()
+            .zip(&self.normalized_urls)
+            .filter(move |(member, at)| {
+                Some(*at) == url && member.id != *id && member.state != MemberState::Down
+            });
         others.map(|(member, _)| member)
     }
 
-    /// This node; `None` once it has left.
+    /// Returns this node's own record, or `None` once it has left.
     pub fn me(&self) -> Option<&Member> {
         self.member(&self.me)
     }
 
-    /// Returns what is wrong with the zones of the ring's nodes, if anything.
+    /// Checks whether the zones on the ring are unbalanced.
     pub fn uneven_zones(&self) -> Option<UnevenZones> {
-        UnevenZones::among(&self.nodes)
+        UnevenZones::check(&self.nodes)
     }
 
-    /// The share of all users that a member should own, 0 to 1.
+    /// Returns the fraction of all users that a member should own, from 0 to 1.
     pub fn share(&self, id: &NodeId) -> f64 {
         let index = self.nodes.binary_search_by(|node| node.id.cmp(id));
         index.map_or(0.0, |index| self.ring.share(index))

@@ -1,42 +1,44 @@
-//! Zones: groups of nodes that may fail together, such as racks or the availability zones of a
-//! cloud.
+//! Zone-aware placement. A zone is a group of nodes that can fail together, such as a rack or a
+//! cloud availability zone.
 //!
-//! The copies of a partition go to the next nodes of the ring in zones that have no copy yet, as in
-//! Cassandra's `NetworkTopologyStrategy`. A zone gets a second copy only when every zone has one,
-//! and so on.
+//! A partition's replicas go to the next nodes on the ring whose zones do not hold one yet, as in
+//! Cassandra's `NetworkTopologyStrategy`. A zone receives a second replica only once every zone has
+//! one, and so on.
 //!
-//! A node without a zone shares it with no other node. So a cluster without zones keeps the order
-//! of the ring. If all such nodes were one zone, the first node that is restarted with a zone would
-//! get a copy of every partition.
+//! A node without a zone is treated as being alone in its own zone, so a cluster without zones
+//! keeps the plain ring order. If such nodes shared one zone instead, the first node to be
+//! restarted with a zone would receive a replica of every partition.
 
-/// Reorders nodes so that each prefix of `order` has as many zones as it can. The first `chosen`
-/// nodes keep their places. Each later place goes to the first of the remaining nodes whose zone
-/// has the fewest earlier places.
+/// Reorders nodes so that every prefix of `order` covers as many zones as possible. The first
+/// `chosen` nodes stay where they are. Each later slot goes to the first remaining node whose zone
+/// holds the fewest earlier slots.
 ///
-/// The first node never changes. Takes cubic time, so `order` should be short.
+/// The first node never moves. This takes cubic time, so `order` should be short.
 pub fn spread<N, Z: PartialEq>(order: &mut [N], chosen: usize, zone_of: impl Fn(&N) -> Option<Z>) {
-    for place in chosen..order.len() {
-        choose(order, place, &zone_of, |_| false);
+    for slot in chosen..order.len() {
+        choose(order, slot, &zone_of, |_| false);
     }
 }
 
-/// Fills one place as [`spread`] does. Among nodes that are equally good by their zones, those that
-/// are full come last.
+/// Fills one slot as [`spread`] does, breaking ties in favor of nodes that are not full.
 pub(super) fn choose<N, Z: PartialEq>(
     order: &mut [N],
-    place: usize,
+    slot: usize,
     zone_of: impl Fn(&N) -> Option<Z>,
     is_full: impl Fn(&N) -> bool,
 ) {
-    let (earlier, remaining) = order.split_at_mut(place);
-    let copies_in_zone = |node: &N| {
+    let (earlier, remaining) = order.split_at_mut(slot);
+    let replicas_in_zone = |node: &N| {
         let zone = zone_of(node);
-        let earlier = earlier.iter().take_while(|_| zone.is_some());
-        earlier.filter(|other| zone_of(other) == zone).count()
+        earlier
+            .iter()
+            .take_while(|_| zone.is_some())
+            .filter(|other| zone_of(other) == zone)
+            .count()
     };
     let costs = remaining
         .iter()
-        .map(|node| (copies_in_zone(node), is_full(node)));
+        .map(|node| (replicas_in_zone(node), is_full(node)));
     if let Some((best, _)) = costs.enumerate().min_by_key(|(_, cost)| *cost) {
         remaining[..=best].rotate_right(1);
     }
@@ -46,7 +48,7 @@ pub(super) fn choose<N, Z: PartialEq>(
 mod tests {
     use super::*;
 
-    /// Spreads nodes whose names begin with their zone. Those that begin with `-` have none.
+    /// Spreads nodes whose names start with their zone, or with `-` if they have none.
     fn spread_of(order: &str, chosen: usize) -> String {
         let mut order: Vec<&str> = order.split(' ').collect();
         let zone_of = |node: &&str| node.chars().next().filter(|zone| *zone != '-');
@@ -55,19 +57,19 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_is_used_again_only_when_all_others_have_as_many_places() {
+    fn a_zone_is_reused_only_after_all_others() {
         assert_eq!(spread_of("a1 a2 a3 b1 b2 c1", 0), "a1 b1 c1 a2 b2 a3");
         assert_eq!(spread_of("a1 a2 a3", 0), "a1 a2 a3");
     }
 
     #[test]
-    fn nodes_without_a_zone_share_it_with_nobody() {
+    fn nodes_without_a_zone_count_as_separate_zones() {
         assert_eq!(spread_of("-1 -2 a1 -3", 0), "-1 -2 a1 -3");
         assert_eq!(spread_of("a1 a2 -1 -2", 0), "a1 -1 -2 a2");
     }
 
     #[test]
-    fn nodes_that_are_already_chosen_keep_their_places_and_count() {
+    fn chosen_nodes_keep_their_slots_and_count_toward_their_zones() {
         assert_eq!(spread_of("a1 a2 a3 b1 b2", 2), "a1 a2 b1 b2 a3");
     }
 }

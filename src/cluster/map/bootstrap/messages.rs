@@ -1,5 +1,4 @@
-//! What nodes ask and tell each other to find a map or to found one, and what they keep of it on
-//! disk.
+//! The messages of the bootstrap protocol, and the state that it persists.
 
 use std::sync::Arc;
 
@@ -9,8 +8,8 @@ use super::lineage::Lineage;
 use crate::map::voters::{Electorate, Voter};
 use crate::map::{DirectoryToken, MapId, PartitionMap};
 
-/// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better
-/// one.
+/// Identifies a Raft log entry. Of two logs, the one with the greater last position is more up to
+/// date.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     pub term: u64,
@@ -18,114 +17,118 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// A position of the log, and the voters there.
+/// A log position, together with the Raft membership in effect at that position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
     pub position: LogPosition,
     pub electorate: Arc<Electorate>,
 }
 
-/// All that a log says up to one position.
+/// The state that results from applying a log up to some position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MapSnapshot {
     pub head: Head,
     pub map: Arc<PartitionMap>,
 }
 
-/// An attempt to found the next generation. The higher ballot wins.
+/// A Paxos ballot: one attempt to bootstrap the next generation. Higher ballots preempt lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ballot {
     pub round: u64,
-    /// A random number. It becomes the generation's name if this ballot makes a new plan.
+    /// A random tiebreaker. It becomes the generation's name if this ballot proposes a new plan.
     pub name: u64,
 }
 
-/// What a ballot decides: how a generation begins.
+/// The value that a ballot decides: a new generation's lineage, initial map and voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     pub lineage: Lineage,
     pub first: MapSnapshot,
 }
 
-/// A plan, and the ballot that has proposed it.
+/// A plan, and the ballot that proposed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposed {
     pub ballot: Ballot,
     pub plan: Arc<Plan>,
 }
 
-/// The persistent state of a voter in the founding. It must be on disk before the node sends an
-/// answer that depends on it.
+/// A node's persistent state as a Paxos acceptor. It must be synced to disk before the node sends
+/// any response that depends on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pledge {
     pub voter: Voter,
-    /// The generation that the node knows. Its ballots are about the next one.
+    /// The node's current generation. Ballots decide its successor.
     pub lineage: Option<Lineage>,
-    /// The highest ballot that it has promised. After any promise the node no longer votes in its
-    /// generation.
+    /// The highest ballot promised. After any promise, this voter never votes in its current
+    /// generation again.
     pub promised: Option<Ballot>,
     pub accepted: Option<Proposed>,
 }
 
-/// What a node says about itself.
+/// A node's description of its own bootstrap state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct Report {
     pub voter: Voter,
-    /// The start of the process, as gossip has it.
+    /// The gossip generation of the node's process.
     pub process: Generation,
-    /// The tokens of its data directory. Empty without one.
+    /// The tokens in the node's data directory. Empty for a diskless node.
     pub tokens: Vec<DirectoryToken>,
     pub map: Option<KnownMap>,
     pub promised: Option<Ballot>,
-    /// It is the coordinator, and has lately heard from a majority.
+    /// Whether the node is the coordinator and was recently acknowledged by a quorum.
     pub leads: bool,
-    /// A coordinator has lately confirmed to it that it has a majority.
+    /// Whether a coordinator recently confirmed its quorum to the node.
     pub has_coordinator: bool,
-    /// No coordinator has confirmed that for longer than an election or a restart takes.
+    /// Whether the node has had no coordinator for longer than an election or a restart would
+    /// explain.
     pub is_stalled: bool,
-    /// It has no map, and still lacks some of its own seeds or of its `--min-members`.
+    /// Whether the node has no map and is still waiting for its own seeds or for `--min-members`.
     pub awaits_nodes: bool,
 }
 
 impl Report {
-    /// Returns the generation that the node knows.
+    /// Returns the node's current generation, if it has a map.
     pub fn map_id(&self) -> Option<MapId> {
         self.map.as_ref().map(|map| map.lineage.id)
     }
 }
 
-/// The generation that a node knows, and the end of its log.
+/// A node's current generation, and the end of its log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownMap {
     pub lineage: Lineage,
     pub head: Head,
 }
 
-/// A request to a node. It may get lost, and so may its answer.
+/// A bootstrap request. Both the request and its response can be lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
-    /// The sender's report, which is answered by the receiver's.
+    /// Exchanges reports: the receiver responds with its own.
     Hello(Report),
-    /// The sender wants to take the receiver's map.
+    /// Requests the receiver's committed map, which the sender intends to adopt.
     Fetch,
-    /// Asks for a promise. Only a node that knows the generation `parent`, or none without one,
-    /// gives it.
+    /// Paxos phase 1. The receiver promises `ballot` only if its current generation is `parent`,
+    /// where `None` means that it has no map.
     Prepare {
         parent: Option<MapId>,
         ballot: Ballot,
     },
+    /// Paxos phase 2.
     Accept(Proposed),
-    /// All who have promised this ballot have accepted its plan.
+    /// Starts the new generation. Sent once every node that promised the ballot has accepted its
+    /// plan.
     Begin(Ballot),
 }
 
-/// The answer to a [`Question`].
+/// The response to a [`BootstrapRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Also the refusal of any other question: the report says why.
+    /// The response to `Hello`. It also rejects any other request, in which case the report shows
+    /// why.
     Report(Report),
-    /// What is committed of the sender's map, as far as it knows.
+    /// The response to `Fetch`, with as much of the map as the responder knows to be committed.
     Map {
         report: Report,
         committed: MapSnapshot,
@@ -135,15 +138,15 @@ pub enum Answer {
     Begun(Ballot),
 }
 
-/// A node's promise to accept no lower ballot, and to vote no more in its generation.
+/// A node's promise to accept no lower ballot, and to stop voting in its current generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
     pub ballot: Ballot,
     pub voter: Voter,
     pub process: Generation,
-    /// The tokens of its data directory. Empty without one.
+    /// The tokens in the node's data directory. Empty for a diskless node.
     pub tokens: Vec<DirectoryToken>,
-    /// Its whole log, with the records that are not known to be committed.
+    /// The state after the node's entire log, including records that may not be committed.
     pub log: Option<MapSnapshot>,
     pub accepted: Option<Proposed>,
 }

@@ -1,4 +1,8 @@
-//! Who counts in a ballot, and the plan that follows from the promises.
+//! Quorum rules for a bootstrap ballot, and the choice of the plan to propose.
+//!
+//! A voter of the previous generation is a *survivor* if it participates under the same identity. A
+//! *successor* is a new voter on the same node, whose presence proves that the old voter's log is
+//! gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,18 +14,18 @@ use super::messages::{Head, LogPosition, MapSnapshot, Plan, Promise};
 use crate::map::voters::{Electorate, VOTERS_MAX, Voter};
 use crate::map::{DirectoryToken, MapMember, PartitionMap, Provenance};
 
-/// How many of those who count for a ballot take part in it.
+/// How many of the nodes that a ballot needs are participating.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turnout {
+pub(super) enum Participation {
     TooFew,
     Majority,
     All,
 }
 
-/// The nodes that take part in a ballot, or would.
+/// The actual or prospective participants in a ballot.
 pub(super) struct Participants<'a> {
     by_node: BTreeMap<&'a NodeId, Participant<'a>>,
-    /// The nodes that an operator has declared to be gone for good.
+    /// The nodes that an operator has declared permanently lost.
     forced: &'a BTreeSet<NodeId>,
 }
 
@@ -29,7 +33,7 @@ pub(super) struct Participants<'a> {
 pub(super) struct Participant<'a> {
     pub voter: &'a Voter,
     pub process: Generation,
-    /// The tokens of its data directory. Empty without one.
+    /// The tokens in the node's data directory. Empty for a diskless node.
     pub tokens: &'a [DirectoryToken],
 }
 
@@ -62,17 +66,19 @@ impl<'a> Participants<'a> {
 
     /// Returns true if any participant has a data directory.
     pub fn have_disks(&self) -> bool {
-        let mut all = self.by_node.values();
-        all.any(|participant| !participant.tokens.is_empty())
+        self.by_node
+            .values()
+            .any(|participant| !participant.tokens.is_empty())
     }
 
-    /// Returns true if a member takes part with the data directory that the map has for it.
+    /// Returns true if `node` is participating with the data directory that the map records for it.
     fn has_directory(&self, node: &NodeId, member: &MapMember) -> bool {
         let participant = self.by_node.get(node);
         participant.is_some_and(|participant| participant.has_directory_of(member))
     }
 
-    /// Returns the members that take part with an empty or stale data directory, or with none.
+    /// Returns the members whose recorded data directory is absent: they are participating with an
+    /// empty or stale directory, or with none.
     pub fn without_directory(&self, map: &PartitionMap) -> Vec<NodeId> {
         let members = map.members.iter().filter(|(node, member)| {
             member.has_disk && self.by_node.contains_key(node) && !self.has_directory(node, member)
@@ -80,28 +86,29 @@ impl<'a> Participants<'a> {
         members.map(|(node, _)| node.clone()).collect()
     }
 
-    /// For the first generation. A node without seeds needs nobody. Nodes with disks need all
-    /// seeds, because a missing one may have the data of an existing cluster.
-    pub fn among_seeds(&self, seeds: &[Option<NodeId>]) -> Turnout {
-        // Two addresses of one node count once.
+    /// Evaluates the quorum for the first generation. A node without seeds needs no other nodes.
+    /// Nodes with disks need every seed, because a missing seed may hold the data of an existing
+    /// cluster.
+    pub fn among_seeds(&self, seeds: &[Option<NodeId>]) -> Participation {
+        // A node with several addresses counts once.
         let nodes: BTreeSet<&NodeId> = seeds.iter().flatten().collect();
         let all = nodes.len() + seeds.iter().filter(|seed| seed.is_none()).count();
         let present = nodes.iter().filter(|node| self.by_node.contains_key(*node));
         match present.count() {
-            count if count == all => Turnout::All,
-            count if 2 * count > all && !self.have_disks() => Turnout::Majority,
-            _ => Turnout::TooFew,
+            count if count == all => Participation::All,
+            count if 2 * count > all && !self.have_disks() => Participation::Majority,
+            _ => Participation::TooFew,
         }
     }
 
-    /// Returns true if the participants' logs have every committed record. They may not if the
-    /// other voters could have formed a majority.
+    /// Returns true if the participants' logs must contain every committed record. That holds
+    /// unless the voters that did not survive could have formed a majority on their own.
     fn is_exact(&self, electorate: &Electorate) -> bool {
         !electorate.has_majority_of_a_set(|voter| !self.is_survivor(voter))
     }
 
-    /// Returns the tag of a voter that runs on a current snapshot of a member's directory, if no
-    /// voter runs on an original. The operator has then restored or moved the whole cluster.
+    /// Detects a restore or migration of the whole cluster. If no voter survived and `node` is
+    /// running on a current snapshot of its directory, returns the tag of its new voter.
     fn restored_voter(
         &self,
         electorate: &Electorate,
@@ -114,9 +121,9 @@ impl<'a> Participants<'a> {
         (is_full_restore && is_current).then_some(successor.voter.tag)
     }
 
-    /// For a later generation. A voter counts if it takes part itself, if an operator has given it
-    /// up, or if a successor proves that its log no longer exists.
-    pub fn among_voters(&self, electorate: &Electorate, map: &PartitionMap) -> Turnout {
+    /// Evaluates the quorum for a later generation. A voter counts if it is a survivor, has a
+    /// successor, or was forced out by an operator.
+    pub fn among_voters(&self, electorate: &Electorate, map: &PartitionMap) -> Participation {
         let durable = |voter: &Voter| {
             map.members
                 .get(&voter.node)
@@ -136,86 +143,94 @@ impl<'a> Participants<'a> {
             self.is_survivor(voter) || self.forced.contains(&voter.node) || has_successor(voter)
         };
         let mut uncounted = electorate.voters().filter(|voter| !counts(voter));
-        // A disk that is not here may have records that no participant has.
+        // An absent disk may hold records that no participant has.
         let needs_consent =
             !self.is_exact(electorate) && uncounted.any(|voter| durable(voter).is_some());
         if electorate.voters().all(counts) {
-            Turnout::All
+            Participation::All
         } else if electorate.has_majority(counts) && (!needs_consent || !self.forced.is_empty()) {
-            Turnout::Majority
+            Participation::Majority
         } else {
-            Turnout::TooFew
+            Participation::TooFew
         }
     }
 }
 
-/// What the founder knows apart from the promises.
-pub(super) struct Founder<'a> {
+/// The proposer's own inputs to [`plan`].
+pub(super) struct Proposer<'a> {
     pub node: &'a NodeId,
-    /// The generation from which the next one is founded.
+    /// The generation that the new one will succeed.
     pub parent: Option<&'a Lineage>,
     /// See [`super::Environment::cluster`].
     pub cluster: Option<u64>,
-    /// The seeds that the first generation has to wait for.
+    /// The seeds that the first generation must wait for.
     pub seeds: &'a [Option<NodeId>],
     pub forced: &'a BTreeSet<NodeId>,
     pub unix_ms: u64,
 }
 
-/// Returns the plan that a ballot must propose, or `None` if too few have promised it.
-pub(super) fn plan(founder: &Founder, promises: &[Promise]) -> Option<Arc<Plan>> {
+/// Returns the plan that a ballot must propose, or `None` if the promises do not form a quorum.
+pub(super) fn plan(proposer: &Proposer, promises: &[Promise]) -> Option<Arc<Plan>> {
     let name = promises.first()?.ballot.name;
     let all = promises.iter().map(|promise| Participant {
         voter: &promise.voter,
         process: promise.process,
         tokens: &promise.tokens,
     });
-    let participants = Participants::new(all, founder.forced);
-    let (lineage, map) = if let Some(parent) = founder.parent {
-        let logs = promises.iter().filter_map(|promise| promise.log.as_ref());
-        let best = logs.max_by_key(|log| &log.head.position)?;
+    let participants = Participants::new(all, proposer.forced);
+    let (lineage, map) = if let Some(parent) = proposer.parent {
+        let best = promises
+            .iter()
+            .filter_map(|promise| promise.log.as_ref())
+            .max_by_key(|log| &log.head.position)?;
         let electorate = &best.head.electorate;
-        (participants.among_voters(electorate, &best.map) != Turnout::TooFew).then_some(())?;
+        if participants.among_voters(electorate, &best.map) == Participation::TooFew {
+            return None;
+        }
         let lineage = parent.child(name, participants.is_exact(electorate));
         let mut map = best.map.refounded(lineage.id, lineage.is_exact);
         for (node, member) in &mut map.members {
             if let Some(tag) = participants.restored_voter(electorate, node, member) {
-                // From now on the map takes this snapshot for the member's directory.
+                // From now on, the map treats this snapshot as the member's directory.
                 member.resources.directory = Some(tag);
             }
         }
-        for node in founder.forced {
+        for node in proposer.forced {
             let member = map.members.get(node);
-            let is_back = member.is_some_and(|member| participants.has_directory(node, member));
-            for record in map.loss_acceptances(node, is_back, founder.unix_ms) {
+            let has_returned =
+                member.is_some_and(|member| participants.has_directory(node, member));
+            for record in map.loss_acceptances(node, has_returned, proposer.unix_ms) {
                 map.apply(&record);
             }
         }
         (lineage, map)
     } else {
-        (participants.among_seeds(founder.seeds) != Turnout::TooFew).then_some(())?;
-        let mut lineage = Lineage::first(name, founder.node.clone(), founder.unix_ms);
+        if participants.among_seeds(proposer.seeds) == Participation::TooFew {
+            return None;
+        }
+        let mut lineage = Lineage::first(name, proposer.node.clone(), proposer.unix_ms);
         let mut map = PartitionMap::founded(name);
-        if let Some(cluster) = founder.cluster {
-            (lineage.cluster, map.cluster) = (cluster, cluster);
+        if let Some(cluster) = proposer.cluster {
+            lineage.cluster = cluster;
+            map.cluster = cluster;
         }
         (lineage, map)
     };
-    // As in Paxos: an accepted plan may have been decided without this founder's knowledge, so it
-    // has to be proposed again.
+    // The standard Paxos rule: an accepted plan may already have been chosen without this
+    // proposer's knowledge, so it must be proposed again.
     let accepted = promises
         .iter()
         .filter_map(|promise| promise.accepted.as_ref());
     if let Some(highest) = accepted.max_by_key(|accepted| accepted.ballot) {
         return Some(Arc::clone(&highest.plan));
     }
-    // The founder is a voter, so that it can call the first election. The coordinator spreads the
-    // voters over the zones later.
+    // Make the proposer a voter, so that it can start the first election. The coordinator spreads
+    // the voters across zones later.
     let mut voters: Vec<Voter> = promises
         .iter()
         .map(|promise| promise.voter.clone())
         .collect();
-    voters.sort_by_key(|voter| voter.node != *founder.node);
+    voters.sort_by_key(|voter| voter.node != *proposer.node);
     let learners = voters.split_off(voters.len().min(VOTERS_MAX));
     let head = Head {
         position: LogPosition {

@@ -1,6 +1,8 @@
-//! Runs the founding of several nodes against each other. Raft is reduced to what founding depends
-//! on: a generation works while a majority of its voters vote in it, and then adds records, each of
-//! which reaches some of them.
+//! Runs the bootstrap protocol on a simulated cluster.
+//!
+//! Raft is reduced to the behavior that bootstrap depends on. A generation works as long as a
+//! majority of its voters still vote in it. While it works, it appends records, each of which
+//! reaches a random subset of the nodes.
 
 use std::sync::Arc;
 
@@ -16,16 +18,16 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct TestLog {
     committed: Option<MapSnapshot>,
-    whole: Option<MapSnapshot>,
+    latest: Option<MapSnapshot>,
 }
 
 impl Log for TestLog {
     fn head(&self) -> Option<Head> {
-        self.whole.as_ref().map(|whole| whole.head.clone())
+        self.latest.as_ref().map(|latest| latest.head.clone())
     }
 
-    fn whole(&self) -> Option<MapSnapshot> {
-        self.whole.clone()
+    fn latest(&self) -> Option<MapSnapshot> {
+        self.latest.clone()
     }
 
     fn committed(&self) -> Option<MapSnapshot> {
@@ -39,19 +41,19 @@ struct TestNode {
     bootstrap: Bootstrap,
     log: TestLog,
     process: Generation,
-    /// Empty unless the node has a data directory.
+    /// Empty for a diskless node.
     tokens: Vec<DirectoryToken>,
-    runs: bool,
-    /// Nodes reach each other only on the same side.
+    is_running: bool,
+    /// The node's side of a network partition. Only nodes on the same side can communicate.
     side: u8,
     leads: bool,
     has_coordinator: bool,
-    rivals_adopted: usize,
+    merges: usize,
 }
 
 enum Content {
-    Question(Question),
-    Answer(Answer),
+    Request(Question),
+    Response(Answer),
 }
 
 struct Message {
@@ -61,11 +63,11 @@ struct Message {
     content: Content,
 }
 
-/// What has happened to one generation.
+/// The true history of one generation.
 struct History {
     lineage: Lineage,
     first_index: u64,
-    /// The whole log, and the index of the last record that a majority had.
+    /// The state after the entire log, including uncommitted records.
     log: MapSnapshot,
     committed_index: u64,
 }
@@ -76,13 +78,13 @@ struct World {
     nodes: Vec<TestNode>,
     messages: Vec<Message>,
     generations: BTreeMap<MapId, History>,
-    /// The share of messages that are lost, and as many are late.
+    /// The probability that a message is lost, and also that it is delayed.
     loss: f64,
-    has_forgotten: bool,
+    has_lost_log: bool,
 }
 
 impl World {
-    /// Creates nodes that do not run yet. `seeds` returns the numbers of a node's seeds.
+    /// Creates `count` stopped nodes. `seeds` maps a node's index to the indexes of its seeds.
     fn new(seed: u64, count: usize, seeds: impl Fn(usize) -> std::ops::Range<usize>) -> Self {
         let id = |number| node(&format!("n{number}"));
         let new = |number| TestNode {
@@ -92,11 +94,11 @@ impl World {
             log: TestLog::default(),
             process: Generation(1),
             tokens: Vec::new(),
-            runs: false,
+            is_running: false,
             side: 0,
             leads: false,
             has_coordinator: false,
-            rivals_adopted: 0,
+            merges: 0,
         };
         Self {
             now: SECOND,
@@ -105,12 +107,13 @@ impl World {
             messages: Vec::new(),
             generations: BTreeMap::new(),
             loss: 0.0,
-            has_forgotten: false,
+            has_lost_log: false,
         }
     }
 
-    /// Returns nodes that are all seeds, and have had a map for longer than a cluster is young.
-    fn founded(count: usize) -> Self {
+    /// Returns a cluster in which every node is a seed, and which is too old to be treated as an
+    /// accidental bootstrap.
+    fn mature(count: usize) -> Self {
         let mut world = Self::new(1, count, |_| 0..count);
         (0..count).for_each(|number| world.start(number, true));
         assert!(world.settles_within(SECOND / 2));
@@ -147,23 +150,26 @@ impl World {
     fn start(&mut self, number: usize, has_disk: bool) {
         self.now += Duration::from_millis(1);
         let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
-        let mut pledge = node.bootstrap.pledge().clone();
+        let mut acceptor = node.bootstrap.acceptor().clone();
         if !has_disk {
-            pledge = blank(node.id.clone(), unix_ms, self.rng.random());
-            (node.log, self.has_forgotten) = (TestLog::default(), true);
+            acceptor = blank(node.id.clone(), unix_ms, self.rng.random());
+            node.log = TestLog::default();
+            self.has_lost_log = true;
         }
-        node.bootstrap = Bootstrap::new(self.now, pledge, 1, self.rng.random());
-        (node.process, node.runs) = (Generation(unix_ms), true);
-        (node.leads, node.has_coordinator) = (false, false);
-        // An answer belongs to a connection of the old process.
-        let is_answer = |message: &Message| matches!(message.content, Content::Answer(_));
+        node.bootstrap = Bootstrap::new(self.now, acceptor, 1, self.rng.random());
+        node.process = Generation(unix_ms);
+        node.is_running = true;
+        node.leads = false;
+        node.has_coordinator = false;
+        // Responses to the old process are lost with its connections.
+        let is_response = |message: &Message| matches!(message.content, Content::Response(_));
         self.messages
-            .retain(|message| message.to != number || !is_answer(message));
+            .retain(|message| message.to != number || !is_response(message));
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
-        from.runs && to.runs && from.side == to.side
+        from.is_running && to.is_running && from.side == to.side
     }
 
     fn send(&mut self, from: usize, to: usize, content: Content) {
@@ -181,7 +187,7 @@ impl World {
         }
     }
 
-    /// Calls a node, and carries out its outputs.
+    /// Calls into a node's state machine and executes its outputs.
     fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
         let others = (0..self.nodes.len()).filter(|to| *to != number && self.reaches(number, *to));
         let live: Vec<NodeId> = others.map(|other| self.nodes[other].id.clone()).collect();
@@ -197,29 +203,26 @@ impl World {
             log: &node.log,
             leads: node.leads,
             has_coordinator: node.has_coordinator,
-            strangers: if node.leads { &live } else { &[] },
+            without_lease: if node.leads { &live } else { &[] },
         };
         let result = act(&mut node.bootstrap, &env);
         for output in node.bootstrap.take_outputs() {
             match output {
-                Output::Ask { node, question } => {
+                Output::Send { node, request } => {
                     let to = self.nodes.iter().position(|other| other.id == node);
-                    self.send(number, to.unwrap(), Content::Question(question));
+                    self.send(number, to.unwrap(), Content::Request(request));
                 }
-                Output::Adopt {
-                    snapshot,
-                    succession,
-                } => self.adopt(number, snapshot, succession),
+                Output::Adopt { snapshot, reason } => self.adopt(number, snapshot, reason),
                 Output::Campaign => {}
-                Output::Disown(_) => self.nodes[number].runs = false,
+                Output::Disown(_) => self.nodes[number].is_running = false,
             }
         }
         result
     }
 
-    fn adopt(&mut self, number: usize, snapshot: MapSnapshot, succession: Succession) {
+    fn adopt(&mut self, number: usize, snapshot: MapSnapshot, reason: AdoptReason) {
         let node = &mut self.nodes[number];
-        let lineage = node.bootstrap.pledge().lineage.clone().unwrap();
+        let lineage = node.bootstrap.acceptor().lineage.clone().unwrap();
         assert_eq!(lineage.id, snapshot.map.stamp.map);
         let index = snapshot.map.stamp.index;
         let history = self.generations.entry(lineage.id).or_insert(History {
@@ -229,27 +232,32 @@ impl World {
             committed_index: index,
         });
         assert_eq!(history.log.head.electorate, snapshot.head.electorate);
-        node.rivals_adopted += usize::from(succession == Succession::Rival);
-        (node.leads, node.has_coordinator) = (false, false);
-        (node.log.committed, node.log.whole) = (Some(snapshot.clone()), Some(snapshot));
+        if reason == AdoptReason::Merge {
+            node.merges += 1;
+        }
+        node.leads = false;
+        node.has_coordinator = false;
+        node.log.committed = Some(snapshot.clone());
+        node.log.latest = Some(snapshot);
     }
 
-    /// Lets each generation that has a majority on one side add a record.
+    /// Appends one record to every generation that has a quorum on either side of the partition.
     fn run_raft(&mut self) {
         for node in &mut self.nodes {
-            (node.leads, node.has_coordinator) = (false, false);
+            node.leads = false;
+            node.has_coordinator = false;
         }
         for (id, history) in &mut self.generations {
             for side in 0..2 {
-                let takes_part = |node: &&mut TestNode| {
+                let participates = |node: &&mut TestNode| {
                     let votes = node.bootstrap.votes() && node.bootstrap.map_id() == Some(*id);
-                    node.runs && node.side == side && votes
+                    node.is_running && node.side == side && votes
                 };
-                let mut nodes: Vec<_> = self.nodes.iter_mut().filter(takes_part).collect();
+                let mut nodes: Vec<_> = self.nodes.iter_mut().filter(participates).collect();
                 let electorate = Arc::clone(&history.log.head.electorate);
                 let is_majority = |nodes: &[&mut TestNode]| {
                     let mut voters = Vec::new();
-                    voters.extend(nodes.iter().map(|node| &node.bootstrap.pledge().voter));
+                    voters.extend(nodes.iter().map(|node| &node.bootstrap.acceptor().voter));
                     electorate.has_majority(|voter| voters.contains(&voter))
                 };
                 if !is_majority(&nodes) {
@@ -281,7 +289,7 @@ impl World {
                     history.committed_index = history.log.map.stamp.index;
                 }
                 for node in nodes {
-                    node.log.whole = Some(history.log.clone());
+                    node.log.latest = Some(history.log.clone());
                     if is_committed && self.rng.random() {
                         node.log.committed = Some(history.log.clone());
                     }
@@ -294,7 +302,7 @@ impl World {
         self.now += STEP;
         self.run_raft();
         for number in 0..self.nodes.len() {
-            if self.nodes[number].runs {
+            if self.nodes[number].is_running {
                 self.call(number, Bootstrap::poll);
             }
         }
@@ -310,17 +318,17 @@ impl World {
 
     fn deliver(&mut self, message: Message) {
         let Message { from, to, .. } = message;
-        if !self.nodes[to].runs || self.nodes[from].side != self.nodes[to].side {
+        if !self.nodes[to].is_running || self.nodes[from].side != self.nodes[to].side {
             return;
         }
         let sender = self.nodes[from].id.clone();
         match message.content {
-            Content::Question(question) => {
-                let answer = self.call(to, |node, env| node.answer(env, question));
-                self.send(to, from, Content::Answer(answer));
+            Content::Request(request) => {
+                let response = self.call(to, |node, env| node.handle_request(env, request));
+                self.send(to, from, Content::Response(response));
             }
-            Content::Answer(answer) => {
-                self.call(to, |node, env| node.take_answer(env, &sender, answer));
+            Content::Response(response) => {
+                self.call(to, |node, env| node.handle_response(env, &sender, response));
             }
         }
     }
@@ -332,12 +340,12 @@ impl World {
         }
     }
 
-    /// Runs until all running nodes take part in one generation that works.
+    /// Runs until all running nodes are in the same working generation. Returns false on timeout.
     fn settles_within(&mut self, time: Duration) -> bool {
         let end = self.now + time;
         while self.now < end {
             self.step();
-            let running = || self.nodes.iter().filter(|node| node.runs);
+            let running = || self.nodes.iter().filter(|node| node.is_running);
             let maps: BTreeSet<_> = running().map(|node| node.bootstrap.map_id()).collect();
             if maps.len() == 1 && running().all(|node| node.has_coordinator) {
                 return true;
@@ -349,7 +357,7 @@ impl World {
     fn lineage(&self, number: usize) -> Lineage {
         self.nodes[number]
             .bootstrap
-            .pledge()
+            .acceptor()
             .lineage
             .clone()
             .unwrap()
@@ -358,14 +366,23 @@ impl World {
     fn check(&self) {
         let parent = |history: &History| history.lineage.ancestors.last().copied();
         for one in self.generations.values() {
-            let all = self.generations.values();
-            let siblings: Vec<_> = all.filter(|other| parent(other) == parent(one)).collect();
-            assert!(self.has_forgotten || siblings.len() == 1, "founded twice");
+            let siblings: Vec<_> = self
+                .generations
+                .values()
+                .filter(|other| parent(other) == parent(one))
+                .collect();
+            assert!(
+                self.has_lost_log || siblings.len() == 1,
+                "bootstrapped twice"
+            );
             if let Some(parent) = parent(one).filter(|_| one.lineage.is_exact) {
                 let exact = siblings.iter().filter(|other| other.lineage.is_exact);
                 assert_eq!(exact.count(), 1, "two exact successors");
                 let committed = self.generations[&parent].committed_index;
-                assert!(committed < one.first_index, "an exact map lacks a record");
+                assert!(
+                    committed < one.first_index,
+                    "an exact map is missing a record"
+                );
             }
         }
     }
@@ -381,9 +398,9 @@ fn blank(node: NodeId, since: u64, tag: u64) -> Pledge {
     }
 }
 
-/// `RINGPOST_SEED` runs one history, which may be any other.
+/// Set `RINGPOST_SEED` to run a single seed, which need not be in the default range.
 #[test]
-fn after_any_faults_one_map_works_and_none_has_broken_a_promise() {
+fn converges_safely_on_one_map_after_random_faults() {
     let only = std::env::var("RINGPOST_SEED").map(|seed| seed.parse().unwrap());
     let (mut exact, mut in_doubt) = (0, 0);
     for seed in only.clone().map_or(0..30, |seed| seed..seed + 1) {
@@ -395,7 +412,7 @@ fn after_any_faults_one_map_works_and_none_has_broken_a_promise() {
         for _ in 0..40 {
             let number = world.rng.random_range(0..count);
             match world.rng.random_range(0..8) {
-                0 => world.nodes[number].runs = false,
+                0 => world.nodes[number].is_running = false,
                 1 => world.nodes[number].side ^= 1,
                 2 => world.nodes.iter_mut().for_each(|node| node.side = 0),
                 3 | 4 => world.start(number, !loses_disks),
@@ -408,11 +425,11 @@ fn after_any_faults_one_map_works_and_none_has_broken_a_promise() {
         world.loss = 0.0;
         for number in 0..count {
             world.nodes[number].side = 0;
-            if !world.nodes[number].runs {
+            if !world.nodes[number].is_running {
                 world.start(number, true);
             }
         }
-        assert!(world.settles_within(40 * SECOND), "no map works");
+        assert!(world.settles_within(40 * SECOND), "no working map");
         world.check();
         for history in world.generations.values() {
             exact += usize::from(history.lineage.is_exact && history.lineage.id.generation > 1);
@@ -426,18 +443,18 @@ fn after_any_faults_one_map_works_and_none_has_broken_a_promise() {
 }
 
 #[test]
-fn a_majority_of_the_seeds_waits_for_the_rest_and_a_minority_for_ever() {
+fn a_seed_majority_bootstraps_after_a_timeout_and_a_minority_never_does() {
     let mut world = World::new(1, 3, |_| 0..3);
     world.start(2, true);
     assert!(!world.settles_within(60 * SECOND));
     world.start(1, true);
-    assert!(!world.settles_within(PATIENCE));
+    assert!(!world.settles_within(STRAGGLER_TIMEOUT));
     assert!(world.settles_within(SECOND));
 }
 
 #[test]
-fn nodes_with_disks_wait_for_every_seed_of_any_of_them_or_for_an_operator() {
-    // Only n1 knows of n0.
+fn durable_nodes_wait_for_all_seeds_unless_an_operator_intervenes() {
+    // Only n1 has n0 as a seed.
     let mut world = World::new(1, 3, |number| number.saturating_sub(1)..3);
     (1..3).for_each(|number| world.start_on_empty(number));
     assert!(!world.settles_within(60 * SECOND));
@@ -457,7 +474,7 @@ fn empty_directories_restore_a_quorum_only_by_force() {
         .bootstrap
         .force(world.now, lacking.into_iter().collect());
     assert!(world.settles_within(SECOND));
-    assert_eq!(world.nodes[0].log.whole().unwrap().map.losses.len(), 2);
+    assert_eq!(world.nodes[0].log.latest().unwrap().map.losses.len(), 2);
 }
 
 #[test]
@@ -465,29 +482,30 @@ fn snapshots_replace_their_originals_only_if_the_whole_cluster_is_restored() {
     let mut world = World::durable();
     (1..3).for_each(|number| world.start_on_copy(number, Coverage::Snapshot));
     assert!(!world.settles_within(60 * SECOND));
-    world.nodes[0].runs = false;
+    world.nodes[0].is_running = false;
     assert!(!world.settles_within(60 * SECOND));
     world.start_on_copy(0, Coverage::Snapshot);
     assert!(world.settles_within(3 * SECOND));
 }
 
 #[test]
-fn directories_that_an_outdated_map_does_not_know_do_not_follow_it() {
+fn nodes_reject_an_outdated_map_that_does_not_know_their_directories() {
     let mut world = World::durable();
-    // n0 is restored to a time when it was the only node, and starts out of reach.
-    let mut old = world.nodes[0].log.whole().unwrap();
-    let voter = world.nodes[0].bootstrap.pledge().voter.clone();
+    // n0 is restored to a time when it was the only node, and starts out partitioned from the
+    // others.
+    let mut old = world.nodes[0].log.latest().unwrap();
+    let voter = world.nodes[0].bootstrap.acceptor().voter.clone();
     Arc::make_mut(&mut old.map)
         .members
         .retain(|id, _| *id == voter.node);
     Arc::make_mut(&mut old.head.electorate).sets = vec![[voter].into()];
     world.nodes[0].log = TestLog {
         committed: Some(old.clone()),
-        whole: Some(old),
+        latest: Some(old),
     };
     world.nodes[0].side = 1;
     world.start_on_copy(0, Coverage::Partial);
-    world.run(PATIENCE);
+    world.run(STRAGGLER_TIMEOUT);
     assert_eq!(world.generations.len(), 1, "it waits for its seeds first");
     world.run(2 * SECOND);
     world.nodes[0].side = 0;
@@ -499,10 +517,10 @@ fn directories_that_an_outdated_map_does_not_know_do_not_follow_it() {
 }
 
 #[test]
-fn a_map_is_exact_unless_those_who_have_forgotten_were_a_majority() {
-    for (count, forgetful, is_exact) in [(2, 1, true), (4, 2, true), (3, 2, false)] {
-        let mut world = World::founded(count);
-        (0..forgetful).for_each(|number| world.start(number, false));
+fn a_map_is_exact_unless_a_majority_lost_their_logs() {
+    for (count, wiped, is_exact) in [(2, 1, true), (4, 2, true), (3, 2, false)] {
+        let mut world = World::mature(count);
+        (0..wiped).for_each(|number| world.start(number, false));
         assert!(world.settles_within(3 * SECOND));
         let lineage = world.lineage(0);
         assert_eq!((lineage.id.generation, lineage.is_exact), (2, is_exact));
@@ -510,30 +528,31 @@ fn a_map_is_exact_unless_those_who_have_forgotten_were_a_majority() {
 }
 
 #[test]
-fn nothing_is_founded_while_raft_has_a_majority() {
-    let mut world = World::founded(3);
+fn does_not_bootstrap_while_raft_has_a_quorum() {
+    let mut world = World::mature(3);
     world.start(0, false);
     world.run(30 * SECOND);
     assert_eq!(world.generations.len(), 1);
 }
 
 #[test]
-fn an_operators_word_stands_for_the_nodes_that_are_gone() {
-    let mut world = World::founded(3);
-    (world.nodes[0].runs, world.nodes[1].runs) = (false, false);
+fn forced_out_nodes_count_toward_the_quorum() {
+    let mut world = World::mature(3);
+    world.nodes[0].is_running = false;
+    world.nodes[1].is_running = false;
     assert!(!world.settles_within(60 * SECOND));
     let gone = [node("n0"), node("n1")].into();
     world.nodes[2].bootstrap.force(world.now, gone);
     assert!(world.settles_within(SECOND));
-    let map = world.nodes[2].log.whole().unwrap().map;
+    let map = world.nodes[2].log.latest().unwrap().map;
     assert_eq!(map.members.keys().collect::<Vec<_>>(), [&node("n2")]);
     assert!(!world.lineage(2).is_exact);
 }
 
-/// Restarts the node without seeds in a cluster of two, without its disk and out of reach for a
-/// time. Returns whether the old cluster goes on.
-fn old_cluster_goes_on(apart: Duration) -> bool {
-    let mut world = World::founded(2);
+/// Restarts one node of a two-node cluster without seeds or a disk, and keeps it partitioned for
+/// `apart`. Returns true if the old cluster wins the merge.
+fn old_cluster_wins(apart: Duration) -> bool {
+    let mut world = World::mature(2);
     let old = world.lineage(0).cluster;
     world.nodes[0].seeds.clear();
     world.nodes[0].side = 1;
@@ -542,19 +561,19 @@ fn old_cluster_goes_on(apart: Duration) -> bool {
     assert_ne!(world.lineage(0).cluster, old);
     world.nodes[0].side = 0;
     assert!(world.settles_within(5 * SECOND));
-    let rivals_adopted = world.nodes.iter().map(|node| node.rivals_adopted);
-    assert_eq!(rivals_adopted.sum::<usize>(), 1);
+    let merges = world.nodes.iter().map(|node| node.merges);
+    assert_eq!(merges.sum::<usize>(), 1);
     world.lineage(0).cluster == old
 }
 
 #[test]
-fn a_cluster_that_works_goes_on_unless_a_member_of_the_other_has_just_founded_it() {
-    assert!(old_cluster_goes_on(30 * SECOND));
-    assert!(!old_cluster_goes_on(90 * SECOND));
+fn a_working_cluster_wins_a_merge_unless_it_was_bootstrapped_by_accident() {
+    assert!(old_cluster_wins(30 * SECOND));
+    assert!(!old_cluster_wins(90 * SECOND));
 }
 
 #[test]
-fn of_two_clusters_that_work_the_larger_goes_on_and_then_the_older() {
+fn the_larger_and_then_the_older_cluster_wins_a_merge() {
     for (count, winner) in [(3, 1), (2, 0)] {
         let mut world = World::new(1, count, |number| {
             number.min(1)..if number == 0 { 0 } else { count }

@@ -6,14 +6,16 @@ use crate::ring::PartitionId;
 
 const PARTITION: PartitionId = PartitionId(0);
 
-/// Returns a process of `b` on an empty directory.
+/// Returns a process of node `b` on an empty directory.
 fn on_empty(start: u64) -> Applicant {
     let mut applicant = process("b", start);
-    (applicant.has_disk, applicant.resources.directory) = (true, Some(start));
+    applicant.has_disk = true;
+    applicant.resources.directory = Some(start);
     applicant
 }
 
-/// Returns a process of `b` on a directory with this much of an earlier process's data.
+/// Returns a process of node `b` on a directory that holds the given `coverage` of the `earlier`
+/// process's data.
 fn after(earlier: &Applicant, coverage: Coverage, start: u64) -> Applicant {
     let token = earlier.token;
     Applicant {
@@ -31,7 +33,7 @@ fn elect(map: &mut PartitionMap, name: &str) {
     change(map, EntryChangeKind::Elect(map.members[name].incarnation));
 }
 
-/// Returns a map in which the first directory of `b` has the only replica of the partition.
+/// Returns a map in which `b`'s first directory holds the partition's only replica.
 fn with_last_replica() -> PartitionMap {
     let mut map = map_of(&["a"]);
     step(&mut map, &on_empty(1)).unwrap();
@@ -40,7 +42,7 @@ fn with_last_replica() -> PartitionMap {
     map
 }
 
-/// Returns true if the map would let `a` continue the partition with a loss.
+/// Returns true if the map would allow an unclean recovery of the partition on `a`.
 fn allows_loss(map: &PartitionMap) -> bool {
     let mut map = PartitionMap {
         awaits_leases: None,
@@ -84,28 +86,30 @@ fn an_intact_directory_returns_as_the_same_incarnation_even_after_max_absence() 
 }
 
 #[test]
-fn a_missing_directory_is_forgotten_once_another_replica_has_replaced_it() {
-    let name = |map: &mut PartitionMap| {
-        let incarnations = map.members.values().map(|member| member.incarnation);
-        let copies = incarnations
+fn a_missing_directory_is_dropped_once_its_replica_is_replaced() {
+    let list_all_members = |map: &mut PartitionMap| {
+        let replicas = map
+            .members
+            .values()
+            .map(|member| member.incarnation)
             .map(|incarnation| ProposedCopy {
                 incarnation,
                 first: 0,
             })
             .collect();
-        change(map, EntryChangeKind::Name(copies));
+        change(map, EntryChangeKind::Name(replicas));
     };
     let mut map = with_last_replica();
-    name(&mut map);
+    list_all_members(&mut map);
     step(&mut map, &on_empty(2)).unwrap();
     elect(&mut map, "a");
     assert_eq!(map.missing.len(), 1);
-    name(&mut map);
+    list_all_members(&mut map);
     assert_eq!(map.missing, []);
 }
 
 #[test]
-fn a_directory_that_was_given_up_stays_out_while_its_node_stays_in() {
+fn an_abandoned_directory_cannot_rejoin_but_its_node_can() {
     let mut map = with_last_replica();
     step(&mut map, &on_empty(2)).unwrap();
     let records: Vec<Record> = map.loss_acceptances(&node("b"), true, 5);
@@ -120,7 +124,7 @@ fn a_directory_that_was_given_up_stays_out_while_its_node_stays_in() {
 }
 
 #[test]
-fn a_map_in_doubt_waits_for_every_directory() {
+fn an_in_doubt_map_waits_for_every_directory() {
     let mut map = map_of(&["a"]);
     elect(&mut map, "a");
     change(&mut map, EntryChangeKind::Rebuilt { is_loss: false });

@@ -10,8 +10,7 @@ use crate::ring::view::{Disk, DiskState, Member};
 
 const ALL: [&str; 4] = ["a", "b", "c", "d"];
 
-/// One partition of a cluster. The ring prefers the nodes in the order of [`ALL`], and `a` is the
-/// owner.
+/// One partition, owned by `a`. The ring prefers the nodes in the order of [`ALL`].
 struct Cluster {
     map: PartitionMap,
     view: View,
@@ -19,17 +18,17 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// `a` names itself and one other copy.
-    fn naming(other: &str, first: Offset) -> Self {
+    /// Creates a cluster in which the entry lists `a`, and `other` from offset `first`.
+    fn with_follower(other: &str, first: Offset) -> Self {
         let view = view(&ALL);
         let is_in_order = |partition: &PartitionId| view.home(*partition).eq(0..ALL.len());
         let partition = view.partitions.all().find(is_in_order).unwrap();
         let mut map = begun(&view);
-        let copies = [("a", 0), (other, first)].map(|(name, first)| ProposedCopy {
+        let replicas = [("a", 0), (other, first)].map(|(name, first)| ProposedCopy {
             incarnation: map.members[name].incarnation,
             first,
         });
-        let kind = EntryChangeKind::Name(copies.into());
+        let kind = EntryChangeKind::Name(replicas.into());
         let change = map.entries.of(partition).change(partition, kind);
         submit(&mut map, vec![change]).unwrap();
         Self {
@@ -39,8 +38,8 @@ impl Cluster {
         }
     }
 
-    /// Changes what gossip says about a member.
-    fn see(&mut self, name: &str, change: impl FnOnce(&mut Member)) {
+    /// Changes a member's state in the gossip view.
+    fn update_member(&mut self, name: &str, change: impl FnOnce(&mut Member)) {
         let mut members = self.view.members.clone();
         change(
             members
@@ -52,7 +51,7 @@ impl Cluster {
     }
 
     fn kill(&mut self, name: &str) {
-        self.see(name, |member| member.state = MemberState::Down);
+        self.update_member(name, |member| member.state = MemberState::Down);
     }
 
     fn remove(&mut self, name: &str) {
@@ -60,7 +59,8 @@ impl Cluster {
         self.map.apply(&removal).unwrap();
     }
 
-    /// Returns the node that is elected, if there is an election. No second one follows it.
+    /// Runs the elections and returns the new owner, if any. Asserts that a second round changes
+    /// nothing.
     fn elect(&mut self) -> Option<&str> {
         let epoch = self.map.entries.of(self.partition).epoch;
         elect(&mut self.map, &self.view);
@@ -74,12 +74,12 @@ impl Cluster {
 }
 
 #[test]
-fn a_new_partition_goes_to_the_first_node_of_the_ring_and_waits_for_it_at_first() {
+fn a_new_partition_initially_waits_for_its_preferred_node() {
     let (map, view) = (map_of(&["a", "b"]), view(&["a", "b", "c"]));
     for awaits_joins in [true, false] {
         let expected = view.partitions.all().filter_map(|partition| {
-            let (rank, member) = view.home(partition).enumerate().find_map(|(rank, place)| {
-                Some((rank, map.members.get(&view.members[place].id)?))
+            let (rank, member) = view.home(partition).enumerate().find_map(|(rank, index)| {
+                Some((rank, map.members.get(&view.members[index].id)?))
             })?;
             let kind = EntryChangeKind::Elect(member.incarnation);
             (rank == 0 || !awaits_joins).then(|| Entry::default().change(partition, kind))
@@ -91,23 +91,23 @@ fn a_new_partition_goes_to_the_first_node_of_the_ring_and_waits_for_it_at_first(
 }
 
 #[test]
-fn an_owner_that_works_stays_although_it_is_suspected_or_drains() {
-    let mut cluster = Cluster::naming("b", 0);
-    cluster.see("a", |member| member.state = MemberState::Suspect);
+fn a_suspect_or_draining_owner_is_not_replaced() {
+    let mut cluster = Cluster::with_follower("b", 0);
+    cluster.update_member("a", |member| member.state = MemberState::Suspect);
     assert_eq!(cluster.elect(), None);
-    cluster.see("a", |member| member.draining = true);
+    cluster.update_member("a", |member| member.draining = true);
     assert_eq!(cluster.elect(), None);
 }
 
 #[test]
-fn a_dead_owner_is_replaced_by_an_in_sync_copy_whatever_the_ring_prefers() {
+fn a_dead_owner_is_replaced_by_an_in_sync_replica_regardless_of_the_ring() {
     for draining in [false, true] {
-        let mut cluster = Cluster::naming("d", 0);
-        cluster.see("d", |member| member.draining = draining);
+        let mut cluster = Cluster::with_follower("d", 0);
+        cluster.update_member("d", |member| member.draining = draining);
         cluster.kill("a");
         assert_eq!(cluster.elect(), Some("d"));
-        cluster.see("a", |member| member.state = MemberState::Alive);
-        assert_eq!(cluster.elect(), None, "the owner hands over by itself");
+        cluster.update_member("a", |member| member.state = MemberState::Alive);
+        assert_eq!(cluster.elect(), None, "rebalancing is left to the owner");
     }
 }
 
@@ -117,7 +117,7 @@ fn a_live_owner_without_a_lease_is_replaced() {
         map,
         view,
         partition,
-    } = Cluster::naming("c", 0);
+    } = Cluster::with_follower("c", 0);
     let kind = EntryChangeKind::Elect(map.members["c"].incarnation);
     let expected = map.entries.of(partition).change(partition, kind);
     assert_eq!(
@@ -127,10 +127,10 @@ fn a_live_owner_without_a_lease_is_replaced() {
 }
 
 #[test]
-fn an_owner_that_has_restarted_with_its_disk_gets_a_new_epoch_once_it_has_joined() {
-    let mut cluster = Cluster::naming("b", 0);
+fn a_restarted_owner_is_reelected_once_it_joins() {
+    let mut cluster = Cluster::with_follower("b", 0);
     cluster.kill("b");
-    cluster.see("a", |member| member.generation = Generation(2));
+    cluster.update_member("a", |member| member.generation = Generation(2));
     assert_eq!(cluster.elect(), None);
     let restarted = Applicant {
         inherited: process("a", 1).tokens(),
@@ -141,18 +141,18 @@ fn an_owner_that_has_restarted_with_its_disk_gets_a_new_epoch_once_it_has_joined
 }
 
 #[test]
-fn an_owner_whose_disk_rejects_gives_way_only_to_an_in_sync_copy() {
+fn an_owner_with_a_failed_disk_is_replaced_only_by_an_in_sync_replica() {
     for (first, expected) in [(0, Some("c")), (7, None)] {
-        let mut cluster = Cluster::naming("c", first);
+        let mut cluster = Cluster::with_follower("c", first);
         let state = DiskState::Rejecting;
-        cluster.see("a", |member| member.disk = Some(Disk { state }));
+        cluster.update_member("a", |member| member.disk = Some(Disk { state }));
         assert_eq!(cluster.elect(), expected);
     }
 }
 
 #[test]
-fn a_partition_without_a_live_copy_waits_until_all_in_sync_ones_are_gone() {
-    let mut cluster = Cluster::naming("b", 0);
+fn a_partition_without_a_live_replica_waits_until_all_in_sync_replicas_are_gone() {
+    let mut cluster = Cluster::with_follower("b", 0);
     cluster.kill("a");
     cluster.kill("b");
     for name in ["a", "b"] {
@@ -163,10 +163,10 @@ fn a_partition_without_a_live_copy_waits_until_all_in_sync_ones_are_gone() {
 }
 
 #[test]
-fn a_temp_replica_tries_to_rebuild_its_partition_until_an_in_sync_copy_returns() {
-    let mut cluster = Cluster::naming("d", 7);
+fn a_temp_replica_is_the_rebuilding_owner_until_an_in_sync_replica_returns() {
+    let mut cluster = Cluster::with_follower("d", 7);
     cluster.kill("a");
     assert_eq!(cluster.elect(), Some("d"));
-    cluster.see("a", |member| member.state = MemberState::Alive);
+    cluster.update_member("a", |member| member.state = MemberState::Alive);
     assert_eq!(cluster.elect(), Some("a"));
 }

@@ -10,7 +10,7 @@ const NEXT_GENERATION: MapId = MapId {
     name: 9,
 };
 
-/// A map with the members `a`, `b` and `c`, of which one entry changes.
+/// A map with members `a`, `b` and `c`, in which the tests change one entry.
 struct Cluster(PartitionMap);
 
 impl Cluster {
@@ -18,10 +18,10 @@ impl Cluster {
         Self(map_of(&["a", "b", "c"]))
     }
 
-    /// Returns a cluster in which `a` owns the partition, and has named these copies.
-    fn naming(copies: &[(&str, Offset)]) -> Self {
+    /// Returns a cluster in which `a` owns the partition and has listed the given replicas.
+    fn with_replicas(replicas: &[(&str, Offset)]) -> Self {
         let mut cluster = Self::new();
-        assert!(cluster.elect("a") && cluster.rebuild(false) && cluster.name(copies));
+        assert!(cluster.elect("a") && cluster.rebuild(false) && cluster.set_replicas(replicas));
         cluster
     }
 
@@ -33,8 +33,8 @@ impl Cluster {
         self.0.members[name].incarnation
     }
 
-    /// Applies a change of the present entry. Returns false if it is refused, which raises only the
-    /// version.
+    /// Applies a change to the current entry. Returns false if it was rejected, which only bumps
+    /// the version.
     fn change(&mut self, kind: EntryChangeKind) -> bool {
         let mut before = self.entry().clone();
         submit(&mut self.0, vec![before.change(PARTITION, kind)]);
@@ -51,21 +51,24 @@ impl Cluster {
         self.change(Rebuilt { is_loss })
     }
 
-    fn proposal(&self, copies: &[(&str, Offset)]) -> EntryChangeKind {
-        let copy = |&(name, first): &(&str, Offset)| ProposedCopy {
+    fn proposal(&self, replicas: &[(&str, Offset)]) -> EntryChangeKind {
+        let replica = |&(name, first): &(&str, Offset)| ProposedCopy {
             incarnation: self.incarnation(name),
             first,
         };
-        Name(copies.iter().map(copy).collect())
+        Name(replicas.iter().map(replica).collect())
     }
 
-    fn name(&mut self, copies: &[(&str, Offset)]) -> bool {
-        self.change(self.proposal(copies))
+    fn set_replicas(&mut self, replicas: &[(&str, Offset)]) -> bool {
+        self.change(self.proposal(replicas))
     }
 
     fn named(&self) -> Vec<(&str, Offset)> {
-        let named = self.entry().named.iter();
-        named.map(|copy| (copy.node.as_str(), copy.first)).collect()
+        self.entry()
+            .named
+            .iter()
+            .map(|replica| (replica.node.as_str(), replica.first))
+            .collect()
     }
 
     fn former(&self) -> Vec<NodeId> {
@@ -83,7 +86,7 @@ impl Cluster {
         self.0.apply(&Record::LeasesOver { index }).unwrap();
     }
 
-    /// Applies a change of the present entry, and returns its line in the log.
+    /// Applies a change to the current entry, and returns the resulting log message.
     fn logged(&mut self, kind: EntryChangeKind) -> String {
         let change = self.entry().change(PARTITION, kind);
         submit(&mut self.0, vec![change]).unwrap().to_string()
@@ -91,8 +94,8 @@ impl Cluster {
 }
 
 #[test]
-fn an_election_begins_an_epoch_and_leaves_the_named_copies() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+fn an_election_starts_an_epoch_and_keeps_the_listed_replicas() {
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     let election = cluster
         .entry()
         .change(PARTITION, Elect(cluster.incarnation("b")));
@@ -112,21 +115,23 @@ fn an_election_begins_an_epoch_and_leaves_the_named_copies() {
     assert_eq!((entry.epoch, entry.owner), (epoch, Some(owner)));
     assert_eq!([entry.elected, cluster.0.entries.last_election], [index; 2]);
     assert_eq!(cluster.named(), [("a", 0), ("b", 0)]);
-    assert!(cluster.name(&[("b", 0), ("c", 0)]));
+    assert!(cluster.set_replicas(&[("b", 0), ("c", 0)]));
     assert_eq!(cluster.0.entries.last_election, index);
     assert_eq!(**cluster.0.entries.of(PartitionId(2)), Entry::default());
 }
 
 #[test]
-fn only_the_first_of_two_changes_for_one_state_of_an_entry_counts() {
+fn only_the_first_of_two_concurrent_changes_applies() {
     for is_election_first in [false, true] {
-        let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+        let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
         let kinds = [
             cluster.proposal(&[("a", 0), ("c", 0)]),
             Elect(cluster.incarnation("b")),
         ];
         let mut changes = kinds.map(|kind| cluster.entry().change(PARTITION, kind));
-        changes.rotate_left(is_election_first.into());
+        if is_election_first {
+            changes.reverse();
+        }
         submit(&mut cluster.0, changes.to_vec());
         let entry = cluster.entry().clone();
         let is_elected = entry.owner.unwrap().incarnation == cluster.incarnation("b");
@@ -141,7 +146,7 @@ fn only_the_first_of_two_changes_for_one_state_of_an_entry_counts() {
 
 #[test]
 fn a_change_for_another_epoch_with_the_same_version_is_ignored() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     let entry = cluster.entry().clone();
     let mut change = entry.change(PARTITION, Elect(cluster.incarnation("b")));
     change.epoch.began_us += 1;
@@ -150,49 +155,52 @@ fn a_change_for_another_epoch_with_the_same_version_is_ignored() {
 }
 
 #[test]
-fn only_an_owner_that_is_and_stays_in_sync_names_copies() {
-    assert!(!Cluster::new().name(&[("a", 0)]), "there is no owner");
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
-    assert!(!cluster.name(&[("b", 0), ("c", 0)]));
-    assert!(!cluster.name(&[("a", 7), ("b", 0)]));
+fn only_an_owner_that_stays_in_sync_can_change_the_replicas() {
+    assert!(
+        !Cluster::new().set_replicas(&[("a", 0)]),
+        "there is no owner"
+    );
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
+    assert!(!cluster.set_replicas(&[("b", 0), ("c", 0)]));
+    assert!(!cluster.set_replicas(&[("a", 7), ("b", 0)]));
     assert!(cluster.elect("c"));
-    assert!(!cluster.name(&[("c", 0), ("b", 0)]));
+    assert!(!cluster.set_replicas(&[("c", 0), ("b", 0)]));
 }
 
 #[test]
-fn a_incarnation_that_is_gone_is_neither_elected_nor_named() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+fn a_gone_incarnation_cannot_be_elected_or_listed() {
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     let gone = cluster.incarnation("c");
-    let naming = cluster.proposal(&[("a", 0), ("c", 0)]);
+    let proposal = cluster.proposal(&[("a", 0), ("c", 0)]);
     step(&mut cluster.0, &process("c", 2)).unwrap();
-    for kind in [Elect(gone), HandOver(gone), naming] {
+    for kind in [Elect(gone), HandOver(gone), proposal] {
         assert!(!cluster.change(kind));
     }
 }
 
 #[test]
-fn an_entry_remembers_who_has_left_it_only_while_it_has_a_temp_replica() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
-    for (copies, former) in [
+fn former_replicas_are_kept_only_while_there_is_a_temp_replica() {
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
+    for (replicas, former) in [
         (&[("a", 0), ("c", 7)][..], vec![node("b")]),
-        // The node has begun a new copy, and keeps the old one beside it.
+        // `b` starts a new replica, and keeps its former replica alongside it.
         (&[("a", 0), ("b", 9)], vec![node("b")]),
         (&[("a", 0), ("b", 0), ("c", 11)], vec![]),
         (&[("a", 0), ("c", 11)], vec![node("b")]),
         (&[("a", 0), ("c", 0)], vec![]),
     ] {
-        assert!(cluster.name(copies));
-        assert_eq!(cluster.former(), former, "{copies:?}");
+        assert!(cluster.set_replicas(replicas));
+        assert_eq!(cluster.former(), former, "{replicas:?}");
     }
     cluster.remove("c");
-    assert!(cluster.name(&[("a", 0), ("b", 13)]));
+    assert!(cluster.set_replicas(&[("a", 0), ("b", 13)]));
     assert!(!cluster.entry().mentions(&node("c")));
 }
 
 #[test]
-fn a_partition_with_a_past_is_rebuilt_without_a_loss_only_with_a_temp_replica_that_is_not_gone() {
+fn a_lossless_rebuild_requires_a_surviving_temp_replica() {
     for (first, is_gone, is_rebuilt) in [(7, false, true), (7, true, false), (0, false, false)] {
-        let mut cluster = Cluster::naming(&[("a", 0), ("b", first)]);
+        let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", first)]);
         if is_gone {
             cluster.remove("b");
         }
@@ -204,8 +212,8 @@ fn a_partition_with_a_past_is_rebuilt_without_a_loss_only_with_a_temp_replica_th
 }
 
 #[test]
-fn a_partition_begins_again_only_when_its_in_sync_copies_are_gone_and_their_leases_are_over() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+fn unclean_recovery_waits_until_in_sync_replicas_are_gone_and_leases_expire() {
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     cluster.elect("c");
     for name in ["a", "b"] {
         assert!(!cluster.rebuild(true));
@@ -221,8 +229,8 @@ fn a_partition_begins_again_only_when_its_in_sync_copies_are_gone_and_their_leas
 }
 
 #[test]
-fn a_bootstrap_ends_the_epoch_and_an_exact_map_keeps_the_named_copies() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+fn an_exact_bootstrap_ends_the_epoch_and_keeps_the_listed_replicas() {
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
     let old = cluster.entry().clone();
     let late = old.change(PARTITION, Elect(cluster.incarnation("b")));
     cluster.0 = cluster.0.refounded(NEXT_GENERATION, true);
@@ -236,9 +244,9 @@ fn a_bootstrap_ends_the_epoch_and_an_exact_map_keeps_the_named_copies() {
 }
 
 #[test]
-fn under_a_map_in_doubt_a_partition_has_only_former_copies_and_goes_on_as_after_a_loss() {
-    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
-    cluster.name(&[("a", 0), ("c", 7)]);
+fn an_in_doubt_map_lists_no_replicas_and_requires_unclean_recovery() {
+    let mut cluster = Cluster::with_replicas(&[("a", 0), ("b", 0)]);
+    cluster.set_replicas(&[("a", 0), ("c", 7)]);
     cluster.0 = cluster.0.refounded(NEXT_GENERATION, false);
     assert_eq!(cluster.named(), []);
     assert_eq!(cluster.former(), ["a", "b", "c"].map(node));
@@ -260,10 +268,10 @@ fn each_change_is_logged_with_its_reason() {
             cluster.proposal(&[("a", 0), ("b", 0)]),
             "b is in sync for 1 partition",
         ),
-        (HandOver(b), "a hands over: b takes over 1 partition"),
+        (HandOver(b), "a hands off: b takes over 1 partition"),
         (
             cluster.proposal(&[("b", 0), ("c", 7)]),
-            "a is out of 1 partition; c stands in for 1 partition",
+            "a is dropped from 1 partition; c is a temporary replica for 1 partition",
         ),
     ] {
         assert_eq!(cluster.logged(kind), line);
@@ -275,11 +283,11 @@ fn each_change_is_logged_with_its_reason() {
         "b is down: c takes over 1 partition"
     );
     let line = cluster.logged(Rebuilt { is_loss: true });
-    assert!(line.contains("again from what is left"), "{line}");
+    assert!(line.contains("unclean recovery"), "{line}");
 }
 
 #[test]
-fn the_elections_of_many_records_make_one_line() {
+fn elections_from_several_records_are_logged_as_one_line() {
     let mut map = map_of(&["n1", "n2", "n3"]);
     let mut elect = |name: &str, partitions: std::ops::Range<u16>| {
         let kind = Elect(map.members[name].incarnation);

@@ -3,7 +3,7 @@ use crate::map::fixture::node;
 
 const NOW: Duration = Duration::from_secs(100);
 
-/// Returns an established, durable cluster whose generations have these names.
+/// Returns an established, durable cluster whose generations have the given names.
 fn identity(cluster: u64, names: &[u64]) -> ClusterIdentity {
     let generations = (1..).zip(names);
     ClusterIdentity {
@@ -64,8 +64,8 @@ fn only_peers_with_the_same_id_and_history_are_admitted() {
         assert_eq!(result.err(), conflict.map(Rejection::Conflict));
         let listed = filter.conflicts(NOW).next();
         assert_eq!(listed.map(|listed| listed.kind), conflict);
-        assert_eq!(filter.conflicts(NOW + CONFLICT_LIFE).count(), 0);
-        assert_eq!(filter.take_invitation(), None);
+        assert_eq!(filter.conflicts(NOW + CONFLICT_TTL).count(), 0);
+        assert_eq!(filter.take_dissolve_target(), None);
     }
 }
 
@@ -81,13 +81,16 @@ fn a_new_node_joins_a_cluster_only_if_its_seeds_agree_on_one() {
     assert!(meet(&mut filter, "b", &second, Relation::Seed).is_err());
     assert_eq!(filter.identity(NOW + SEED_WINDOW + JOIN_TIMEOUT), None);
 
-    let mut torn = PeerFilter::new(true);
+    let mut conflicted = PeerFilter::new(true);
     for seed in [first, second] {
-        assert!(meet(&mut torn, "b", &seed, Relation::Seed).is_err());
-        torn.join_seeds(NOW);
+        assert!(meet(&mut conflicted, "b", &seed, Relation::Seed).is_err());
+        conflicted.join_seeds(NOW);
     }
-    torn.join_seeds(NOW + SEED_WINDOW);
-    assert_eq!((torn.identity(NOW), torn.conflicts(NOW).count()), (None, 1));
+    conflicted.join_seeds(NOW + SEED_WINDOW);
+    assert_eq!(
+        (conflicted.identity(NOW), conflicted.conflicts(NOW).count()),
+        (None, 1)
+    );
 }
 
 #[test]
@@ -108,10 +111,10 @@ fn a_cluster_dissolves_only_into_a_durable_seed_and_never_with_data_on_disk() {
     ] {
         let mut filter = filter(&own);
         assert!(meet(&mut filter, "b", &seed, Relation::Stranger).is_err());
-        assert_eq!(filter.take_invitation(), None);
+        assert_eq!(filter.take_dissolve_target(), None);
         assert!(meet(&mut filter, "b", &seed, Relation::Seed).is_err());
-        let invitation = filter.take_invitation();
-        assert_eq!(invitation.is_some(), dissolves, "{own:?} {seed:?}");
+        let target = filter.take_dissolve_target();
+        assert_eq!(target.is_some(), dissolves, "{own:?} {seed:?}");
     }
 }
 
@@ -138,14 +141,14 @@ fn both_sides_agree_that_a_directory_was_forced_out() {
 }
 
 #[test]
-fn sides_that_gave_each_other_up_stay_apart_and_keep_running() {
+fn sides_that_forced_each_other_out_stay_separate_and_keep_running() {
     let side = |names, directory, lost| ClusterIdentity {
         directory: Some(DirectoryId(directory)),
         forced_out: vec![DirectoryId(lost)],
         ..identity(1, names)
     };
     let majority = side(&[1], 2, 1);
-    // Directory 3 joined the minority after the split.
+    // Directory 3 joined the minority after the network partition.
     for minority in [side(&[1, 2], 1, 2), side(&[1, 2], 3, 2)] {
         for (own, peer) in [(&majority, &minority), (&minority, &majority)] {
             let mut filter = filter(own);
