@@ -1,4 +1,4 @@
-//! Which cluster this process belongs to, and the tokens by which the map recognizes its directory.
+//! Tracks this process's cluster ID, and the tokens by which the map recognizes its data directory.
 
 use ringpost_cluster::map::bootstrap::Pledge;
 use ringpost_cluster::map::identity::{ClusterIdentity, directory_in};
@@ -7,23 +7,25 @@ use ringpost_cluster::map::{DirectoryToken, MapId, PartitionMap, Provenance, Tok
 use crate::router::Router;
 use crate::storage::map_files::DirectoryIdentity;
 
-/// The state that a process starts afresh when it moves to another cluster.
+/// This process's identity within its cluster. It is reset when the process moves to another
+/// cluster.
 #[derive(Debug)]
-pub(super) struct Affiliation {
+pub(super) struct LocalIdentity {
     pub token: Token,
     pub inherited: Vec<DirectoryToken>,
-    /// What the data directory should contain. It has no tokens if there is no directory.
+    /// The identity to persist in the data directory. It has no tokens on a diskless node.
     pub directory: DirectoryIdentity,
-    /// See [`ringpost_cluster::map::Standing::maps_given_up`].
+    /// See [`ringpost_cluster::map::MapState::maps_abandoned`].
     pub maps_given_up: u32,
     /// See [`ClusterIdentity::disowned`].
     pub disowned: Option<MapId>,
     has_had_data: bool,
 }
 
-impl Affiliation {
-    /// Starts from what was `found` in the data directory, if there is one. `joined` is this node's
-    /// token in the map on that disk; older ones are no longer needed.
+impl LocalIdentity {
+    /// Creates a new token and adds it to the identity `found` in the data directory, if there is
+    /// one. `joined` is this node's token in the map on that disk. Older tokens are no longer
+    /// needed, and are dropped.
     pub fn new(found: Option<DirectoryIdentity>, joined: Option<Token>) -> Self {
         let token = Token(rand::random());
         let has_disk = found.is_some();
@@ -44,7 +46,7 @@ impl Affiliation {
         }
     }
 
-    /// Leaves the cluster. The process joins the next one as a new holder.
+    /// Leaves the cluster. The process joins the next one as a new incarnation.
     pub fn reset(&mut self) {
         let has_disk = !self.directory.tokens.is_empty();
         *self = Self {
@@ -53,23 +55,23 @@ impl Affiliation {
         };
     }
 
-    /// Updates [`Self::directory`], and returns the identity to present to peers. Returns `None`
-    /// before the node has a cluster ID.
+    /// Updates [`Self::directory`] and returns the identity to present to peers, or `None` if the
+    /// node has no cluster ID yet.
     pub fn identity(
         &mut self,
         router: &Router,
-        pledge: &Pledge,
+        acceptor: &Pledge,
         map: Option<&PartitionMap>,
     ) -> Option<ClusterIdentity> {
-        let mut identity = match pledge.lineage.as_ref().zip(map) {
-            Some((lineage, map)) => ClusterIdentity::of_map(lineage, map),
+        let mut identity = match acceptor.lineage.as_ref().zip(map) {
+            Some((lineage, map)) => ClusterIdentity::from_map(lineage, map),
             None => ClusterIdentity {
                 cluster: self.directory.cluster?,
                 ..ClusterIdentity::default()
             },
         };
         self.directory.cluster = Some(identity.cluster);
-        // The map learns of the first write only afterwards, so the replicas count, too.
+        // The map records the first write only after the fact, so also check the local replicas.
         self.has_had_data = self.has_had_data
             || identity.is_established
             || router.stats().count_streams_with_data() > 0;
@@ -81,18 +83,19 @@ impl Affiliation {
         };
         directory.has_peers = map.members.keys().any(|node| node != router.me());
         directory.is_forced_out |= router.cluster.peer_filter().is_forced_out();
-        // A stale copy has the same ID as its original, which the accepted plan may force out. The
-        // copy is a voter of that plan, so it must not be mistaken for the original meanwhile.
-        if pledge.accepted.is_none() {
+        // A stale copy has the same directory ID as its original, which the accepted plan may force
+        // out. The copy is a voter in that plan, so it must not be mistaken for the original in the
+        // meantime.
+        if acceptor.accepted.is_none() {
             let provenance = Provenance {
                 tokens: &directory.tokens,
-                voter_tag: Some(pledge.voter.tag),
+                voter_tag: Some(acceptor.voter.tag),
             };
             identity.directory = directory_in(map, router.me(), provenance);
         }
-        identity
-            .forced_out
-            .extend(identity.directory.filter(|_| directory.is_forced_out));
+        if directory.is_forced_out {
+            identity.forced_out.extend(identity.directory);
+        }
         Some(identity)
     }
 }

@@ -1,4 +1,4 @@
-//! The state that the tasks of this folder share, and the server for the calls of other nodes.
+//! State shared by the consensus tasks, and the handler for incoming consensus RPCs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,84 +19,85 @@ use super::network::Network;
 use crate::peer::MapService;
 use crate::router::Router;
 
-/// Maximum number of records that wait to be sent to the coordinator, or to be written by it.
+/// Maximum number of records queued for forwarding to the coordinator or, on the coordinator, for
+/// writing.
 pub(super) const SUBMISSIONS_MAX: usize = 1024;
 
-/// A message to the task that drives the founding.
+/// A message to the bootstrap driver.
 pub(super) enum Command {
-    Question {
-        question: Question,
+    Request {
+        request: Question,
         reply: oneshot::Sender<Answer>,
     },
-    Answer {
+    Response {
         node: NodeId,
-        answer: Answer,
+        response: Answer,
     },
     Force(BTreeSet<NodeId>),
     Bootstrap,
 }
 
-/// A record on its way to the log of one generation.
+/// A record to be appended to the log of generation `map`.
 pub(super) struct Submission {
     pub map: MapId,
     pub record: Record,
-    /// It has come from another node, and is not forwarded again. So no record goes round in a
-    /// circle.
+    /// Whether the record came from another node. Such records are never forwarded again, which
+    /// prevents forwarding loops.
     pub is_forwarded: bool,
 }
 
-/// How far this process is on its way out of the cluster.
+/// The stages of leaving the cluster, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Departure {
-    Stays,
-    /// It is about to stop, but stays a member and a voter. It only hands over the leadership.
-    Restarts,
-    Drains,
-    GivesUpVote,
-    RemovesItself,
+    Staying,
+    /// The process is shutting down but remains a member and a voter. It only transfers leadership.
+    Restarting,
+    Draining,
+    Resigning,
+    Removing,
 }
 
-/// The state that the tasks of this folder share.
+/// State shared by the consensus tasks.
 pub(super) struct Context {
     pub router: Arc<Router>,
     pub network: Network,
-    /// When it is full, senders wait.
+    /// Senders wait when the queue is full.
     pub commands: mpsc::Sender<Command>,
-    /// When it is full, records are dropped. Their senders repeat them.
+    /// Records are dropped when the queue is full, and their submitters retry.
     pub submissions: mpsc::Sender<Submission>,
-    /// `None` while the node knows no map, or has promised a ballot.
+    /// The running Raft instance. `None` while the node has no map or has promised a ballot.
     pub instance: watch::Sender<Option<Arc<RaftInstance>>>,
-    /// The coordinator of the instance's generation, as far as this node knows.
+    /// The last known coordinator of the instance's generation.
     pub coordinator: watch::Sender<Option<NodeId>>,
-    /// When a coordinator has last confirmed its majority to this node. `None` once it has failed
-    /// to.
+    /// When a coordinator last confirmed its quorum to this node. `None` if the latest attempt
+    /// failed.
     pub confirmed_at: watch::Sender<Option<Duration>>,
-    /// True if the last node that answered a renewal of the lease was the coordinator. A renewal
-    /// without an answer leaves it unchanged, because the coordinator may only be busy.
+    /// Whether the last node to respond to a lease renewal was the coordinator. A renewal without a
+    /// response leaves this unchanged, because the coordinator may just be busy.
     pub has_found_coordinator: AtomicBool,
     pub departure: watch::Sender<Departure>,
     pub standing: watch::Sender<Standing>,
 }
 
 impl Context {
-    /// Returns the time since the start of the node.
+    /// Returns the time since node startup.
     pub fn now(&self) -> Duration {
         self.router.clock().since_start()
     }
 
-    /// Changes the standing, and notifies its receivers if that made a difference.
+    /// Modifies the [`MapState`], and notifies subscribers if it changed.
     pub fn publish(&self, change: impl FnOnce(&mut Standing)) {
         self.standing.send_if_modified(|standing| {
             let before = standing.clone();
             change(standing);
-            // Each record changes the stamp, so there is no need to compare whole maps.
+            // Every record changes the stamp, so there is no need to compare entire maps.
             before.map.stamp != standing.map.stamp
                 || before.lease_until != standing.lease_until
                 || !before.has_same_role(standing)
         });
     }
 
-    /// Queues a record for the coordinator of the generation `map`. Drops it if the queue is full.
+    /// Queues a record for the coordinator of generation `map`, or drops it if the queue is full.
     pub fn submit(&self, map: MapId, record: Record, is_forwarded: bool) {
         let _ = self.submissions.try_send(Submission {
             map,
@@ -105,7 +106,7 @@ impl Context {
         });
     }
 
-    /// Calls a node, which may be this one.
+    /// Sends a request to `node`, bypassing the network if that is this node.
     pub async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, Status> {
         if node == self.router.me() {
             Box::pin(self.serve(request)).await
@@ -114,26 +115,27 @@ impl Context {
         }
     }
 
-    /// Returns the running Raft, if it belongs to this generation.
+    /// Returns the running Raft instance if it belongs to generation `map`.
     fn instance_of(&self, map: MapId) -> Result<Arc<RaftInstance>, Status> {
         let instance = self.instance.borrow().clone();
-        let instance = instance.filter(|instance| instance.map == map);
-        instance.ok_or_else(|| {
-            Status::failed_precondition("this node takes no part in that generation")
-        })
+        instance
+            .filter(|instance| instance.map == map)
+            .ok_or_else(|| Status::failed_precondition("this node is not running that generation"))
     }
 
     async fn serve(&self, request: Request) -> Result<Reply, Status> {
         match request {
-            Request::Bootstrap(question) => {
-                let (reply, answer) = oneshot::channel();
-                // If the driver has ended, `reply` is dropped and the next line fails.
+            Request::Bootstrap(request) => {
+                let (reply, response) = oneshot::channel();
+                // If the driver has exited, `reply` is dropped and the receive below fails.
                 let _ = self
                     .commands
-                    .send(Command::Question { question, reply })
+                    .send(Command::Request { request, reply })
                     .await;
-                let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
-                Ok(Reply::Bootstrap(answer))
+                let response = response
+                    .await
+                    .map_err(|_| Status::unavailable("no response"))?;
+                Ok(Reply::Bootstrap(response))
             }
             Request::RenewLease(map, lease_request) => {
                 self.instance_of(map)?.grant_lease(lease_request).await
@@ -142,14 +144,14 @@ impl Context {
                 for record in records {
                     self.submit(map, record, true);
                 }
-                Ok(Reply::Taken)
+                Ok(Reply::Ack)
             }
             Request::Raft { map, voter, call } => {
                 let instance = self.instance_of(map)?;
                 if instance.voter != voter {
-                    return Err(Status::unavailable("this node is another voter"));
+                    return Err(Status::unavailable("this node is a different voter"));
                 }
-                instance.answer(call).await
+                instance.handle_call(call).await
             }
         }
     }
@@ -164,6 +166,7 @@ impl MapService for Context {
     ) -> Result<proto::Reply, Status> {
         let request = Request::from_proto(request);
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        // A peer must not report state or request a lease under another node's ID.
         let author = match &request {
             Request::Bootstrap(Question::Hello(report)) => Some(&report.voter),
             Request::RenewLease(_, lease_request) => Some(&lease_request.voter),
@@ -171,7 +174,7 @@ impl MapService for Context {
         };
         if author.is_some_and(|author| author.node != *caller) {
             return Err(Status::permission_denied(
-                "the caller speaks for another node",
+                "the request claims to be from another node",
             ));
         }
         self.serve(request).await.map(Reply::into_proto)

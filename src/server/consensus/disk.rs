@@ -1,4 +1,4 @@
-//! The task that writes the files of the map, in the order in which it is asked to.
+//! The background task that writes the Raft log and the token file, in submission order.
 
 use std::io;
 use std::sync::Arc;
@@ -12,32 +12,32 @@ use crate::runtime::supervisor::propagate_panic;
 use crate::storage::SLOW;
 use crate::storage::map_files::{DirectoryIdentity, MapFiles};
 
-/// Maximum number of queued writes. Further ones wait, which slows Raft down.
+/// Maximum number of queued writes. Further writers wait, which applies backpressure to Raft.
 const QUEUE_MAX: usize = 64;
 
-/// A write to the files of the map; see the methods of [`MapFiles`].
+/// An operation on the map's files. See the corresponding methods of [`MapFiles`].
 pub(super) enum Write {
     Append(Vec<Saved>),
     Replace(Vec<Saved>),
-    /// Replaces both files. After a failure, no other write is tried until this one succeeds.
+    /// Rewrites both files. After a failure, all other writes are rejected until this one succeeds.
     Everything(DirectoryIdentity, Vec<Saved>),
     Identity(DirectoryIdentity),
-    /// Only checks that the files still exist.
+    /// Checks that the files still exist, without writing.
     Check,
 }
 
 /// A queued write.
 pub(super) struct Job {
     pub write: Write,
-    /// Called when the write is synced, or has failed.
+    /// Called once the write is synced or has failed.
     pub done: Box<dyn FnOnce(io::Result<()>) + Send>,
 }
 
 fn stopped() -> io::Error {
-    io::Error::other("the node stops")
+    io::Error::other("the node is shutting down")
 }
 
-/// The handle of the task. Cheap to clone.
+/// A handle to the writer task. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     jobs: mpsc::Sender<Job>,
@@ -45,7 +45,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// Returns the handle, and the task.
+    /// Returns the handle, and the task for the caller to spawn.
     pub fn new(files: MapFiles, router: Arc<Router>) -> (Self, impl Future<Output = ()>) {
         let (jobs, queue) = mpsc::channel(QUEUE_MAX);
         let has_failed = Arc::<AtomicBool>::default();
@@ -58,18 +58,18 @@ impl Disk {
         self.has_failed.load(Ordering::Acquire)
     }
 
-    /// Waits for space in the queue. With it, a caller can queue its job under a lock.
+    /// Reserves a slot in the queue, so that the caller can enqueue a job while holding a lock.
     pub async fn reserve(&self) -> io::Result<mpsc::Permit<'_, Job>> {
         self.jobs.reserve().await.map_err(|_| stopped())
     }
 
-    /// Queues a write that nobody waits for, unless the queue is full.
+    /// Queues a write without waiting for the result. The write is dropped if the queue is full.
     pub fn try_write(&self, write: Write) {
         let done = Box::new(drop);
         drop(self.jobs.try_send(Job { write, done }));
     }
 
-    /// Waits until a write is synced. A failure is logged and counted.
+    /// Performs a write and waits until it is synced. Failures are logged and counted.
     pub async fn write(&self, write: Write) -> io::Result<()> {
         let (sender, written) = oneshot::channel();
         let done = Box::new(|result| drop(sender.send(result)));
@@ -84,7 +84,7 @@ async fn run(
     has_failed: Arc<AtomicBool>,
     router: Arc<Router>,
 ) {
-    let reject = |job: Job| (job.done)(Err(io::Error::other("an earlier write has failed")));
+    let reject = |job: Job| (job.done)(Err(io::Error::other("an earlier write failed")));
     let report = |result: io::Result<()>| {
         match (&result, has_failed.swap(result.is_err(), Ordering::AcqRel)) {
             (Err(error), false) => {
@@ -121,9 +121,9 @@ async fn run(
             })
         } else {
             done(report(Err(io::Error::other(format!(
-                "the disk has hung for {SLOW:?}"
+                "the disk did not respond within {SLOW:?}"
             )))));
-            // The hung write may still land, so no later one can start before it returns.
+            // The hung write may still complete, so no other write can start until it returns.
             loop {
                 tokio::select! {
                     finished = &mut writing => break finished.map(|(files, _)| files),

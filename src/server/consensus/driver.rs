@@ -1,5 +1,8 @@
-//! Drives the founding: keeps its pledge on disk, and runs Raft while this node votes in a
-//! generation.
+//! Drives the [`Bootstrap`] state machine.
+//!
+//! The driver feeds it the state of gossip and Raft, persists its acceptor state, and sends its
+//! requests. It also owns the Raft lifecycle: Raft runs while the node participates in a
+//! generation, and stops when the node promises a ballot or adopts another map.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -9,7 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::map::bootstrap::{
-    Answer, Bootstrap, Environment, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
+    AdoptReason, Answer, Bootstrap, Environment, Head, Log, MapSnapshot, Output, Pledge, Question,
 };
 use ringpost_cluster::map::identity::ClusterIdentity;
 use ringpost_cluster::map::voters::Voter;
@@ -18,7 +21,7 @@ use ringpost_cluster::ring::view::{DiskState, MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::affiliation::Affiliation;
+use super::affiliation::LocalIdentity;
 use super::context::{Command, Context};
 use super::disk::{Disk, Write};
 use super::instance::{Leadership, LeaseClient, RaftInstance, start_raft};
@@ -31,31 +34,31 @@ use crate::peer::SeedAddresses;
 use crate::runtime::tasks::Tasks;
 use crate::storage::map_files::Condition;
 
-/// Longest time between two steps of the founding: without a coordinator, and with one.
+/// Maximum interval between polls of the state machine, without and with a coordinator.
 const TICK: Duration = Duration::from_millis(100);
-const CALM_TICK: Duration = Duration::from_millis(500);
-/// A confirmation by the coordinator counts for this time. The coordinator also greets any node
-/// that has not asked for one for so long. Two renewals of a lease fit into it.
-const CONFIRMATION_LIFE: Duration = Duration::from_secs(5);
-/// Pause before Raft starts again after it has failed although the disk works.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// Time between two attempts to write the log to a disk that has failed.
+const IDLE_TICK: Duration = Duration::from_millis(500);
+/// How long a confirmation from the coordinator stays valid. Long enough for two lease renewals.
+/// The coordinator also sends `Hello` to any node that has not requested a lease for this long.
+const CONFIRMATION_TTL: Duration = Duration::from_secs(5);
+/// Delay before restarting Raft after a failure that was not caused by the disk.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Interval between attempts to write the log to a failed disk.
 const WRITE_RETRY: Duration = Duration::from_secs(1);
-/// The log says what the node is waiting for after this time, and then at the longer interval.
-const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
-const EXPLAIN_EVERY: Duration = Duration::from_secs(30);
+/// The node logs what it is waiting for after this delay, and then every [`LOG_BLOCKERS_EVERY`].
+const LOG_BLOCKERS_AFTER: Duration = Duration::from_secs(2);
+const LOG_BLOCKERS_EVERY: Duration = Duration::from_secs(30);
 
-/// The state of this node's log: whether it has one, and whether Raft runs on it.
+/// Whether this node has a log, and whether Raft is running on it.
 enum RaftState {
-    /// The node knows no map.
+    /// The node has no map.
     NoMap,
-    /// Raft does not run: this node has promised a ballot, or is about to start Raft.
+    /// The node has promised a ballot, or is about to start Raft.
     Stopped(Box<RaftLog>),
     Running {
         instance: Arc<RaftInstance>,
-        /// The log of this node's own voter, while the instance is a temporary learner.
+        /// The log of this node's real voter, set aside while the instance is a temporary learner.
         paused: Option<Box<RaftLog>>,
-        /// Dropping it ends the task that calls elections and does the coordinator's work.
+        /// Cancels the election and coordinator task when dropped.
         _leader_tasks: DropGuard,
     },
 }
@@ -88,8 +91,8 @@ impl Log for RaftState {
         self.read(RaftLog::head)
     }
 
-    fn whole(&self) -> Option<MapSnapshot> {
-        self.read(RaftLog::whole)
+    fn latest(&self) -> Option<MapSnapshot> {
+        self.read(RaftLog::latest)
     }
 
     fn committed(&self) -> Option<MapSnapshot> {
@@ -97,45 +100,45 @@ impl Log for RaftState {
     }
 }
 
-/// The task that runs the [`Bootstrap`], and starts and stops Raft as that demands.
+/// The task that runs [`Bootstrap`], and starts and stops Raft accordingly.
 pub(super) struct Driver {
     context: Arc<Context>,
     tasks: Tasks,
     seeds: watch::Receiver<SeedAddresses>,
     bootstrap: Bootstrap,
     raft_state: RaftState,
-    affiliation: Affiliation,
-    /// `None` without a data directory.
+    affiliation: LocalIdentity,
+    /// `None` on a diskless node.
     disk: Option<Disk>,
-    /// The pledge that the disk has, together with the whole log. `None` after a failed write.
+    /// The acceptor state that is on disk along with the complete log. `None` after a failed write.
     saved: Option<Pledge>,
-    /// Earliest time for the next attempt to save them.
+    /// The earliest time for the next attempt to save.
     save_at: Duration,
     journal_state: Option<DiskState>,
-    explain_at: Duration,
+    log_blockers_at: Duration,
     logged_coordinator: Option<NodeId>,
-    /// The nodes that have not answered a greeting yet.
-    greeted: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// The nodes with a `Hello` in flight.
+    pending_hellos: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl Driver {
-    /// Begins with what was found in the data directory. If that log may lack something, the node
-    /// becomes a new voter.
+    /// Creates the driver from the state `found` in the data directory. If that log may be
+    /// incomplete, the node becomes a new voter.
     pub fn new(
         context: Arc<Context>,
         tasks: Tasks,
         seeds: watch::Receiver<SeedAddresses>,
         found: RecoveredLog,
-        affiliation: Affiliation,
+        affiliation: LocalIdentity,
         disk: Option<Disk>,
     ) -> Self {
         let router = &context.router;
         if found.condition == Condition::Damaged {
             router.counters().disk_errors.inc();
             tracing::error!(node = %router.me(),
-                "the partition map in the data directory is damaged: this node keeps what it can read, as a new voter");
+                "the partition map in the data directory is damaged: this node keeps the readable part and continues as a new voter");
         }
-        let pledge = found.pledge.unwrap_or_else(|| Pledge {
+        let acceptor = found.acceptor.unwrap_or_else(|| Pledge {
             voter: Voter {
                 node: router.me().clone(),
                 since: router.generation(),
@@ -145,9 +148,14 @@ impl Driver {
             promised: None,
             accepted: None,
         });
-        let min_members = usize::from(router.config.node.min_members)
-            .max(1 + usize::from(affiliation.directory.has_peers));
-        let mut bootstrap = Bootstrap::new(context.now(), pledge, min_members, rand::random());
+        // A node that used to have peers must not bootstrap a first generation on its own.
+        let required = if affiliation.directory.has_peers {
+            2
+        } else {
+            1
+        };
+        let min_members = usize::from(router.config.node.min_members).max(required);
+        let mut bootstrap = Bootstrap::new(context.now(), acceptor, min_members, rand::random());
         if found.condition != Condition::Whole {
             bootstrap.become_new_voter(router.unix_ms());
         }
@@ -156,7 +164,7 @@ impl Driver {
             disk,
             save_at: Duration::ZERO,
             journal_state: router.disk_state(),
-            explain_at: context.now() + EXPLAIN_AFTER,
+            log_blockers_at: context.now() + LOG_BLOCKERS_AFTER,
             context,
             tasks,
             seeds,
@@ -166,21 +174,22 @@ impl Driver {
                 .map_or(RaftState::NoMap, |log| RaftState::Stopped(log.into())),
             saved: None,
             logged_coordinator: None,
-            greeted: Arc::default(),
+            pending_hellos: Arc::default(),
         };
-        // Raft may not start at all, and operators still need to see the members.
+        // Publish the recovered map now. Raft may never start, and operators still need to see the
+        // members.
         if let Some(state) = driver.raft_state.committed() {
             driver.context.publish(|standing| {
                 standing.voters = state.head.electorate.voting_nodes();
                 standing.map = state.map;
             });
         }
-        // Gossip must never run without the identity that is on disk.
-        driver.present_identity();
+        // Gossip must never run without the persisted cluster identity.
+        driver.update_identity();
         driver
     }
 
-    /// Never returns.
+    /// Runs the driver until the task is cancelled.
     pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut views = self.context.network.views.clone();
         let mut confirmations = self.context.confirmed_at.subscribe();
@@ -196,40 +205,49 @@ impl Driver {
                 .peer_filter()
                 .join_seeds(self.context.now());
             self.check_files();
-            self.dissolve_if_invited().await;
-            self.settle().await;
-            self.name_coordinator();
-            self.publish_obstacles();
+            self.dissolve_if_required().await;
+            self.flush().await;
+            self.publish_coordinator();
+            self.publish_blockers();
             tokio::select! {
-                Some(command) = commands.recv() => self.obey(command).await,
+                Some(command) = commands.recv() => self.handle_command(command).await,
                 Ok(()) = views.changed() => {}
                 Ok(()) = self.seeds.changed() => {}
                 () = leadership_change(self.raft_state.instance()) => {}
                 Ok(()) = confirmations.changed() => {}
-                () = tokio::time::sleep(if has_coordinator { CALM_TICK } else { TICK }) => {}
+                () = tokio::time::sleep(if has_coordinator { IDLE_TICK } else { TICK }) => {}
             }
         }
     }
 
-    /// Calls `act` with the founding and with the present state of gossip and Raft.
+    /// Calls `act` with the state machine and the current state of gossip and Raft.
     fn with_bootstrap<T>(&mut self, act: impl FnOnce(&mut Bootstrap, &Environment) -> T) -> T {
         let (context, view) = (&self.context, self.context.network.view());
-        let others = view.members.iter().filter(|member| member.id != view.me);
-        let live = others.filter(|member| member.state != MemberState::Down);
-        let live: Vec<NodeId> = live.map(|member| member.id.clone()).collect();
+        let live: Vec<NodeId> = view
+            .members
+            .iter()
+            .filter(|member| member.id != view.me)
+            .filter(|member| member.state != MemberState::Down)
+            .map(|member| member.id.clone())
+            .collect();
         let (leads, now) = (self.raft_state.leadership().leads, context.now());
-        let mut strangers = Vec::new();
-        if let Some(instance) = self.raft_state.instance().filter(|_| leads) {
+        let mut without_lease = Vec::new();
+        if leads && let Some(instance) = self.raft_state.instance() {
             let lease_clients = instance.lease_clients.borrow();
-            let asks_for_lease = |node: &NodeId| {
+            let is_renewing_lease = |node: &NodeId| {
                 lease_clients.get(node).is_some_and(|client| {
-                    client.at.elapsed() < CONFIRMATION_LIFE && is_live_process(&view, node, client)
+                    client.at.elapsed() < CONFIRMATION_TTL && is_live_process(&view, node, client)
                 })
             };
-            strangers.extend(live.iter().filter(|node| !asks_for_lease(node)).cloned());
+            without_lease.extend(live.iter().filter(|node| !is_renewing_lease(node)).cloned());
         }
-        let seeds = self.seeds.borrow().nodes(&view).into_iter();
-        let seeds: Vec<_> = seeds.map(|(_, node)| node).collect();
+        let seeds: Vec<_> = self
+            .seeds
+            .borrow()
+            .nodes(&view)
+            .into_iter()
+            .map(|(_, node)| node)
+            .collect();
         let cluster = context
             .router
             .cluster
@@ -247,44 +265,48 @@ impl Driver {
             seeds: &seeds,
             log: &self.raft_state,
             leads,
-            has_coordinator: leads || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_LIFE),
-            strangers: &strangers,
+            has_coordinator: leads || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_TTL),
+            without_lease: &without_lease,
         };
         act(&mut self.bootstrap, &env)
     }
 
-    /// Returns true if a crash would lose nothing that this node has voted for or promised.
+    /// Returns true if all of this node's votes and promises would survive a crash.
     fn is_saved(&self) -> bool {
-        self.saved.as_ref() == Some(self.bootstrap.pledge())
+        self.saved.as_ref() == Some(self.bootstrap.acceptor())
     }
 
-    async fn obey(&mut self, command: Command) {
+    async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Question { question, reply } => {
-                // Raft must be stopped before a promise, so that the promised log is final. Decide
-                // that once, here: if `answer` decided it again, it could promise while Raft still
-                // runs.
-                if let Question::Prepare { .. } = question {
+            Command::Request { request, reply } => {
+                // Raft must stop before a promise, so that the promised log is final. Decide here
+                // whether to promise: if the decision were left to `handle_request`, it could
+                // promise while Raft is still running.
+                if let Question::Prepare { .. } = request {
                     if !self.is_saved()
                         || !self
-                            .with_bootstrap(|bootstrap, env| bootstrap.will_promise(env, &question))
+                            .with_bootstrap(|bootstrap, env| bootstrap.will_promise(env, &request))
                     {
                         let rejection =
                             self.with_bootstrap(|bootstrap, env| bootstrap.rejection(env));
-                        return drop(reply.send(rejection));
+                        drop(reply.send(rejection));
+                        return;
                     }
                     self.stop_raft().await;
                 }
-                let answer = self.with_bootstrap(|bootstrap, env| bootstrap.answer(env, question));
-                self.settle().await;
-                let is_binding = matches!(answer, Answer::Promise(_) | Answer::Accepted(_));
+                let response =
+                    self.with_bootstrap(|bootstrap, env| bootstrap.handle_request(env, request));
+                self.flush().await;
+                let is_binding = matches!(response, Answer::Promise(_) | Answer::Accepted(_));
                 if self.is_saved() || !is_binding {
-                    drop(reply.send(answer));
+                    drop(reply.send(response));
                 }
             }
-            Command::Answer { node, answer } => {
-                self.with_bootstrap(|bootstrap, env| bootstrap.take_answer(env, &node, answer));
-                self.settle().await;
+            Command::Response { node, response } => {
+                self.with_bootstrap(|bootstrap, env| {
+                    bootstrap.handle_response(env, &node, response)
+                });
+                self.flush().await;
             }
             Command::Force(nodes) => self.force(nodes),
             Command::Bootstrap => self.bootstrap.bootstrap(self.context.now()),
@@ -292,31 +314,28 @@ impl Driver {
     }
 
     fn force(&mut self, nodes: BTreeSet<NodeId>) {
-        tracing::warn!(node = %self.context.router.me(), ?nodes, "an operator declares that nodes are gone for good");
+        tracing::warn!(node = %self.context.router.me(), ?nodes, "an operator declared these nodes permanently lost");
         self.bootstrap.force(self.context.now(), nodes);
     }
 
-    /// Makes the disk and Raft match the founding's state, and only then sends its questions. So no
-    /// other node hears of a state that a crash could undo.
-    async fn settle(&mut self) {
-        // Raft fails after the disk does, so read them in this order.
+    /// Brings the disk and Raft in line with the state machine, and only then sends its requests.
+    /// This ensures that no peer observes state that a crash could undo.
+    async fn flush(&mut self) {
+        // A disk failure is flagged before it makes Raft fail. Reading Raft's state first ensures
+        // that it is not mistaken for a failure of Raft itself.
         let has_raft_failed = self.raft_state.leadership().has_failed;
         if self.disk.as_ref().is_some_and(Disk::has_failed) && self.saved.take().is_some() {
             self.stop_raft().await;
         } else if has_raft_failed {
-            self.give_up_voter().await;
+            self.replace_failed_voter().await;
         }
         let outputs = self.bootstrap.take_outputs();
         for output in &outputs {
-            if let Output::Adopt {
-                snapshot,
-                succession,
-            } = output
-            {
-                self.adopt(snapshot.clone(), *succession).await;
+            if let Output::Adopt { snapshot, reason } = output {
+                self.adopt(snapshot.clone(), *reason).await;
             }
         }
-        self.present_identity();
+        self.update_identity();
         if !self.is_saved() {
             self.save().await;
         }
@@ -329,9 +348,9 @@ impl Driver {
         }
         for output in outputs {
             match (output, self.raft_state.instance()) {
-                (Output::Ask { node, question }, _) => {
-                    if self.is_saved() || matches!(question, Question::Hello(_) | Question::Fetch) {
-                        self.ask(node, question);
+                (Output::Send { node, request }, _) => {
+                    if self.is_saved() || matches!(request, Question::Hello(_) | Question::Fetch) {
+                        self.send(node, request);
                     }
                 }
                 (Output::Disown(map), _) => self.affiliation.disowned = Some(map),
@@ -343,76 +362,78 @@ impl Driver {
         }
     }
 
-    fn ask(&self, node: NodeId, question: Question) {
-        // Greetings would pile up at a node that is slow, and make it slower.
-        let is_hello = matches!(question, Question::Hello(_));
-        if is_hello && !locked(&self.greeted).insert(node.clone()) {
+    fn send(&self, node: NodeId, request: Question) {
+        // Allow one `Hello` in flight per node. Otherwise, they would pile up at a slow node and
+        // make it slower.
+        let is_hello = matches!(request, Question::Hello(_));
+        if is_hello && !locked(&self.pending_hellos).insert(node.clone()) {
             return;
         }
-        let (context, greeted) = (Arc::clone(&self.context), Arc::clone(&self.greeted));
+        let (context, pending_hellos) =
+            (Arc::clone(&self.context), Arc::clone(&self.pending_hellos));
         self.tasks.spawn(async move {
-            let reply = context.call(&node, Request::Bootstrap(question)).await;
+            let reply = context.call(&node, Request::Bootstrap(request)).await;
             if is_hello {
-                locked(&greeted).remove(&node);
+                locked(&pending_hellos).remove(&node);
             }
-            if let Ok(Reply::Bootstrap(answer)) = reply {
+            if let Ok(Reply::Bootstrap(response)) = reply {
                 drop(
                     context
                         .commands
-                        .send(Command::Answer { node, answer })
+                        .send(Command::Response { node, response })
                         .await,
                 );
             }
         });
     }
 
-    /// Continues as a new voter after Raft itself has failed, because the state of the old one is
+    /// Continues as a new voter after a failure of Raft itself, which leaves the old voter's state
     /// unknown.
-    async fn give_up_voter(&mut self) {
+    async fn replace_failed_voter(&mut self) {
         self.stop_raft().await;
         tracing::error!(node = %self.context.router.me(), "Raft has failed: this node continues as a new voter");
-        tokio::time::sleep(RESTART_PAUSE).await;
+        tokio::time::sleep(RESTART_DELAY).await;
         self.bootstrap
             .become_new_voter(self.context.router.unix_ms());
     }
 
-    /// Tries to write the pledge and the log to disk, in one step.
+    /// Tries to write the acceptor state and the log to disk atomically.
     async fn save(&mut self) {
         self.saved = None;
         if self.context.now() < self.save_at {
             return;
         }
         // Probe the disk first, so that a failed attempt does not interrupt the temporary learner.
-        let works = match &self.raft_state {
+        let is_writable = match &self.raft_state {
             RaftState::Running {
                 paused: Some(log), ..
             } => self.write(Some(log)).await,
             _ => true,
         };
-        if works {
+        if is_writable {
             self.stop_raft().await;
         }
-        if works
+        if is_writable
             && self
                 .write(self.raft_state.read(RaftLog::clone).as_ref())
                 .await
         {
-            self.saved = Some(self.bootstrap.pledge().clone());
+            self.saved = Some(self.bootstrap.acceptor().clone());
         } else {
             self.save_at = self.context.now() + WRITE_RETRY;
         }
     }
 
-    /// Replaces the files of the map, if there is a disk. Returns false if that has failed.
+    /// Rewrites the map's files. Returns false if the write failed, and true on a diskless node.
     async fn write(&self, log: Option<&RaftLog>) -> bool {
         let Some(disk) = &self.disk else { return true };
-        let records = to_file(self.bootstrap.pledge(), log);
+        let records = to_file(self.bootstrap.acceptor(), log);
         let write = Write::Everything(self.affiliation.directory.clone(), records);
         disk.write(write).await.is_ok()
     }
 
-    /// After the journal has recovered from a failure, checks whether the files were deleted. If
-    /// so, they are rewritten like after any failed write.
+    /// Checks whether the map's files were deleted, each time the journal recovers from a failure.
+    /// If they were, they are rewritten as after any failed write.
     fn check_files(&mut self) {
         let state = self.context.router.disk_state();
         if std::mem::replace(&mut self.journal_state, state) != state
@@ -423,14 +444,15 @@ impl Driver {
         }
     }
 
-    /// Updates the identity that peers see, and returns it. Tells the map of the first write.
-    fn present_identity(&mut self) -> Option<ClusterIdentity> {
+    /// Updates and returns the identity presented to peers. Also submits [`Record::Established`]
+    /// after the cluster's first write.
+    fn update_identity(&mut self) -> Option<ClusterIdentity> {
         let router = &self.context.router;
         let map = self.raft_state.committed().map(|state| state.map);
         let before = self.affiliation.directory.clone();
         let identity =
             self.affiliation
-                .identity(router, self.bootstrap.pledge(), map.as_deref())?;
+                .identity(router, self.bootstrap.acceptor(), map.as_deref())?;
         if let Some(disk) = &self.disk
             && self.affiliation.directory != before
         {
@@ -446,20 +468,20 @@ impl Driver {
         Some(router.cluster.peer_filter().set_identity(identity).clone())
     }
 
-    /// Leaves this cluster for that of a seed, if [`ClusterIdentity::dissolves_into`] says so.
-    async fn dissolve_if_invited(&mut self) {
+    /// Leaves this cluster for a seed's cluster if [`ClusterIdentity::dissolves_into`] requires it.
+    async fn dissolve_if_required(&mut self) {
         let router = Arc::clone(&self.context.router);
-        let Some(seed) = router.cluster.peer_filter().take_invitation() else {
+        let Some(seed) = router.cluster.peer_filter().take_dissolve_target() else {
             return;
         };
-        // A first write may be in flight. Stop accepting writes, and only then look for data again.
+        // The first write may be in flight. Stop accepting writes before checking for data again.
         self.stop_storing().await;
         while router.cluster.has_majority() {
             tokio::time::sleep(TICK).await;
         }
         tokio::time::sleep(TICK).await;
         if !self
-            .present_identity()
+            .update_identity()
             .is_some_and(|own| own.dissolves_into(&seed))
         {
             return;
@@ -480,25 +502,25 @@ impl Driver {
     fn leave_cluster(&mut self, next: u64) {
         let router = &self.context.router;
         let (node, cluster_id) = (router.me(), format!("{next:016x}"));
-        let line = "this node has met another cluster with the same name, and joins it";
+        let line = "this node found another cluster with the same name and is joining it";
         match router.stats().count_streams_with_data() {
             0 => tracing::info!(%node, cluster_id, "{line}"),
             streams => {
-                tracing::warn!(%node, cluster_id, streams, "{line}: it gives up the inboxes and rooms in its memory");
+                tracing::warn!(%node, cluster_id, streams, "{line}: its in-memory inboxes and rooms are discarded");
             }
         }
         self.affiliation.reset();
     }
 
-    /// Stops Raft, and ends this node's lease immediately.
+    /// Stops Raft and revokes this node's lease immediately.
     async fn stop_storing(&mut self) {
         self.stop_raft().await;
         self.context
             .publish(|standing| standing.lease_until = Duration::ZERO);
     }
 
-    /// Tells operators what this node is waiting for, in its standing and in the log.
-    fn publish_obstacles(&mut self) {
+    /// Reports what this node is waiting for, both in the [`MapState`] and in the log.
+    fn publish_blockers(&mut self) {
         let without_directory =
             self.with_bootstrap(|bootstrap, env| bootstrap.without_directory(env));
         let (context, view) = (&self.context, self.context.network.view());
@@ -524,34 +546,34 @@ impl Driver {
             has_failed_log: !self.is_saved(),
         };
         if !obstacles.awaits_bootstrap() && obstacles.without_directory.is_empty() {
-            self.explain_at = context.now() + EXPLAIN_AFTER;
-        } else if context.now() >= self.explain_at {
-            self.explain_at = context.now() + EXPLAIN_EVERY;
-            explain(&view.me, &obstacles);
+            self.log_blockers_at = context.now() + LOG_BLOCKERS_AFTER;
+        } else if context.now() >= self.log_blockers_at {
+            self.log_blockers_at = context.now() + LOG_BLOCKERS_EVERY;
+            log_blockers(&view.me, &obstacles);
         }
         context.publish(|standing| standing.obstacles = obstacles);
     }
 
-    /// Replaces this node's log by a snapshot of another generation.
-    async fn adopt(&mut self, snapshot: MapSnapshot, succession: Succession) {
+    /// Replaces this node's log with a snapshot from another generation.
+    async fn adopt(&mut self, snapshot: MapSnapshot, reason: AdoptReason) {
         self.stop_raft().await;
         let (router, generation) = (&self.context.router, snapshot.map.stamp.map.generation);
         let (node, voters) = (router.me(), snapshot.head.electorate.voting_nodes());
-        let lineage = self.bootstrap.pledge().lineage.as_ref();
-        match succession {
-            Succession::First => {
+        let lineage = self.bootstrap.acceptor().lineage.as_ref();
+        match reason {
+            AdoptReason::First => {
                 let cluster_id = format!("{:016x}", snapshot.map.cluster);
                 tracing::info!(%node, cluster_id, generation, ?voters, "this node has a partition map");
             }
-            Succession::Descendant if lineage.is_some_and(|lineage| lineage.is_exact) => {
+            AdoptReason::Descendant if lineage.is_some_and(|lineage| lineage.is_exact) => {
                 tracing::info!(%node, generation, ?voters,
-                    "the partition map was founded again, because a majority of its voters was lost; it is complete");
+                    "the partition map was bootstrapped again after losing a majority of its voters; no changes were lost");
             }
-            Succession::Descendant => {
+            AdoptReason::Descendant => {
                 tracing::warn!(%node, generation, ?voters,
-                    "the partition map was founded again, because a majority of its voters was lost; it may lack its last changes");
+                    "the partition map was bootstrapped again after losing a majority of its voters; recent changes may be missing");
             }
-            Succession::Rival => self.leave_cluster(snapshot.map.cluster),
+            AdoptReason::Merge => self.leave_cluster(snapshot.map.cluster),
         }
         self.raft_state = RaftState::Stopped(RaftLog::from_snapshot(snapshot).into());
     }
@@ -567,8 +589,8 @@ impl Driver {
         self.context.instance.send_replace(None);
         self.context.confirmed_at.send_replace(None);
         self.context.coordinator.send_replace(None);
-        // Raft acknowledges only what is in the log. Once the store is closed, the log that is
-        // taken here has all that this voter will ever have acknowledged.
+        // Raft only acknowledges what is in the log. Closing the store freezes the log, so it
+        // contains everything that this voter will ever acknowledge.
         let log = instance
             .store
             .close()
@@ -585,21 +607,22 @@ impl Driver {
         let RaftState::Stopped(log) = &self.raft_state else {
             return;
         };
-        let (context, pledge) = (Arc::clone(&self.context), self.bootstrap.pledge().clone());
-        let (map, mut voter) = (log.applied.map.stamp.map, pledge.voter.clone());
+        let (context, acceptor) = (Arc::clone(&self.context), self.bootstrap.acceptor().clone());
+        let (map, mut voter) = (log.applied.map.stamp.map, acceptor.voter.clone());
         let voter_tag = self.disk.as_ref().map(|_| voter.tag);
         let paused = (!self.is_saved()).then(|| log.clone());
         let counters = Arc::clone(context.router.counters());
         let store = if paused.is_some() {
+            // The log is not safely on disk, so follow the map as an in-memory learner.
             voter.tag = rand::random();
             Store::new(
-                pledge,
+                acceptor,
                 RaftLog::from_snapshot(log.applied.clone()),
                 None,
                 counters,
             )
         } else {
-            Store::new(pledge, RaftLog::clone(log), self.disk.clone(), counters)
+            Store::new(acceptor, RaftLog::clone(log), self.disk.clone(), counters)
         };
         let Some(raft) = start_raft(map, voter.clone(), &store, context.network.clone()).await
         else {
@@ -609,7 +632,7 @@ impl Driver {
             }
             self.raft_state =
                 RaftState::Stopped(RaftLog::from_snapshot(log.applied.clone()).into());
-            return self.give_up_voter().await;
+            return self.replace_failed_voter().await;
         };
         let instance = Arc::new(RaftInstance {
             map,
@@ -625,8 +648,8 @@ impl Driver {
             unlogged: std::sync::Mutex::default(),
         });
         context.instance.send_replace(Some(Arc::clone(&instance)));
-        let (end, running) = (CancellationToken::new(), Arc::clone(&instance));
-        let working = async move {
+        let (cancel, running) = (CancellationToken::new(), Arc::clone(&instance));
+        let work = async move {
             tokio::join!(
                 leader::run(&running, &context),
                 election::run(&running, &context)
@@ -634,18 +657,18 @@ impl Driver {
         };
         self.tasks.spawn_essential(
             "coordinator",
-            end.clone().run_until_cancelled_owned(working),
+            cancel.clone().run_until_cancelled_owned(work),
         );
         self.raft_state = RaftState::Running {
             instance,
             paused,
-            _leader_tasks: end.drop_guard(),
+            _leader_tasks: cancel.drop_guard(),
         };
     }
 
-    /// Publishes who the coordinator is. Raft knows that only once the coordinator sends this node
-    /// the log. Until then it is taken from the reports of other nodes.
-    fn name_coordinator(&mut self) {
+    /// Publishes the current coordinator. Raft only discovers it once the coordinator starts
+    /// replicating to this node, so until then it is taken from the peers' reports.
+    fn publish_coordinator(&mut self) {
         let reported = || {
             self.raft_state
                 .instance()
@@ -653,9 +676,8 @@ impl Driver {
                 .cloned()
         };
         let coordinator = self.raft_state.leadership().coordinator.or_else(reported);
-        if let Some(new) = coordinator
-            .as_ref()
-            .filter(|_| coordinator != self.logged_coordinator)
+        if coordinator != self.logged_coordinator
+            && let Some(new) = &coordinator
         {
             tracing::info!(node = %self.context.router.me(), "{new} is the coordinator");
             self.context.router.counters().coordinator_changes.inc();
@@ -669,7 +691,7 @@ impl Driver {
     }
 }
 
-fn explain(node: &NodeId, obstacles: &Obstacles) {
+fn log_blockers(node: &NodeId, obstacles: &Obstacles) {
     if obstacles.awaits_bootstrap() {
         tracing::info!(%node, missing_seeds = ?obstacles.missing_seeds, missing_members = obstacles.missing_members,
             "waiting for all seeds and --min-members before the first bootstrap; `ringpost bootstrap` proceeds without them");
@@ -679,13 +701,13 @@ fn explain(node: &NodeId, obstacles: &Obstacles) {
     }
 }
 
-/// Returns false if the node was started again since its last request for a lease.
+/// Returns false if the node has restarted since its last lease request.
 fn is_live_process(view: &View, node: &NodeId, client: &LeaseClient) -> bool {
     view.member(node)
         .is_some_and(|member| member.generation <= client.lease_request.process)
 }
 
-/// Waits until Raft has news about who leads.
+/// Waits until Raft reports a change in leadership. Never completes if Raft is not running.
 async fn leadership_change(instance: Option<&Arc<RaftInstance>>) {
     if let Some(instance) = instance {
         let (mut metrics, before) = (instance.raft.metrics(), instance.leadership());

@@ -1,6 +1,8 @@
-//! Decides when a voter calls an election. Raft's own timer goes only by silence, and on a busy
-//! machine a working coordinator is often silent. So this task also considers gossip, the link and
-//! the last renewal of the lease. It waits longer after each failed election.
+//! Decides when a voter starts a coordinator election.
+//!
+//! This task replaces openraft's election timer. That timer only measures silence, and on a heavily
+//! loaded machine even a healthy coordinator is often silent. This task also considers gossip, the
+//! link to the coordinator and the last lease renewal, and backs off after each failed election.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,18 +18,18 @@ use super::instance::{LEADER_STICKINESS, RAFT_LEASE, RaftInstance};
 use super::raft_types::quietly;
 use crate::router::Router;
 
-/// Time between two checks while there is no coordinator.
-const STEP: Duration = Duration::from_millis(50);
+/// The polling interval while the coordinator is silent.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Voters that miss their coordinator call the election at random times within this span, so that
-/// they do not split the vote.
-const SPREAD: Duration = Duration::from_millis(400);
-/// An election gets one to two times this. That doubles after each one that fails, at most
-/// [`DOUBLINGS_MAX`] times.
-const ELECTION: Duration = Duration::from_millis(400);
+/// Voters that lose their coordinator wait a random delay of up to this long before starting an
+/// election, to avoid a split vote.
+const CAMPAIGN_JITTER: Duration = Duration::from_millis(400);
+/// An election times out after one to two times this duration. The timeout doubles after each
+/// failed election, up to [`DOUBLINGS_MAX`] times.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(400);
 const DOUBLINGS_MAX: u32 = 2;
 
-/// Never returns.
+/// Runs the election timer until the task is cancelled.
 pub(super) async fn run(instance: &RaftInstance, context: &Context) {
     let (mut attempts, mut due, mut last_vote) = (0_u32, None, None);
     let mut was_leader = false;
@@ -40,61 +42,63 @@ pub(super) async fn run(instance: &RaftInstance, context: &Context) {
                 leader.map(|leader| leader.node.clone()),
             )
         });
-        // Raft's own timer is on only at a leader, which needs it to recover from a failed
-        // hand-over. Each call wakes Raft, so call only on a change.
+        // Raft's own timer is enabled only on the leader, which needs it to recover from a failed
+        // leadership transfer. Setting it wakes Raft, so do that only on a change.
         if std::mem::replace(&mut was_leader, is_leader) != is_leader {
             instance.raft.runtime_config().elect(is_leader);
         }
         let silence = instance.silence();
         if is_leader || silence < LEADER_STICKINESS {
-            (attempts, due) = (0, None);
+            attempts = 0;
+            due = None;
             sleep(LEADER_STICKINESS / 4).await;
             continue;
         }
         let is_contested = !vote.committed || attempts > 0;
         if last_vote.replace(vote.clone()) != Some(vote.clone()) {
-            // This node has voted, so an election is under way.
+            // The vote changed, so an election is in progress. Restart the timer.
             due = None;
         }
         let due_at = *due.get_or_insert_with(|| {
             let doublings = attempts.saturating_sub(1).min(DOUBLINGS_MAX);
-            let pause = if is_contested {
-                (ELECTION * (1 << doublings)).mul_f64(rand::random_range(1.0..2.0))
+            let delay = if is_contested {
+                (ELECTION_TIMEOUT * (1 << doublings)).mul_f64(rand::random_range(1.0..2.0))
             } else {
-                SPREAD.mul_f64(rand::random())
+                CAMPAIGN_JITTER.mul_f64(rand::random())
             };
-            Instant::now() + pause
+            Instant::now() + delay
         });
         // Gossip and the link are not enough: a coordinator that was deposed or restarted looks
-        // healthy there. But it refuses to renew the lease.
-        let seems_well = context.has_found_coordinator.load(Ordering::Relaxed)
+        // healthy to both. However, it rejects lease renewals.
+        let seems_healthy = context.has_found_coordinator.load(Ordering::Relaxed)
             && leader.is_some_and(|leader| is_healthy(&context.router, &leader));
-        if seems_well && silence < RAFT_LEASE {
-            // Choose the random delay only once the coordinator seems dead. All voters notice that
-            // at about the same time, and delays that had run out earlier would let them all call
-            // at once.
+        if seems_healthy && silence < RAFT_LEASE {
+            // Pick the random delay only once the coordinator appears dead. All voters notice that
+            // at about the same time, so delays that had already expired would make them all
+            // campaign together.
             due = None;
-            sleep(STEP).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
         if vote.committed && vote.leader_id.node_id != instance.voter {
-            // Raft refuses to vote while its leader's lease lasts. A made-up notice that the leader
-            // hands over to itself ends that lease at this node, and has no other effect.
+            // Raft will not grant a vote until the leader's lease expires. A synthetic request to
+            // transfer leadership from the leader to itself ends that lease on this node, and has
+            // no other effect.
             let leader = vote.leader_id.node_id.clone();
             let notice = TransferLeaderRequest::new(vote, leader, None);
             drop(quietly(instance.raft.handle_transfer_leader(notice)).await);
         }
         if Instant::now() >= due_at {
-            // This begins with a pre-vote. So a node that returns, or was cut off, does not depose
-            // a working coordinator.
+            // This starts with a pre-vote, so a node that restarted or was cut off cannot depose a
+            // healthy coordinator.
             drop(quietly(instance.raft.trigger().elect(true)).await);
             (attempts, due) = (attempts.saturating_add(1), None);
         }
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns true if gossip does not suspect another node, and the link to it is up.
+/// Returns true if gossip reports `node` as alive and the link to it is up.
 fn is_healthy(router: &Router, node: &NodeId) -> bool {
     let topology = router.topology();
     topology

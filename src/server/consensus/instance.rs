@@ -1,4 +1,4 @@
-//! One run of Raft: this node as one voter or learner of one generation.
+//! A running Raft instance, in which this node is one voter or learner of one generation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -23,29 +23,30 @@ use super::network::{CALL_TIMEOUT, Network, RaftNetwork};
 use super::raft_types::{Payload, Types, quietly, raft_snapshot};
 use super::store::Store;
 
-/// Time between two heartbeats to a voter, in milliseconds.
+/// The interval between heartbeats to a voter, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
-/// For this time after it has heard from the coordinator, a voter supports no election. The next
-/// coordinator is elected within another half second, which is before gossip reports the death.
+/// A voter neither starts nor supports an election for this long after contact with the
+/// coordinator. An election takes up to another half second, so it finishes before gossip reports
+/// the failure.
 pub(super) const LEADER_STICKINESS: Duration = Duration::from_millis(1100);
-/// The time for which Raft itself refuses to vote after it has heard from its leader. `election`
-/// ends it earlier if the coordinator seems dead. It is long because a coordinator also accepts
-/// records only while a majority has answered a call within this time, and on a busy machine calls
-/// take seconds.
+/// Raft's leader lease: how long it withholds votes after contact with the leader. The `election`
+/// module ends it early if the coordinator appears dead. It has to be long, because a coordinator
+/// accepts records only while a quorum has responded within this time, and RPCs can take seconds on
+/// a heavily loaded machine.
 pub(super) const RAFT_LEASE: Duration = Duration::from_secs(5);
-/// A node counts as having a coordinator for this time after the last contact. A learner has a
-/// contact each second.
-const CONTACT_LIFE: Duration = Duration::from_millis(2500);
-/// Entries after which the log gets a new snapshot, and entries that it keeps for nodes that are a
-/// little behind.
+/// How long after the last contact a node still considers itself to have a coordinator. Learners
+/// are contacted once per second.
+const CONTACT_TTL: Duration = Duration::from_millis(2500);
+/// The number of new entries that triggers a snapshot.
 const SNAPSHOT_AFTER: u64 = 128;
+/// The number of entries retained after a snapshot, for nodes that are slightly behind.
 const ENTRIES_KEPT: u64 = 32;
 
-/// Time for which changes of entries are added up for one line of the log. Owners propose them in
+/// How long entry changes are aggregated into one log message. Owners spread their proposals over
 /// many records.
-const SUMMARY_TIME: Duration = Duration::from_secs(1);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node's last request for a lease, as the coordinator remembers it.
+/// The coordinator's record of a node's latest lease request.
 #[derive(Debug, Clone)]
 pub(super) struct LeaseClient {
     pub lease_request: LeaseRequest,
@@ -54,47 +55,46 @@ pub(super) struct LeaseClient {
 }
 
 impl LeaseClient {
-    /// Returns true if the last lease that this coordinator has given to the node still lasts.
+    /// Returns true if the last lease that this coordinator granted to the node has not expired.
     pub fn has_lease(&self) -> bool {
         self.leased_at.is_some_and(|at| at.elapsed() < LEASE)
     }
 }
 
-/// Who leads, as far as this node can tell.
+/// This node's view of the Raft leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Leadership {
     pub coordinator: Option<NodeId>,
-    /// This node is the coordinator, and has lately heard from a majority.
+    /// Whether this node is the coordinator and was recently acknowledged by a quorum.
     pub leads: bool,
-    /// Raft has ended by itself, because of the disk or of a bug.
+    /// Whether Raft has stopped on its own, because of a disk failure or a bug.
     pub has_failed: bool,
 }
 
-/// A running Raft, and what this node remembers while it is the coordinator.
+/// A running Raft instance, plus the state that this node keeps while it is the coordinator.
 pub(super) struct RaftInstance {
     pub map: MapId,
     pub voter: Voter,
-    /// The node cannot write its log, so its own voter is paused. It follows the map as an
-    /// in-memory learner with a new identity, which never gets a vote.
+    /// Whether the node's real voter is paused because it cannot write its log. The node then
+    /// follows the map as an in-memory learner under a new identity, which is never promoted.
     pub is_temporary: bool,
-    /// See [`ringpost_cluster::map::Provenance::voter_tag`]. `None` without a data directory.
+    /// See [`ringpost_cluster::map::Provenance::voter_tag`]. `None` on a diskless node.
     pub voter_tag: Option<u64>,
-    /// See [`ringpost_cluster::map::Applicant`].
+    /// See [`ringpost_cluster::map::Registration`].
     pub token: Token,
     pub inherited: Vec<DirectoryToken>,
-    /// See [`ringpost_cluster::map::Standing`].
+    /// See [`ringpost_cluster::map::MapState`].
     pub maps_given_up: u32,
     pub raft: Raft<Types, Store>,
     pub store: Store,
-    /// The nodes that have asked for a lease, at most [`MEMBERS_MAX`]. Receivers are woken only if
-    /// a request differs from the last one.
+    /// The nodes that have requested a lease, up to [`MEMBERS_MAX`]. Subscribers are notified only
+    /// when a node's request differs from its previous one.
     pub lease_clients: watch::Sender<BTreeMap<NodeId, LeaseClient>>,
-    /// The changes of entries that have not been logged for the operator yet, and the time at which
-    /// they will be.
+    /// The entry changes that have not been logged yet, and when to log them.
     pub unlogged: Mutex<Option<(EntriesSummary, Instant)>>,
 }
 
-/// Starts Raft. Returns `None` if it refuses the log.
+/// Starts Raft. Returns `None` if it cannot start from the log in `store`.
 pub(super) async fn start_raft(
     map: MapId,
     voter: Voter,
@@ -105,7 +105,7 @@ pub(super) async fn start_raft(
         heartbeat_interval: HEARTBEAT_MS,
         election_timeout_min: millis(RAFT_LEASE / 2),
         election_timeout_max: millis(RAFT_LEASE),
-        // See `election`.
+        // The `election` module decides when to campaign.
         enable_elect: false,
         enable_pre_vote: Some(true),
         install_snapshot_timeout: 10_000,
@@ -120,7 +120,7 @@ pub(super) async fn start_raft(
     let config = Arc::new(
         config
             .validate()
-            .expect("the settings of Raft are constants"),
+            .expect("the Raft configuration is constant and valid"),
     );
     let network = RaftNetwork {
         network,
@@ -136,18 +136,18 @@ fn stopped<E>(_: E) -> Status {
 }
 
 impl RaftInstance {
-    /// Reads the present state of Raft.
+    /// Reads Raft's current metrics.
     pub fn metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
         read(&self.raft.metrics().borrow_watched())
     }
 
-    /// Returns the time since this node has last followed a call of a coordinator.
+    /// Returns the time since this node last accepted an RPC from a coordinator.
     pub fn silence(&self) -> Duration {
         let contact = self.metrics(|metrics| metrics.last_leader_contact);
         contact.map_or(Duration::MAX, |at| at.elapsed())
     }
 
-    /// Returns who leads, by Raft's state and the time since the last contact.
+    /// Derives the current leadership from Raft's state and the time of the last contact.
     pub fn leadership(&self) -> Leadership {
         self.metrics(|metrics| {
             let is_leader = metrics.state == ServerState::Leader;
@@ -156,12 +156,12 @@ impl RaftInstance {
             } else {
                 &metrics.last_leader_contact
             };
-            // A single voter is its own majority, and hears from nobody.
+            // A sole voter is a quorum by itself, and never receives an acknowledgment.
             let mut voters = metrics.membership_config.voter_ids();
             let is_recent = (is_leader && voters.all(|voter| voter == self.voter))
                 || contact
                     .as_ref()
-                    .is_some_and(|at| at.elapsed() < CONTACT_LIFE);
+                    .is_some_and(|at| at.elapsed() < CONTACT_TTL);
             let leader = metrics.current_leader.as_ref().filter(|_| is_recent);
             Leadership {
                 coordinator: leader.map(|leader| leader.node.clone()),
@@ -171,10 +171,10 @@ impl RaftInstance {
         })
     }
 
-    /// Answers a call of another node's Raft.
-    pub async fn answer(&self, call: RaftCall) -> Result<Reply, Status> {
+    /// Handles a Raft RPC from a peer.
+    pub async fn handle_call(&self, call: RaftCall) -> Result<Reply, Status> {
         let raft = &self.raft;
-        let answering = async {
+        let handler = async {
             Ok(match call {
                 RaftCall::Append(append) => {
                     Reply::Appended(raft.append_entries(append).await.map_err(stopped)?)
@@ -182,8 +182,8 @@ impl RaftInstance {
                 RaftCall::Campaign(request) => {
                     Reply::Voted(raft.vote(request).await.map_err(stopped)?)
                 }
-                // `election` may have ended Raft's own refusal to vote, and a later heartbeat does
-                // not restore that. So refuse here.
+                // `election` may have ended Raft's leader lease, which later heartbeats do not
+                // restore. Enforce leader stickiness here instead.
                 RaftCall::PreVote(_) if self.silence() < LEADER_STICKINESS => {
                     return Err(Status::unavailable("this node has a coordinator"));
                 }
@@ -195,20 +195,21 @@ impl RaftInstance {
                     Reply::Installed(installed.await.map_err(stopped)?.vote)
                 }
                 RaftCall::Transfer(request) => {
-                    // If this node refuses, the voters elect a coordinator after their timeout.
+                    // If this node declines the transfer, the voters elect a coordinator after
+                    // their timeout.
                     let _ = raft
                         .handle_transfer_leader(request)
                         .await
                         .map_err(stopped)?;
-                    Reply::Taken
+                    Reply::Ack
                 }
             })
         };
-        quietly(answering).await
+        quietly(handler).await
     }
 
-    /// As the coordinator, handles a request for a lease. It gives one only after it has confirmed
-    /// that a majority still follows it (rule 11).
+    /// Handles a lease request on the coordinator. A lease is granted only after a quorum has
+    /// confirmed that this node is still the leader (rule 11).
     pub async fn grant_lease(&self, lease_request: LeaseRequest) -> Result<Reply, Status> {
         if !self.raft.is_leader() {
             return Err(Status::failed_precondition(
@@ -216,27 +217,26 @@ impl RaftInstance {
             ));
         }
         let node = &lease_request.voter.node;
-        if self.note(&lease_request) {
-            // The process has probably just started. Send it the log now, without the backoff that
-            // Raft has for a dead node.
+        if self.record_request(&lease_request) {
+            // The process has probably just started. Replicate to it now instead of waiting out
+            // Raft's backoff for an unreachable node.
             let voter = [lease_request.voter.clone()];
             let _ = quietly(self.raft.trigger().reset_backoff(voter)).await;
         }
-        // After this, the map has each record that was committed when the request came.
-        let confirming = quietly(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
-        let confirmed = timeout(CALL_TIMEOUT * 3 / 4, confirming).await;
-        let unconfirmed = || Status::unavailable("no majority has confirmed this coordinator");
-        confirmed
-            .ok()
-            .and_then(Result::ok)
-            .ok_or_else(unconfirmed)?;
+        // After this, the map contains every record that was committed when the request arrived.
+        let read_index = quietly(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
+        if !matches!(timeout(CALL_TIMEOUT * 3 / 4, read_index).await, Ok(Ok(_))) {
+            return Err(Status::unavailable(
+                "this coordinator could not confirm its quorum",
+            ));
+        }
         let map = Arc::clone(&self.store.applied().borrow().map);
         let has_lease = map.members.get(node).is_some_and(|member| {
             let is_same = member.token == lease_request.token && member.has_joined;
             is_same && Some(member.incarnation) == lease_request.incarnation
         });
         self.lease_clients.send_if_modified(|lease_clients| {
-            if let Some(client) = lease_clients.get_mut(node).filter(|_| has_lease) {
+            if has_lease && let Some(client) = lease_clients.get_mut(node) {
                 client.leased_at = Some(Instant::now());
             }
             false
@@ -244,42 +244,42 @@ impl RaftInstance {
         Ok(Reply::Lease { has_lease })
     }
 
-    /// Records a request for a lease. Returns true if it differs from the node's last one.
-    fn note(&self, lease_request: &LeaseRequest) -> bool {
+    /// Records a lease request. Returns true if it differs from the node's previous one.
+    fn record_request(&self, lease_request: &LeaseRequest) -> bool {
         self.lease_clients.send_if_modified(|lease_clients| {
             lease_clients.retain(|_, client| client.at.elapsed() < LEASE);
-            let (node, is_full) = (
-                &lease_request.voter.node,
-                lease_clients.len() >= MEMBERS_MAX,
-            );
+            let node = &lease_request.voter.node;
+            let is_full = lease_clients.len() >= MEMBERS_MAX;
             let before = lease_clients.get(node);
-            // Two processes may have one id until gossip ends the older one.
+            // Two processes can share a node ID until gossip stops the older one. Keep the newer
+            // one's request.
             if before.map_or(is_full, |before| {
                 before.lease_request.process > lease_request.process
             }) {
                 return false;
             }
-            let is_news = before.is_none_or(|before| before.lease_request != *lease_request);
+            let has_changed = before.is_none_or(|before| before.lease_request != *lease_request);
             let client = LeaseClient {
                 lease_request: lease_request.clone(),
                 at: Instant::now(),
                 leased_at: before.and_then(|before| before.leased_at),
             };
             lease_clients.insert(node.clone(), client);
-            is_news
+            has_changed
         })
     }
 
-    /// Adds changes of entries to the next line of the log. A failover is logged at once.
-    fn note_entries(&self, summary: EntriesSummary) {
+    /// Adds entry changes to the pending log message. A failover is logged immediately.
+    fn add_to_summary(&self, summary: EntriesSummary) {
         let is_failover = summary
             .elected
             .keys()
             .any(|reason| matches!(reason, Reason::Down(_)));
         {
             let mut unlogged = locked(&self.unlogged);
-            let (sum, due) = unlogged
-                .get_or_insert_with(|| (EntriesSummary::default(), Instant::now() + SUMMARY_TIME));
+            let (sum, due) = unlogged.get_or_insert_with(|| {
+                (EntriesSummary::default(), Instant::now() + SUMMARY_INTERVAL)
+            });
             sum.extend(summary);
             if is_failover {
                 *due = Instant::now();
@@ -288,8 +288,7 @@ impl RaftInstance {
         self.log_entries_if_due();
     }
 
-    /// Logs the changes of entries that this node has made as the coordinator, if they have waited
-    /// long enough.
+    /// Logs the entry changes that this node made as the coordinator, once the summary is due.
     pub fn log_entries_if_due(&self) {
         let Some((summary, _)) = locked(&self.unlogged).take_if(|(_, due)| *due <= Instant::now())
         else {
@@ -303,15 +302,16 @@ impl RaftInstance {
         }
     }
 
-    /// As the coordinator, adds records to Raft's log, and logs what they change. Returns true when
-    /// all are applied. Returns false if this node has ceased to lead or has no majority; the next
-    /// coordinator may still commit the records then.
+    /// Appends records to the Raft log on the coordinator, and logs their effects.
+    ///
+    /// Returns true once all of them are applied. Returns false if this node has lost its
+    /// leadership or its quorum, in which case the next coordinator may still commit them.
     pub async fn write(&self, records: Vec<Record>) -> bool {
         let writes = records.into_iter().map(|record| async {
             let written = quietly(self.raft.client_write(Payload(Arc::new(record)))).await;
             let Ok(written) = written else { return false };
             match written.data {
-                Some(MapChange::Entries(summary)) => self.note_entries(summary),
+                Some(MapChange::Entries(summary)) => self.add_to_summary(summary),
                 Some(change) => tracing::info!(node = %self.voter.node, "the partition map has changed: {change}"),
                 None => {}
             }

@@ -1,5 +1,8 @@
-//! What a node does while it is the coordinator: it writes the records that follow from the map and
-//! the view, sends the log to each node that asks for it, and chooses the voters.
+//! The coordinator's background work.
+//!
+//! While this node is the Raft leader, it runs two loops. One writes the records that
+//! [`Coordinator`] decides on. The other maintains the Raft membership: it adds a learner for every
+//! node that requests a lease, and chooses the voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,30 +24,29 @@ use super::context::{Context, Departure};
 use super::instance::{LeaseClient, RaftInstance};
 use super::raft_types::{Vote, quietly};
 
-/// Longest time between two decisions.
+/// Maximum interval between iterations of either loop.
 const TICK: Duration = Duration::from_millis(250);
-/// Pause after Raft has refused a change.
+/// Delay after Raft rejects a change.
 const RETRY: Duration = Duration::from_millis(50);
-/// A node counts as answering if it has answered within this time. A learner gets a heartbeat each
-/// second.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(1500);
-/// A voter that is silent for so long is dead, whatever gossip says.
+/// A node is considered responsive if it responded within this time. Learners receive one heartbeat
+/// per second.
+const RESPONSIVE_WITHIN: Duration = Duration::from_millis(1500);
+/// A voter that has been silent for this long is considered dead, whatever gossip reports.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// A learner gets a vote only if it lacks at most so many entries.
+/// A learner is promoted only if it is at most this many entries behind.
 const LAG_MAX: u64 = 16;
-/// Time that this node waits after it has handed its leadership to another voter, so that the other
-/// one can be elected.
-const HAND_OVER: Duration = Duration::from_millis(500);
-/// Pause before another attempt to hand over the leadership.
-const HAND_OVER_RETRY: Duration = Duration::from_secs(3);
-/// A coordinator steps down if a majority of the voters has not called it for this time. That is
-/// three missed renewals, and leaves time for an election before the leases expire.
-const UNCALLED_MAX: Duration = Duration::from_secs(6);
+/// How long to wait for the successor to be elected after starting a leadership transfer.
+const TRANSFER_WAIT: Duration = Duration::from_millis(500);
+/// Minimum interval between leadership transfer attempts.
+const TRANSFER_RETRY: Duration = Duration::from_secs(3);
+/// The coordinator steps down if a majority of the voters has not requested a lease for this long.
+/// That is three missed renewals, and leaves time for an election before the leases expire.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(6);
 
-/// Does the coordinator's work in each term in which this node leads. Never returns.
+/// Runs the coordinator's loops during every term in which this node is the leader. Never returns.
 pub(super) async fn run(instance: &RaftInstance, context: &Context) {
     let mut states = instance.raft.server_metrics();
-    let mut term_after = async |before: &Option<Vote>| loop {
+    let mut next_term = async |before: &Option<Vote>| loop {
         let term = {
             let state = states.borrow_and_update();
             (state.state == ServerState::Leader).then(|| state.vote.clone())
@@ -64,20 +66,20 @@ pub(super) async fn run(instance: &RaftInstance, context: &Context) {
             vote,
             since: Instant::now(),
         });
-        let working = async {
+        let work_future = async {
             match &leader_term {
                 Some(leader_term) => leader_term.work().await,
                 None => std::future::pending().await,
             }
         };
         term = tokio::select! {
-            next = term_after(&term) => next,
-            () = working => None,
+            next = next_term(&term) => next,
+            () = work_future => None,
         };
     }
 }
 
-/// One term of this node as the coordinator.
+/// One of this node's terms as the coordinator.
 struct LeaderTerm<'a> {
     instance: &'a RaftInstance,
     context: &'a Context,
@@ -87,18 +89,19 @@ struct LeaderTerm<'a> {
 
 impl LeaderTerm<'_> {
     async fn work(&self) {
-        // The first entry of a term commits all earlier ones. Until then the map may be old.
+        // The first entry of a term commits all earlier entries. Until it is applied, the map may
+        // be stale.
         let mut applied = self.instance.store.applied().subscribe();
         let is_current = |state: &MapSnapshot| {
             let (position, leader) = (&state.head.position, &self.vote.leader_id);
             position.term == leader.term && position.leader == leader.node_id
         };
         drop(applied.wait_for(is_current).await);
-        tokio::join!(self.keep_deciding(), self.keep_electorate());
+        tokio::join!(self.run_decisions(), self.maintain_electorate());
     }
 
     /// Writes the records that the [`Coordinator`] decides on. Never returns.
-    async fn keep_deciding(&self) {
+    async fn run_decisions(&self) {
         let new = || Coordinator::new(self.context.router.config.node.max_absence);
         let (mut coordinator, mut views) = (new(), self.context.network.views.clone());
         let mut applied = self.instance.store.applied().subscribe();
@@ -106,8 +109,8 @@ impl LeaderTerm<'_> {
             let map = Arc::clone(&applied.borrow_and_update().map);
             let view = Arc::clone(&views.borrow_and_update());
             if self.instance.leadership().coordinator.is_none() {
-                // Without a majority, this node may be the one that is cut off. So forget for how
-                // long the others have been absent.
+                // Without a quorum, this node may be the one that is cut off, so reset the absence
+                // timers.
                 coordinator = new();
             }
             let records = {
@@ -130,27 +133,27 @@ impl LeaderTerm<'_> {
         }
     }
 
-    /// Keeps the voters and learners up to date, and hands the leadership over if this node stops
-    /// or cannot be reached. Never returns.
-    async fn keep_electorate(&self) {
+    /// Keeps the voters and learners up to date, and transfers leadership if this node is stopping
+    /// or unreachable. Never returns.
+    async fn maintain_electorate(&self) {
         let mut applied = self.instance.store.applied().subscribe();
         let mut lease_clients = self.instance.lease_clients.subscribe();
-        let mut hand_over_from = Instant::now();
+        let mut next_transfer_at = Instant::now();
         loop {
             let state = applied.borrow_and_update().clone();
-            let present = lease_clients.borrow_and_update().clone();
+            let clients = lease_clients.borrow_and_update().clone();
             let view = self.context.network.view();
             let electorate = &state.head.electorate;
-            let candidates = self.candidates(electorate, &state.map, &view, &present);
-            let mut pause = TICK;
-            if Instant::now() >= hand_over_from
-                && let Some(successor) = self.successor(electorate, &candidates, &present)
+            let candidates = self.candidates(electorate, &state.map, &view, &clients);
+            let mut delay = TICK;
+            if Instant::now() >= next_transfer_at
+                && let Some(successor) = self.successor(electorate, &candidates, &clients)
             {
-                hand_over_from = Instant::now() + HAND_OVER_RETRY;
+                next_transfer_at = Instant::now() + TRANSFER_RETRY;
                 let _ = quietly(self.instance.raft.trigger().transfer_leader(successor)).await;
-                sleep(HAND_OVER).await;
+                sleep(TRANSFER_WAIT).await;
                 continue;
-            } else if let Some(change) = next_change(electorate, &candidates, &view, &present) {
+            } else if let Some(change) = next_change(electorate, &candidates, &view, &clients) {
                 if !self.change(electorate, change, &candidates).await {
                     sleep(RETRY).await;
                 }
@@ -160,18 +163,18 @@ impl LeaderTerm<'_> {
                     .iter()
                     .any(|candidate| candidate.health == Health::Late)
             {
-                // No event tells that a learner has caught up, so check again soon.
-                pause = RETRY;
+                // There is no notification when a learner catches up, so check again soon.
+                delay = RETRY;
             }
             tokio::select! {
                 Ok(()) = applied.changed() => {}
                 Ok(()) = lease_clients.changed() => {}
-                () = sleep(pause) => {}
+                () = sleep(delay) => {}
             }
         }
     }
 
-    /// Returns the state of all voters and learners.
+    /// Assesses the health and eligibility of every voter and learner.
     fn candidates(
         &self,
         electorate: &Electorate,
@@ -180,7 +183,7 @@ impl LeaderTerm<'_> {
         lease_clients: &BTreeMap<NodeId, LeaseClient>,
     ) -> Vec<Candidate> {
         let all: BTreeSet<&Voter> = electorate.voters().chain(&electorate.learners).collect();
-        let judge = |voter: &Voter| {
+        let assess = |voter: &Voter| {
             let (seen, member) = (view.member(&voter.node), map.members.get(&voter.node));
             let lease_request = lease_clients
                 .get(&voter.node)
@@ -219,16 +222,16 @@ impl LeaderTerm<'_> {
                 eligibility,
             }
         };
-        all.into_iter().map(judge).collect()
+        all.into_iter().map(assess).collect()
     }
 
-    /// Returns what Raft's own calls say about a node.
+    /// Derives a node's health from Raft's heartbeat and replication metrics.
     fn health(&self, voter: &Voter) -> Health {
         if *voter == self.instance.voter {
-            return Health::Answering;
+            return Health::Responsive;
         }
         self.instance.metrics(|metrics| {
-            let answered = metrics
+            let acked_at = metrics
                 .heartbeat
                 .as_ref()
                 .and_then(|all| all.get(voter)?.as_ref());
@@ -238,15 +241,15 @@ impl LeaderTerm<'_> {
                 .and_then(|all| all.get(voter)?.as_ref());
             let last = metrics.last_log_index.unwrap_or(0);
             let has_log = matched.is_some_and(|matched| matched.index + LAG_MAX >= last);
-            match answered.map(|at| at.elapsed()) {
-                Some(silence) if silence < ANSWERED_WITHIN && has_log => Health::Answering,
+            match acked_at.map(|at| at.elapsed()) {
+                Some(silence) if silence < RESPONSIVE_WITHIN && has_log => Health::Responsive,
                 silence if silence.unwrap_or(self.since.elapsed()) < SILENCE_MAX => Health::Late,
                 _ => Health::Dead,
             }
         })
     }
 
-    /// Returns a voter that should take over, if this node is stopping or cannot be reached.
+    /// Returns the voter to transfer leadership to, if this node is stopping or unreachable.
     fn successor(
         &self,
         electorate: &Electorate,
@@ -259,33 +262,34 @@ impl LeaderTerm<'_> {
                 .sets
                 .iter()
                 .all(|set| set.contains(&candidate.voter));
-            votes && candidate.voter != *me && candidate.health == Health::Answering
+            votes && candidate.voter != *me && candidate.health == Health::Responsive
         });
-        // Raft only needs this node's outgoing connections. If its own port is blocked, the voters
-        // still get heartbeats and never call an election, but none of them can renew its lease.
+        // Raft only uses the leader's outgoing connections. If this node's peer port is blocked,
+        // the voters still receive heartbeats and never start an election, but none of them can
+        // renew its lease.
         let has_called = |voter: &Voter| {
             let last_call = lease_clients
                 .get(&voter.node)
                 .map_or(self.since, |client| client.at.max(self.since));
-            voter == me || last_call.elapsed() < UNCALLED_MAX
+            voter == me || last_call.elapsed() < UNREACHABLE_AFTER
         };
         let successor = if electorate.has_majority(has_called) {
             let is_stopping = !matches!(
                 *self.context.departure.borrow(),
-                Departure::Stays | Departure::Drains
+                Departure::Staying | Departure::Draining
             );
             voters.find(|candidate| is_stopping && candidate.eligibility == Eligibility::Stays)?
         } else {
             let successor = voters.choose(&mut rand::rng())?;
             tracing::warn!(node = %me.node, successor = %successor.voter.node,
-                "stepping down as the coordinator: most voters cannot reach this node's peer address");
+                "stepping down as the coordinator: most voters cannot reach this node's peer port");
             successor
         };
         Some(successor.voter.clone())
     }
 
-    /// Changes Raft's membership, and logs a change of the voters. Returns false if Raft has
-    /// refused it.
+    /// Changes the Raft membership, and logs any change to the voters. Returns false if Raft
+    /// rejected the change.
     async fn change(
         &self,
         before: &Electorate,
@@ -296,8 +300,8 @@ impl LeaderTerm<'_> {
             ChangeMembers::ReplaceAllVoters(voters) => Some(describe(before, voters, candidates)),
             _ => None,
         };
-        // A node that loses its vote stays a learner, so that it still gets the log and learns of
-        // the change.
+        // A demoted voter stays on as a learner, so that it keeps receiving the log and sees the
+        // change.
         let changing = self.instance.raft.change_membership(change, true);
         let is_done = quietly(Box::pin(changing)).await.is_ok();
         if let Some(line) = line.filter(|_| is_done) {
@@ -308,7 +312,8 @@ impl LeaderTerm<'_> {
     }
 }
 
-/// Returns the next change of the learners, or else of the voters.
+/// Returns the next membership change. Changes to the learners take priority over changes to the
+/// voters.
 fn next_change(
     electorate: &Electorate,
     candidates: &[Candidate],
@@ -317,27 +322,28 @@ fn next_change(
 ) -> Option<ChangeMembers<Voter, ()>> {
     let (voters, earlier) = electorate.sets.split_last()?;
     if !earlier.is_empty() {
-        // The last coordinator has left a change half done.
+        // The previous coordinator left a joint configuration behind. Complete that change.
         return Some(ChangeMembers::ReplaceAllVoters(voters.clone()));
     }
-    let is_there = |client: &&LeaseClient| {
+    let is_up = |client: &&LeaseClient| {
         let seen = view.member(&client.lease_request.voter.node);
-        client.at.elapsed() < ANSWERED_WITHIN
+        client.at.elapsed() < RESPONSIVE_WITHIN
             || seen.is_some_and(|seen| seen.state != MemberState::Down)
     };
-    let wanted = lease_clients.values().filter(is_there);
-    let wanted: BTreeSet<_> = wanted
+    let wanted: BTreeSet<_> = lease_clients
+        .values()
+        .filter(is_up)
         .map(|client| client.lease_request.voter.clone())
         .collect();
     let is_new = |voter: &&Voter| !voters.contains(voter) && !electorate.learners.contains(voter);
     let added: Vec<_> = wanted.iter().filter(is_new).cloned().collect();
-    // Dropping a dead learner is safe: if it comes back, it asks for the log again.
+    // Dropping a dead learner is safe, because it requests the log again if it returns.
     let dead = candidates
         .iter()
         .filter(|candidate| candidate.health == Health::Dead);
     let dead = dead.map(|candidate| candidate.voter.clone());
-    let is_needless = |voter: &Voter| !voters.contains(voter) && !wanted.contains(voter);
-    let dropped: BTreeSet<_> = dead.filter(is_needless).collect();
+    let is_unneeded = |voter: &Voter| !voters.contains(voter) && !wanted.contains(voter);
+    let dropped: BTreeSet<_> = dead.filter(is_unneeded).collect();
     if added.is_empty() && dropped.is_empty() {
         return choose_voters(voters, candidates).map(ChangeMembers::ReplaceAllVoters);
     }
@@ -348,19 +354,19 @@ fn next_change(
     Some(ChangeMembers::Batch(both.into()))
 }
 
-/// Returns the line of the log for a change of the voters.
+/// Formats the log message for a change to the voters.
 fn describe(before: &Electorate, voters: &BTreeSet<Voter>, candidates: &[Candidate]) -> String {
     let reasons = candidates.iter().filter_map(|candidate| {
-        let has_voted = before
+        let was_voter = before
             .sets
             .first()
             .is_some_and(|set| set.contains(&candidate.voter));
-        let reason = match (has_voted, voters.contains(&candidate.voter)) {
-            (false, true) => "gets a vote",
+        let reason = match (was_voter, voters.contains(&candidate.voter)) {
+            (false, true) => "becomes a voter",
             (true, false) if matches!(candidate.health, Health::Dead | Health::Away) => {
                 "has lost its log or is down"
             }
-            (true, false) if candidate.eligibility == Eligibility::Retires => "leaves",
+            (true, false) if candidate.eligibility == Eligibility::Retires => "is leaving",
             (true, false) => "makes room for another zone",
             (true, true) | (false, false) => return None,
         };

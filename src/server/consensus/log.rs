@@ -1,5 +1,5 @@
-//! One voter's log of one generation, in memory: a snapshot, the entries around it, and the map
-//! that they have led to.
+//! The in-memory Raft log of one voter in one generation, and its conversion to and from file
+//! records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,25 +16,26 @@ use super::messages::RaftWire as _;
 use super::raft_types::{Entry, LogId, Payload, Vote, electorate, log_id, position};
 use crate::storage::map_files::{Condition, SavedLog};
 
+/// A snapshot, the entries around it, and the map that results from applying them.
 #[derive(Debug, Clone)]
 pub(super) struct RaftLog {
     pub vote: Vote,
     pub snapshot: MapSnapshot,
-    /// The last entry that was dropped. The snapshot includes it.
+    /// The last entry that was purged. The snapshot covers it.
     pub purged: LogId,
-    /// The entries after that, without gaps.
+    /// The entries after `purged`, without gaps.
     pub entries: VecDeque<Entry>,
-    /// The state after the entries that are known to be committed.
+    /// The state after the last entry that is known to be committed.
     pub applied: MapSnapshot,
 }
 
 impl RaftLog {
-    /// Returns a log that begins with committed state.
+    /// Creates a log that starts from a committed snapshot.
     pub fn from_snapshot(snapshot: MapSnapshot) -> Self {
         let last = snapshot.head.position.clone();
         Self {
-            // Raft expects a vote that is not behind the log. A vote for the leader of the last
-            // entry is harmless, because that leader has already won its term.
+            // Raft requires a vote that is not behind the log. Voting for the leader of the last
+            // entry is harmless, because that leader already won its term.
             vote: Vote::new(last.term, last.leader.clone()),
             purged: log_id(last),
             entries: VecDeque::new(),
@@ -43,8 +44,8 @@ impl RaftLog {
         }
     }
 
-    /// Returns the same log with all that is applied in its snapshot, as the next run of Raft needs
-    /// it.
+    /// Returns a copy of this log whose snapshot covers all applied entries, as required to restart
+    /// Raft.
     pub fn compacted(&self) -> Self {
         let mut log = Self::from_snapshot(self.applied.clone());
         log.entries = self.after(&self.applied).cloned().collect();
@@ -54,8 +55,8 @@ impl RaftLog {
         log
     }
 
-    /// Returns this log with committed state that its node has learned elsewhere. As when Raft
-    /// installs a snapshot, the vote and any entries that continue that state are kept.
+    /// Advances this log to committed state that the node obtained elsewhere. As when Raft installs
+    /// a snapshot, the vote and any entries that extend that state are kept.
     pub fn caught_up(mut self, committed: MapSnapshot) -> Self {
         if committed.head.position > self.applied.head.position {
             self.applied = committed;
@@ -63,8 +64,8 @@ impl RaftLog {
         self.compacted()
     }
 
-    /// Returns the entries that continue a state. Right after a leader's snapshot, the log may
-    /// still have others.
+    /// Returns the entries that extend `state`. Right after a snapshot is installed, the log may
+    /// also contain conflicting entries, which are skipped.
     fn after(&self, state: &MapSnapshot) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
         let last = log_id(state.head.position.clone());
         self.entries
@@ -72,7 +73,7 @@ impl RaftLog {
             .filter(move |entry| entry.log_id.index > last.index && entry.log_id > last)
     }
 
-    /// Drops the entries from an index on.
+    /// Drops the entries at or after `index`.
     pub fn truncate(&mut self, index: u64) {
         let kept = self
             .entries
@@ -91,14 +92,15 @@ impl RaftLog {
         self.applied = state;
     }
 
-    /// Returns the record that says how far the log is committed. Raft does not need it. But
-    /// without it, a node that starts without a majority would know only the members in its
-    /// snapshot, and an operator could not remove the others.
+    /// Returns the file record that stores the commit index.
+    ///
+    /// Raft does not need it. Without it, however, a node that starts without a quorum would know
+    /// only the members in its snapshot, and an operator could not remove the others.
     pub fn committed_record(&self) -> Saved {
         saved(Kind::Committed(self.applied.head.position.index))
     }
 
-    /// Returns the last position, and the voters there.
+    /// Returns the position of the last entry, and the Raft membership at that position.
     pub fn head(&self) -> Head {
         let mut head = self.applied.head.clone();
         if let Some(last) = self.after(&self.applied).next_back() {
@@ -114,7 +116,7 @@ impl RaftLog {
     }
 
     /// Returns the state after all entries, committed or not.
-    pub fn whole(&self) -> MapSnapshot {
+    pub fn latest(&self) -> MapSnapshot {
         let mut state = self.applied.clone();
         for entry in self.after(&self.applied) {
             apply(&mut state, entry);
@@ -123,7 +125,7 @@ impl RaftLog {
     }
 }
 
-/// Applies the next entry to a state.
+/// Applies the next entry to `state`.
 pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<MapChange> {
     state.head.position = position(entry.log_id.clone());
     match &entry.payload {
@@ -136,58 +138,63 @@ pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<MapChange>
     }
 }
 
-/// Wraps a record for the file.
+/// Wraps `kind` in a file record.
 pub(super) fn saved(kind: Kind) -> Saved {
     Saved { kind: Some(kind) }
 }
 
-/// Returns the records of a new file.
-pub(super) fn to_file(pledge: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
+/// Returns the records for a freshly written log file.
+pub(super) fn to_file(acceptor: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
     let start = Kind::Start(Start {
-        pledge: Some(pledge.clone().into_proto()),
+        acceptor: Some(acceptor.clone().into_proto()),
         snapshot: log.map(|log| log.snapshot.clone().into_proto()),
         vote: log.map(|log| log.vote.clone().into_raft_proto()),
     });
-    let entries = log.into_iter().flat_map(|log| log.after(&log.snapshot));
-    let entries = entries.map(|entry| Kind::Entry(entry.clone().into_raft_proto()));
+    let entries = log
+        .into_iter()
+        .flat_map(|log| log.after(&log.snapshot))
+        .map(|entry| Kind::Entry(entry.clone().into_raft_proto()));
     let has_applied = |log: &&RaftLog| log.applied.head.position > log.snapshot.head.position;
     let committed = log.filter(has_applied).map(RaftLog::committed_record);
     let records = [start].into_iter().chain(entries).map(saved);
     records.chain(committed).collect()
 }
 
-/// What a node has found in its file.
+/// The state recovered from the log file at startup.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredLog {
-    pub pledge: Option<Pledge>,
+    pub acceptor: Option<Pledge>,
     pub log: Option<RaftLog>,
     pub condition: Condition,
 }
 
 impl RecoveredLog {
-    /// Replays the records of a file, up to the first one that is invalid.
+    /// Replays a file's records, stopping at the first invalid one.
     pub fn from_file(file: SavedLog) -> Self {
-        let mut found = Self {
+        let mut recovered = Self {
             condition: file.condition,
             ..Self::default()
         };
         let mut records = file.records.into_iter();
-        if records.try_for_each(|record| found.repeat(record)).is_err() {
-            found.condition = Condition::Damaged;
+        if records
+            .try_for_each(|record| recovered.replay(record))
+            .is_err()
+        {
+            recovered.condition = Condition::Damaged;
         }
-        found.log = found.log.as_ref().map(RaftLog::compacted);
-        found
+        recovered.log = recovered.log.as_ref().map(RaftLog::compacted);
+        recovered
     }
 
-    fn repeat(&mut self, record: Saved) -> Result<(), WireError> {
+    fn replay(&mut self, record: Saved) -> Result<(), WireError> {
         let kind = record.kind.ok_or(WireError::UnknownKind("record"))?;
         match (kind, &mut self.log) {
             (Kind::Start(start), None) => {
-                let pledge: Pledge = required(start.pledge)?;
+                let acceptor: Pledge = required(start.acceptor)?;
                 let snapshot: Option<MapSnapshot> = optional(start.snapshot)?;
                 let id = snapshot.as_ref().map(|snapshot| snapshot.map.stamp.map);
                 ensure(
-                    id == pledge.lineage.as_ref().map(|lineage| lineage.id),
+                    id == acceptor.lineage.as_ref().map(|lineage| lineage.id),
                     "log",
                 )?;
                 if let Some(snapshot) = snapshot {
@@ -196,7 +203,7 @@ impl RecoveredLog {
                         ..RaftLog::from_snapshot(snapshot)
                     });
                 }
-                self.pledge = Some(pledge);
+                self.acceptor = Some(acceptor);
             }
             (Kind::Entry(entry), Some(log)) => {
                 let entry = Entry::from_raft_proto(entry)?;

@@ -1,5 +1,5 @@
-//! This process as a member: it joins the map, keeps its lease, sends records to the coordinator,
-//! and publishes its [`Standing`].
+//! The tasks that every node runs as a member of the map: joining, renewing its lease, forwarding
+//! records to the coordinator, and publishing its [`MapState`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,25 +15,25 @@ use super::context::{Context, Departure, SUBMISSIONS_MAX, Submission};
 use super::instance::{RAFT_LEASE, RaftInstance};
 use super::messages::{LeaseRequest, RECORDS_MAX, Reply, Request};
 
-/// Time after which a record about this process is submitted again.
-const REPEAT: Duration = Duration::from_millis(500);
-/// Time between two renewals of the lease. It is so short that most of the lease is left after an
+/// The retry interval for records about this process.
+const RESUBMIT_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between lease renewals. Short enough that most of the lease remains after an
 /// election.
-const RENEWAL: Duration = Duration::from_secs(2);
-/// Pause after a failed renewal. It doubles from [`RETRY_MIN`] up to [`RETRY_MAX`].
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// The backoff after a failed renewal, which doubles from [`RETRY_MIN`] up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Between two writes the coordinator gathers submitted records for this time, multiplied by the
-/// number of members. All members submit records, and all receive each write. So without batching,
-/// the work of a start or a failover would grow with the square of their number.
-const GATHER_PER_MEMBER: Duration = Duration::from_millis(5);
-const GATHER_MAX: Duration = Duration::from_millis(250);
+/// The coordinator batches submitted records for this long per member between writes. Every member
+/// submits records and receives every write, so without batching the cost of a startup or failover
+/// would be quadratic in the cluster size.
+const BATCH_TIME_PER_MEMBER: Duration = Duration::from_millis(5);
+const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// This process's membership of the map. It outlasts the runs of Raft.
+/// Keeps this process registered in the map. It outlives individual Raft instances.
 pub(super) struct MemberTask {
     context: Arc<Context>,
     applicant: Applicant,
-    /// This process has been a member under its current token.
+    /// Whether this process has ever been a member under its current token.
     has_joined: bool,
 }
 
@@ -46,7 +46,7 @@ impl MemberTask {
         }
     }
 
-    /// Never returns.
+    /// Runs until the task is cancelled.
     pub async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let mut instances = context.instance.subscribe();
@@ -61,26 +61,26 @@ impl MemberTask {
             self.applicant.token = instance.token;
             self.applicant.inherited.clone_from(&instance.inherited);
             self.applicant.resources.directory = instance.voter_tag;
-            // Publish the new map first, so that `keep_lease` does not ask with the holder from the
-            // previous one.
+            // Publish the new map first, so that `maintain_lease` does not use the incarnation from
+            // the previous one.
             self.publish_map(&instance);
             tokio::select! {
                 biased;
                 _ = instances.changed() => {}
-                () = self.keep_joined(&instance) => {}
-                () = keep_lease(&context, &instance) => {}
+                () = self.maintain_membership(&instance) => {}
+                () = maintain_lease(&context, &instance) => {}
             }
         }
     }
 
-    /// Publishes the standing for the map that Raft has applied, and returns that map.
+    /// Publishes the [`MapState`] for the map that Raft has applied, and returns that map.
     fn publish_map(&self, instance: &RaftInstance) -> Arc<PartitionMap> {
         let state = instance.store.applied().borrow().clone();
         let incarnation = self.applicant.incarnation(&state.map);
         let coordinator = self.context.coordinator.borrow().clone();
         self.context.publish(|standing| {
             if incarnation != standing.incarnation {
-                // A lease is given to one holder.
+                // A lease is only valid for the incarnation that it was granted to.
                 standing.lease_until = Duration::ZERO;
             }
             *standing = Standing {
@@ -96,33 +96,34 @@ impl MemberTask {
         state.map
     }
 
-    /// Publishes each new map, and submits the records about this process that the map still lacks.
+    /// Publishes every new map, and submits any records about this process that the map is missing.
     /// Never returns.
-    async fn keep_joined(&mut self, instance: &RaftInstance) {
+    async fn maintain_membership(&mut self, instance: &RaftInstance) {
         let context = Arc::clone(&self.context);
         let mut applied = instance.store.applied().subscribe();
         let mut coordinators = context.coordinator.subscribe();
         let mut departures = context.departure.subscribe();
-        let (mut submitted_for, mut repeat_at) = (None, Instant::now());
+        let (mut submitted_for, mut resubmit_at) = (None, Instant::now());
         loop {
             applied.mark_unchanged();
             let coordinator = coordinators.borrow_and_update().clone();
             let departure = *departures.borrow_and_update();
             let map = self.publish_map(instance);
-            self.update_applicant(&map, departure);
-            // Submit again at once only if this member, the coordinator or the drain has changed.
-            // Most new maps have only the records of other nodes.
+            self.update_registration(&map, departure);
+            // Resubmit immediately only if this member, the coordinator or the departure stage
+            // changed. Most new maps only add records about other nodes.
             let member = map.members.get(&self.applicant.node);
             let version = member.map_or(map.last_removal, |member| member.version);
-            let occasion = Some((version, coordinator, departure));
-            let is_due = Instant::now() >= repeat_at;
-            // Two processes with one ID run side by side until gossip ends the older one, which
-            // must not take its place back. A process that has never joined is not held back,
-            // because its clock may simply have been set back.
+            let inputs = Some((version, coordinator, departure));
+            let is_due = Instant::now() >= resubmit_at;
+            // Two processes with the same ID run side by side until gossip stops the older one,
+            // which must not reclaim its membership. A process that has never joined is exempt,
+            // because its clock may simply have gone backward.
             let is_replaced = self.has_joined
                 && member.is_some_and(|member| member.process > self.applicant.process);
-            if is_due || occasion != submitted_for {
-                (submitted_for, repeat_at) = (occasion, Instant::now() + REPEAT);
+            if is_due || inputs != submitted_for {
+                submitted_for = inputs;
+                resubmit_at = Instant::now() + RESUBMIT_INTERVAL;
                 if let Some(record) = self.applicant.next_record(&map)
                     && !is_replaced
                 {
@@ -133,31 +134,31 @@ impl MemberTask {
                 Ok(()) = applied.changed() => {}
                 Ok(()) = coordinators.changed() => {}
                 Ok(()) = departures.changed() => {}
-                () = sleep_until(repeat_at) => {}
+                () = sleep_until(resubmit_at) => {}
             }
         }
     }
 
-    fn update_applicant(&mut self, map: &PartitionMap, departure: Departure) {
+    fn update_registration(&mut self, map: &PartitionMap, departure: Departure) {
         let applicant = &mut self.applicant;
-        // Gossip gives a process a later start if the clock was set back.
+        // Gossip raises the process's generation if the clock went backward.
         if let Some(me) = self.context.network.view().me() {
             applicant.process = me.generation;
         }
-        applicant.is_leaving = departure >= Departure::Drains;
-        applicant.has_drained = departure == Departure::RemovesItself;
+        applicant.is_leaving = departure >= Departure::Draining;
+        applicant.has_drained = departure == Departure::Removing;
         if applicant.incarnation(map).is_none() {
             return;
         }
-        // From now on this process may get copies. If it has to join again, it must say so.
+        // From now on, this process may receive replicas, and must declare that if it ever rejoins.
         applicant.had_copies = true;
         self.has_joined = true;
     }
 }
 
-/// Renews the lease at the coordinator. The request also makes the coordinator send this node the
-/// log. Never returns.
-async fn keep_lease(context: &Context, instance: &RaftInstance) {
+/// Renews the lease with the coordinator. The request also prompts the coordinator to replicate the
+/// log to this node. Never returns.
+async fn maintain_lease(context: &Context, instance: &RaftInstance) {
     let mut standings = context.standing.subscribe();
     let mut departures = context.departure.subscribe();
     let mut retry = RETRY_MIN;
@@ -169,9 +170,10 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
             let standing = standings.borrow_and_update();
             (standing.incarnation, standing.coordinator.clone())
         };
-        // A node that can call the coordinator but cannot be called has a stale map. It asks for no
-        // lease, so it stops serving and is not elected as an owner.
-        let gets_log = instance.raft.is_leader() || instance.silence() < RAFT_LEASE;
+        // A node that can reach the coordinator but receives no replication has a stale map. It
+        // omits its incarnation and so is denied a lease, which stops it from serving and from
+        // being elected as an owner.
+        let receives_log = instance.raft.is_leader() || instance.silence() < RAFT_LEASE;
         let lease_request = LeaseRequest {
             voter: instance.voter.clone(),
             process: context
@@ -180,68 +182,69 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
                 .me()
                 .map_or(instance.voter.since, |me| me.generation),
             token: instance.token,
-            incarnation: incarnation.filter(|_| gets_log),
+            incarnation: incarnation.filter(|_| receives_log),
             is_temporary: instance.is_temporary,
-            resigns: *departures.borrow_and_update() >= Departure::GivesUpVote,
+            resigns: *departures.borrow_and_update() >= Departure::Resigning,
         };
-        let renewing = async {
-            // The lease counts from before the request, so that it ends here no later than the
+        let renewal = async {
+            // Measure the lease from before the request, so that it expires here no later than the
             // coordinator assumes (rule 11).
-            let asked_at = context.now();
-            let has_lease = ask(context, instance, coordinator.as_ref(), lease_request).await;
+            let requested_at = context.now();
+            let has_lease =
+                request_lease(context, instance, coordinator.as_ref(), lease_request).await;
             context
                 .confirmed_at
-                .send_replace(has_lease.map(|_| asked_at));
+                .send_replace(has_lease.map(|_| requested_at));
             if has_lease == Some(true) {
                 context.publish(|standing| {
                     if standing.incarnation == incarnation {
-                        standing.lease_until = asked_at + LEASE;
+                        standing.lease_until = requested_at + LEASE;
                     }
                 });
             }
-            if has_lease.is_some() && gets_log {
+            if has_lease.is_some() && receives_log {
                 retry = RETRY_MIN;
-                sleep(RENEWAL).await;
+                sleep(RENEWAL_INTERVAL).await;
             } else {
                 sleep(retry).await;
                 retry = RETRY_MAX.min(2 * retry);
             }
         };
-        let is_news =
+        let has_changed =
             |now: &Standing| now.incarnation != incarnation || now.coordinator != coordinator;
         tokio::select! {
-            () = renewing => {}
-            () = async { drop(standings.wait_for(is_news).await) } => retry = RETRY_MIN,
+            () = renewal => {}
+            () = async { drop(standings.wait_for(has_changed).await) } => retry = RETRY_MIN,
             Ok(()) = departures.changed() => {}
         }
     }
 }
 
-/// Asks the coordinator for a lease. Returns whether it was given, or `None` if no coordinator has
-/// confirmed its majority.
-async fn ask(
+/// Requests a lease from the coordinator. Returns whether it was granted, or `None` if no
+/// coordinator confirmed its quorum.
+async fn request_lease(
     context: &Context,
     instance: &RaftInstance,
     coordinator: Option<&NodeId>,
     lease_request: LeaseRequest,
 ) -> Option<bool> {
     let request = Request::RenewLease(instance.map, lease_request);
-    let answer = context.call(coordinator?, request).await;
+    let reply = context.call(coordinator?, request).await;
     let is_rejection = |status: &Status| status.code() == Code::FailedPrecondition;
-    if answer.as_ref().err().is_none_or(is_rejection) {
+    if reply.as_ref().err().is_none_or(is_rejection) {
         context
             .has_found_coordinator
-            .store(answer.is_ok(), Ordering::Relaxed);
+            .store(reply.is_ok(), Ordering::Relaxed);
     }
-    match answer {
+    match reply {
         Ok(Reply::Lease { has_lease }) => Some(has_lease),
         Ok(_) | Err(_) => None,
     }
 }
 
-/// Writes submitted records if this node is the coordinator, and sends them there otherwise. Never
-/// returns.
-pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Submission>) {
+/// Writes submitted records if this node is the coordinator, and forwards them to the coordinator
+/// otherwise. Never returns.
+pub(super) async fn forward_records(context: Arc<Context>, mut queue: mpsc::Receiver<Submission>) {
     let mut coordinators: watch::Receiver<Option<NodeId>> = context.coordinator.subscribe();
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, SUBMISSIONS_MAX).await > 0 {
@@ -251,27 +254,32 @@ pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Sub
         else {
             continue;
         };
-        let is_here = coordinator == *context.router.me();
+        let is_local = coordinator == *context.router.me();
         let batch = batch.filter(|submission| {
-            submission.map == instance.map && (is_here || !submission.is_forwarded)
+            submission.map == instance.map && (is_local || !submission.is_forwarded)
         });
         let map = Arc::clone(&instance.store.applied().borrow().map);
-        let mut records = map.condense(batch.map(|submission| submission.record));
-        let passing = async {
-            if is_here {
+        let mut records = map.coalesce(batch.map(|submission| submission.record));
+        let submit = async {
+            if is_local {
                 let members = u32::try_from(context.network.view().members.len());
-                let pause = GATHER_PER_MEMBER * members.unwrap_or(u32::MAX);
-                tokio::join!(instance.write(records), sleep(pause.min(GATHER_MAX)));
+                let batch_time = BATCH_TIME_PER_MEMBER * members.unwrap_or(u32::MAX);
+                tokio::join!(
+                    instance.write(records),
+                    sleep(batch_time.min(BATCH_TIME_MAX))
+                );
             } else if !records.is_empty() {
-                // Dropping the rest is safe: each sender repeats its record until the map has it.
+                // Dropping the excess is safe, because submitters retry until the map reflects
+                // their records.
                 records.truncate(RECORDS_MAX);
                 let request = Request::Submit(instance.map, records);
                 drop(context.call(&coordinator, request).await);
             }
         };
-        // Later records must not wait for a coordinator that is dead.
+        // Stop waiting if the coordinator changes, so that later records are not stuck behind a
+        // dead one.
         tokio::select! {
-            () = passing => {}
+            () = submit => {}
             _ = coordinators.changed() => {}
         }
     }

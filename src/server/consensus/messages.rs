@@ -1,5 +1,5 @@
-//! The calls between nodes as types, and the conversions of `consensus.proto`. They are not in
-//! `wire`, because they have openraft's types.
+//! Consensus RPC types and their conversions to and from `consensus.proto`. They live here rather
+//! than in `wire` because they contain openraft types.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use super::raft_types::{
     Entry, LogId, Payload, Types, Vote, electorate, log_id, membership, position,
 };
 
-/// Maximum number of records in one call.
+/// Maximum number of records in one RPC.
 pub(super) const RECORDS_MAX: usize = 64;
 
-/// A call from one node to another.
+/// A consensus request from one node to another.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
     Bootstrap(Question),
-    /// To the coordinator of a generation.
+    /// Sent to the coordinator of a generation.
     RenewLease(MapId, LeaseRequest),
     Submit(MapId, Vec<Record>),
     Raft {
@@ -37,7 +37,7 @@ pub(super) enum Request {
     },
 }
 
-/// A process asks the coordinator for the log and for a lease.
+/// Asks the coordinator for a lease, and to replicate the log to the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LeaseRequest {
     pub voter: Voter,
@@ -45,13 +45,13 @@ pub(super) struct LeaseRequest {
     pub token: Token,
     /// `None` until the process has joined.
     pub incarnation: Option<Incarnation>,
-    /// It is leaving for good, and gives up its vote.
+    /// Whether the process is leaving permanently and resigning its vote.
     pub resigns: bool,
     /// See [`super::instance::RaftInstance::is_temporary`].
     pub is_temporary: bool,
 }
 
-/// A call of Raft itself.
+/// An RPC of the Raft protocol itself.
 #[derive(Debug, Clone)]
 pub(super) enum RaftCall {
     Append(AppendEntriesRequest<Types>),
@@ -61,22 +61,23 @@ pub(super) enum RaftCall {
     Transfer(TransferLeaderRequest<Types>),
 }
 
-/// The answer to a [`Request`].
+/// The reply to a [`Request`].
 #[derive(Debug, Clone)]
 pub(super) enum Reply {
     Bootstrap(Answer),
-    /// The coordinator has heard from a majority since the request came.
+    /// A quorum has confirmed the coordinator since the request arrived.
     Lease {
         has_lease: bool,
     },
-    /// The request was received. Its result shows in the map, or in an election.
-    Taken,
+    /// The request was received. Its outcome is visible in the map or in an election.
+    Ack,
     Appended(AppendResult<Types>),
     Voted(VoteResponse<Types>),
     Installed(Vote),
 }
 
-/// [`Wire`] for openraft's types, which the orphan rule keeps from implementing it.
+/// The equivalent of [`Wire`] for openraft's types, which cannot implement it because of the orphan
+/// rule.
 pub(super) trait RaftWire: Sized {
     type Proto;
 
@@ -185,7 +186,7 @@ impl RaftWire for AppendEntriesRequest<Types> {
             entries: entries.collect::<Result<_, _>>()?,
             leader_commit: RaftWire::optional(proto.committed)?,
         };
-        // Raft assumes that a leader's entries are in order and not from a later term, so check
+        // Raft assumes that a leader's entries are in order and not from a later term, so validate
         // that here.
         let mut last = append.prev_log_id.as_ref();
         for Entry { log_id, .. } in &append.entries {
@@ -243,10 +244,10 @@ impl RaftCall {
 }
 
 impl Wire for LeaseRequest {
-    type Proto = request::Attend;
+    type Proto = request::RenewLease;
 
     fn into_proto(self) -> Self::Proto {
-        request::Attend {
+        request::RenewLease {
             voter: Some(self.voter.into_proto()),
             process: self.process.0,
             token: self.token.0,
@@ -274,10 +275,12 @@ impl Wire for Request {
     fn into_proto(self) -> Self::Proto {
         use request::Kind;
         let (map, voter, kind) = match self {
-            Self::Bootstrap(question) => (None, None, Kind::Bootstrap(question.into_proto())),
-            Self::RenewLease(map, lease_request) => {
-                (Some(map), None, Kind::Attend(lease_request.into_proto()))
-            }
+            Self::Bootstrap(message) => (None, None, Kind::Bootstrap(message.into_proto())),
+            Self::RenewLease(map, lease_request) => (
+                Some(map),
+                None,
+                Kind::RenewLease(lease_request.into_proto()),
+            ),
             Self::Submit(map, records) => {
                 let records = records.into_proto();
                 (Some(map), None, Kind::Submit(request::Submit { records }))
@@ -295,11 +298,11 @@ impl Wire for Request {
         use request::Kind;
         let map = required(proto.map);
         let call = match proto.kind.ok_or(WireError::UnknownKind("request"))? {
-            Kind::Bootstrap(question) => {
-                return Question::from_proto(question).map(Self::Bootstrap);
+            Kind::Bootstrap(message) => {
+                return Question::from_proto(message).map(Self::Bootstrap);
             }
-            Kind::Attend(attend) => {
-                return Ok(Self::RenewLease(map?, LeaseRequest::from_proto(attend)?));
+            Kind::RenewLease(renewal) => {
+                return Ok(Self::RenewLease(map?, LeaseRequest::from_proto(renewal)?));
             }
             Kind::Submit(submit) => {
                 return Ok(Self::Submit(map?, at_most(RECORDS_MAX, submit.records)?));
@@ -358,9 +361,9 @@ impl Wire for Reply {
     fn into_proto(self) -> Self::Proto {
         use reply::Kind;
         let kind = match self {
-            Self::Bootstrap(answer) => Kind::Bootstrap(answer.into_proto()),
-            Self::Lease { has_lease } => Kind::Attended(has_lease),
-            Self::Taken => Kind::Taken(proto::Empty {}),
+            Self::Bootstrap(response) => Kind::Bootstrap(response.into_proto()),
+            Self::Lease { has_lease } => Kind::HasLease(has_lease),
+            Self::Ack => Kind::Ack(proto::Empty {}),
             Self::Appended(result) => Kind::Appended(result.into_raft_proto()),
             Self::Voted(voted) => Kind::Voted(reply::Voted {
                 vote: Some(voted.vote.into_raft_proto()),
@@ -375,9 +378,9 @@ impl Wire for Reply {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         use reply::Kind;
         Ok(match proto.kind.ok_or(WireError::UnknownKind("reply"))? {
-            Kind::Bootstrap(answer) => Self::Bootstrap(Answer::from_proto(answer)?),
-            Kind::Attended(has_lease) => Self::Lease { has_lease },
-            Kind::Taken(proto::Empty {}) => Self::Taken,
+            Kind::Bootstrap(response) => Self::Bootstrap(Answer::from_proto(response)?),
+            Kind::HasLease(has_lease) => Self::Lease { has_lease },
+            Kind::Ack(proto::Empty {}) => Self::Ack,
             Kind::Appended(result) => Self::Appended(RaftWire::from_raft_proto(result)?),
             Kind::Voted(voted) => Self::Voted(VoteResponse {
                 vote: RaftWire::required(voted.vote)?,

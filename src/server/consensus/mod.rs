@@ -1,22 +1,20 @@
-//! Keeps the partition map among the nodes, by Raft (openraft). `docs/concepts/replication.md` has the
-//! rules, and `map` the decisions.
+//! Replicates the partition map between nodes with Raft, using openraft.
 //!
-//! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`].
-//! All tasks here run on one thread of their own, so that neither messages nor ticks delay a
-//! heartbeat. Syncs run on other threads.
+//! [`ringpost_cluster::map`] contains the state machine and all policy. This module supplies the
+//! I/O: Raft's storage and network, the timers, and the tasks that drive them.
+//! `docs/concepts/replication.md` specifies the protocol.
 //!
-//! | | |
-//! | --- | --- |
-//! | `driver` | drives the founding, and starts and stops Raft |
-//! | `affiliation` | this process's cluster ID and directory tokens |
-//! | `member` | this process as a member: joining, the lease, submitted records |
-//! | `context` | what these tasks share; answers the calls of other nodes |
-//! | `leader` | the coordinator's work: records, learners and voters |
-//! | `election` | when a voter calls an election |
-//! | `instance` | one run of Raft, as one voter of one generation |
-//! | `network`, `messages` | the calls to other nodes |
-//! | `store`, `log`, `disk` | Raft's storage, the log in memory, and the task that writes it |
-//! | `raft_types` | openraft's types |
+//! The rest of the node sees only a [`MapHandle`], through which it submits records and watches the
+//! [`MapState`]. All tasks run on a dedicated thread, so that message traffic and ticks cannot
+//! delay a heartbeat. Disk syncs run on other threads.
+//!
+//! - `driver` runs the bootstrap protocol, and starts and stops each Raft `instance`.
+//! - `member` joins the map, renews this node's lease and forwards submitted records.
+//! - `leader` does the coordinator's work, and `election` decides when to replace the coordinator.
+//! - `context` holds the state that these tasks share, and serves incoming RPCs.
+//! - `local_identity` tracks this process's cluster ID and directory tokens.
+//! - `store`, `log` and `disk` implement Raft's storage.
+//! - `network`, `messages` and `raft_types` implement its transport and define its types.
 
 mod affiliation;
 mod context;
@@ -45,7 +43,7 @@ use ringpost_cluster::ring::view::{MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::affiliation::Affiliation;
+use self::affiliation::LocalIdentity;
 use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
@@ -57,34 +55,35 @@ use crate::router::Router;
 use crate::runtime::tasks::Tasks;
 use crate::storage::map_files::{Condition, MapFiles};
 
-/// Maximum number of questions and answers of the founding that wait for the driver.
+/// Maximum number of bootstrap requests and responses queued for the driver.
 const COMMANDS_MAX: usize = 256;
 /// Minimum time from the start of a drain until the node leaves the map. By then it knows whether
-/// the other nodes were stopped together with it.
+/// the other nodes are being stopped along with it.
 const DRAIN_MIN: Duration = Duration::from_millis(250);
-/// Longest time for leaving the map. One election fits into it.
+/// The timeout for leaving the map. Long enough for one election.
 const LEAVE_MAX: Duration = Duration::from_secs(4);
-/// Longest wait for another coordinator before a restart. An election would not take much longer.
+/// How long a restarting coordinator waits for a successor. A regular election would not take much
+/// longer.
 const STEP_DOWN_MAX: Duration = Duration::from_secs(1);
 
-/// What the map needs from the rest of a node.
+/// The dependencies of [`MapHandle::start`].
 pub(crate) struct Setup {
     pub router: Arc<Router>,
     pub gate: Arc<PeerGate>,
     pub views: watch::Receiver<Arc<View>>,
     pub seeds: watch::Receiver<SeedAddresses>,
-    /// `None` without a data directory.
+    /// `None` on a diskless node.
     pub directory: Option<Directory>,
 }
 
-/// What the journal has found in the data directory.
+/// What journal recovery found in the data directory.
 pub(crate) struct Directory {
     pub coverage: Coverage,
     pub may_be_old: bool,
     pub had_copies: bool,
 }
 
-/// The handle by which the rest of a node uses the partition map. Cheap to clone.
+/// The node's handle to the partition map. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct MapHandle(Arc<Context>);
 
@@ -95,7 +94,7 @@ impl fmt::Debug for MapHandle {
 }
 
 impl MapHandle {
-    /// Reads the files of the map, and starts its tasks on the present runtime.
+    /// Recovers the map from disk, and spawns the consensus tasks on the current runtime.
     pub fn start(setup: Setup, tasks: &Tasks) -> Self {
         let (router, directory) = (setup.router, setup.directory);
         let config = &router.config.node;
@@ -105,7 +104,7 @@ impl MapHandle {
             .map(|path| MapFiles::new(path, config));
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
         let mut found = RecoveredLog::from_file(found);
-        // The file's name says so, too, unless the disk was read-only.
+        // The log's file name normally records this as well, but not if the disk was read-only.
         if found.condition == Condition::Whole
             && directory
                 .as_ref()
@@ -121,9 +120,9 @@ impl MapHandle {
             .log
             .as_ref()
             .and_then(|log| log.applied.map.members.get(router.me()));
-        let affiliation = Affiliation::new(identity, joined.map(|member| member.token));
+        let affiliation = LocalIdentity::new(identity, joined.map(|member| member.token));
         let me = setup.views.borrow().me().cloned();
-        let me = me.expect("a node that starts is in its own view");
+        let me = me.expect("a starting node is in its own view");
         let applicant = Applicant {
             node: me.id,
             process: me.generation,
@@ -141,8 +140,8 @@ impl MapHandle {
             has_drained: false,
         };
         let disk = files.map(|files| {
-            let (disk, writing) = Disk::new(files, Arc::clone(&router));
-            tasks.spawn_essential("map files", writing);
+            let (disk, writer) = Disk::new(files, Arc::clone(&router));
+            tasks.spawn_essential("map files", writer);
             disk
         });
         let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
@@ -159,7 +158,7 @@ impl MapHandle {
             coordinator: watch::Sender::default(),
             confirmed_at: watch::Sender::default(),
             has_found_coordinator: false.into(),
-            departure: watch::Sender::new(Departure::Stays),
+            departure: watch::Sender::new(Departure::Staying),
             standing: watch::Sender::default(),
         });
         let shared = || Arc::clone(&context);
@@ -171,38 +170,42 @@ impl MapHandle {
             affiliation,
             disk,
         );
-        tasks.spawn_essential("founding", driver.run(command_queue));
+        tasks.spawn_essential("bootstrap", driver.run(command_queue));
         tasks.spawn_essential("map member", MemberTask::new(shared(), applicant).run());
-        tasks.spawn_essential("map records", member::pass_on(shared(), submission_queue));
+        tasks.spawn_essential(
+            "map records",
+            member::forward_records(shared(), submission_queue),
+        );
         Self(context)
     }
 
-    /// Returns what answers the calls of other nodes.
+    /// Returns the service that handles consensus RPCs from peers.
     pub fn service(&self) -> Arc<dyn MapService> {
         Arc::clone(&self.0) as _
     }
 
-    /// Returns a receiver that has this node's standing as soon as a record is applied.
+    /// Subscribes to this node's [`MapState`], which is updated as soon as a record is applied.
     pub fn standings(&self) -> watch::Receiver<Standing> {
         self.0.standing.subscribe()
     }
 
-    /// Sends a record to the coordinator of the present standing's generation, without waiting. It
-    /// may get lost, so repeat it until the map shows its result.
+    /// Submits a record to the coordinator of the current generation, without waiting. The record
+    /// can be lost, so the caller must retry until the map reflects it.
     pub fn submit(&self, record: Record) {
         let map = self.0.standing.borrow().map.stamp.map;
         self.0.submit(map, record, false);
     }
 
-    /// Gives up these nodes, or only their missing directories if they are running, and accepts the
-    /// loss. Without a coordinator, this lets the other nodes bootstrap again. Like a record, the
-    /// request may get lost.
+    /// Abandons `nodes` and accepts the loss of their data. For a node that is running, only its
+    /// missing directories are abandoned. If there is no coordinator, this allows the remaining
+    /// nodes to bootstrap again. Like a record, the request can be lost.
     pub fn force_removal(&self, nodes: BTreeSet<NodeId>) {
         let standing = self.0.standing.borrow().clone();
-        // Go by the last confirmation, not by `standing.coordinator`: a coordinator that has lost
-        // its majority still sends heartbeats.
+        // Use the last confirmation rather than the known coordinator, because a coordinator that
+        // has lost its quorum still sends heartbeats.
         if self.0.confirmed_at.borrow().is_none() {
-            return drop(self.0.commands.try_send(Command::Force(nodes)));
+            drop(self.0.commands.try_send(Command::Force(nodes)));
+            return;
         }
         let (view, unix_ms) = (self.0.network.view(), self.0.router.unix_ms());
         for node in nodes {
@@ -215,19 +218,19 @@ impl MapHandle {
         }
     }
 
-    /// Lets the first bootstrap proceed without the missing nodes. The request may get lost.
+    /// Allows the first bootstrap to proceed without the missing nodes. The request can be lost.
     pub fn proceed_with_bootstrap(&self) {
         drop(self.0.commands.try_send(Command::Bootstrap));
     }
 
-    /// Tells the map that this node is leaving for good.
+    /// Announces to the map that this node is leaving permanently.
     pub fn begin_leaving(&self) {
-        self.depart(Departure::Drains);
+        self.depart(Departure::Draining);
     }
 
-    /// At the end of a drain that has begun at `since`, hands over the leadership. After
-    /// [`Self::begin_leaving`], also gives up this node's vote and removes it from the map. Does
-    /// nothing if no other member stays, or if there is no majority.
+    /// Finishes a drain that started at `since` by transferring leadership. After
+    /// [`Self::begin_leaving`], this also resigns the node's vote and removes it from the map. It
+    /// does nothing if no other member is staying or there is no quorum.
     pub async fn leave(&self, since: std::time::Instant, deadline: std::time::Instant) {
         let (me, mut standings) = (self.0.router.me(), self.standings());
         let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
@@ -239,26 +242,25 @@ impl MapHandle {
         if is_futile(&standings.borrow()) {
             return;
         }
-        if *self.0.departure.borrow() < Departure::Drains {
-            self.depart(Departure::Restarts);
+        if *self.0.departure.borrow() < Departure::Draining {
+            self.depart(Departure::Restarting);
             let has_successor =
                 standings.wait_for(|now| now.coordinator.as_ref().is_some_and(|node| node != me));
-            return drop(
-                timeout_at(deadline.min(Instant::now() + STEP_DOWN_MAX), has_successor).await,
-            );
+            drop(timeout_at(deadline.min(Instant::now() + STEP_DOWN_MAX), has_successor).await);
+            return;
         }
         sleep_until(deadline.min(Instant::from_std(since) + DRAIN_MIN)).await;
         let leaving = async {
-            // Give up the vote first. Otherwise the map would have a voter that is no member: it
-            // would be missing from each majority, and nobody would expect it back.
-            self.depart(Departure::GivesUpVote);
+            // Resign the vote first. Otherwise the map would have a voter that is not a member,
+            // which would count against every quorum and never return.
+            self.depart(Departure::Resigning);
             let has_no_vote = |standing: &Standing| !standing.voters.contains(me);
             drop(
                 standings
                     .wait_for(|now| has_no_vote(now) || is_futile(now))
                     .await,
             );
-            self.depart(Departure::RemovesItself);
+            self.depart(Departure::Removing);
             drop(
                 standings
                     .wait_for(|now| now.incarnation.is_none() || is_futile(now))
@@ -266,7 +268,7 @@ impl MapHandle {
             );
         };
         if timeout_at(deadline, leaving).await.is_err() {
-            tracing::warn!(node = %me, "stops as a member of the partition map, because no majority has confirmed that it leaves");
+            tracing::warn!(node = %me, "stopping without leaving the partition map, because no quorum confirmed the removal");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The calls to other nodes, and Raft's use of them.
+//! The client side of the consensus RPCs, and openraft's network traits on top of it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,16 +24,16 @@ use super::store::Store;
 use crate::peer::MapCalls;
 use crate::runtime::supervisor::propagate_panic;
 
-/// Maximum time for a call. After a timeout the connection is opened anew, so this allows for a
-/// busy machine.
+/// The RPC timeout. A timeout forces a reconnect, so it is generous enough for a heavily loaded
+/// machine.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum time for a call that carries a whole map.
+/// The timeout for an RPC that carries an entire map.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum time between two heartbeats to a learner. A learner starts no election, so it needs few,
-/// and a cluster may have a hundred learners.
+/// Minimum interval between heartbeats to a learner. Learners never start elections, so they need
+/// few heartbeats, and a cluster can have a hundred of them.
 const LEARNER_HEARTBEAT: Duration = Duration::from_millis(900);
 
-/// Calls nodes at the addresses that gossip has for them. Cheap to clone.
+/// Sends RPCs to nodes at the addresses they advertise through gossip. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Network {
     pub calls: Arc<MapCalls>,
@@ -41,16 +41,16 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// Returns the present view of gossip.
+    /// Returns the current gossip view.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.views.borrow())
     }
 
-    /// Calls another node, and waits at most [`CALL_TIMEOUT`] or, with a whole map,
-    /// [`SNAPSHOT_TIMEOUT`].
+    /// Sends a request to a peer. Times out after [`CALL_TIMEOUT`], or after [`SNAPSHOT_TIMEOUT`]
+    /// when installing a snapshot.
     pub async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, Status> {
         let member = self.view().member(node).cloned();
-        let member = member.ok_or_else(|| Status::unavailable("gossip does not know the node"))?;
+        let member = member.ok_or_else(|| Status::unavailable("the node is unknown to gossip"))?;
         let limit = match request {
             Request::Raft {
                 call: RaftCall::Install(..),
@@ -58,19 +58,19 @@ impl Network {
             } => SNAPSHOT_TIMEOUT,
             _ => CALL_TIMEOUT,
         };
-        // The call gets a task of its own for two reasons. It may log, which Raft's tasks cannot.
-        // And if the caller gives up, the call still ends normally instead of resetting its HTTP/2
+        // Run the RPC in its own task for two reasons. It may log, which Raft's tasks cannot do.
+        // And if the caller is cancelled, the RPC still completes instead of resetting its HTTP/2
         // stream.
         let calls = Arc::clone(&self.calls);
         let call =
             tokio::spawn(async move { calls.call(&member, request.into_proto(), limit).await });
-        let reply =
-            propagate_panic(call.await).map_err(|_| Status::cancelled("the node stops"))??;
+        let reply = propagate_panic(call.await)
+            .map_err(|_| Status::cancelled("the node is shutting down"))??;
         Reply::from_proto(reply).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 }
 
-/// The network of one run of Raft.
+/// The network of one Raft instance.
 #[derive(Clone)]
 pub(super) struct RaftNetwork {
     pub network: Network,
@@ -97,40 +97,41 @@ impl RaftNetworkFactory<Types> for RaftNetwork {
     }
 }
 
-/// Raft's calls to one voter or learner.
+/// Sends Raft RPCs to one voter or learner.
 pub(super) struct RaftClient {
     raft: RaftNetwork,
     target: Voter,
-    /// Only in a client for heartbeats: when the next one is due, if the target is a learner.
+    /// When the next heartbeat is due if the target is a learner. `None` unless this is a heartbeat
+    /// client.
     next_heartbeat: Option<Instant>,
 }
 
-type Called<T> = Result<T, RPCError<Types>>;
+type RpcResult<T> = Result<T, RPCError<Types>>;
 
 fn unreachable(reason: &str) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
-fn wrong_reply<T>() -> Called<T> {
-    Err(unreachable("the reply is of another kind"))
+fn wrong_reply<T>() -> RpcResult<T> {
+    Err(unreachable("unexpected reply type"))
 }
 
 impl RaftClient {
-    async fn call(&self, call: RaftCall) -> Called<Reply> {
+    async fn call(&self, call: RaftCall) -> RpcResult<Reply> {
         let (map, voter) = (self.raft.map, self.target.clone());
         let request = Request::Raft { map, voter, call };
         let reply = self.raft.network.call(&self.target.node, request).await;
         reply.map_err(|status| unreachable(status.message()))
     }
 
-    async fn ask_for_vote(&self, call: RaftCall) -> Called<VoteResponse<Types>> {
+    async fn request_vote(&self, call: RaftCall) -> RpcResult<VoteResponse<Types>> {
         match self.call(call).await? {
             Reply::Voted(response) => Ok(response),
             _ => wrong_reply(),
         }
     }
 
-    /// Returns true if this is a heartbeat to a learner that has had one lately; see
+    /// Returns true if this is a heartbeat to a learner that received one recently. See
     /// [`LEARNER_HEARTBEAT`].
     fn skips_heartbeat(&mut self) -> bool {
         let Some(due) = &mut self.next_heartbeat else {
@@ -153,7 +154,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Called<AppendResult<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         if self.skips_heartbeat() {
             return Err(unreachable("a learner needs no heartbeat yet"));
         }
@@ -167,16 +168,16 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         request: VoteRequest<Types>,
         _: RPCOption,
-    ) -> Called<VoteResponse<Types>> {
-        self.ask_for_vote(RaftCall::Campaign(request)).await
+    ) -> RpcResult<VoteResponse<Types>> {
+        self.request_vote(RaftCall::Campaign(request)).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
         _: RPCOption,
-    ) -> Called<VoteResponse<Types>> {
-        self.ask_for_vote(RaftCall::PreVote(request)).await
+    ) -> RpcResult<VoteResponse<Types>> {
+        self.request_vote(RaftCall::PreVote(request)).await
     }
 
     async fn full_snapshot(
@@ -198,7 +199,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         request: TransferLeaderRequest<Types>,
         _: RPCOption,
-    ) -> Called<TransferLeaderResponse<Types>> {
+    ) -> RpcResult<TransferLeaderResponse<Types>> {
         self.call(RaftCall::Transfer(request)).await.map(|_| Ok(()))
     }
 }

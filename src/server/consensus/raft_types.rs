@@ -1,4 +1,4 @@
-//! The types with which openraft works here, and their conversions to and from those of `map`.
+//! The openraft type configuration, and conversions between openraft's types and the map's.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use ringpost_cluster::map::{MapChange, PartitionMap, Record};
 use tracing::instrument::{WithDispatch, WithSubscriber as _};
 
 openraft::declare_raft_types!(
-    /// Raft knows no addresses: gossip has them.
+    /// `Node` is empty because addresses come from gossip.
     pub(super) Types:
         D = Payload,
         R = Option<MapChange>,
@@ -30,7 +30,7 @@ pub(super) type SnapshotMeta = openraft::SnapshotMeta<Leader, Membership>;
 pub(super) type Membership = openraft::Membership<Voter, ()>;
 pub(super) type Snapshot = openraft::Snapshot<Leader, Membership, Arc<PartitionMap>>;
 
-/// A record in the log. Raft copies it for each node.
+/// A record in the Raft log. It is reference-counted because Raft clones it for every node.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Payload(pub Arc<Record>);
 
@@ -64,8 +64,8 @@ pub(super) fn electorate(membership: &Membership) -> Electorate {
     }
 }
 
-/// Describes a snapshot for Raft. It claims that the membership was set by the snapshot's last
-/// entry. That is harmless, because Raft only asks whether a later entry has changed it.
+/// Builds the metadata for a snapshot. It claims that the snapshot's last entry set the membership.
+/// That is harmless, because Raft only checks whether a later entry changed it.
 pub(super) fn snapshot_meta(head: &Head) -> SnapshotMeta {
     let last_log_id = Some(log_id(head.position.clone()));
     SnapshotMeta {
@@ -81,7 +81,7 @@ pub(super) fn raft_snapshot(snapshot: &MapSnapshot) -> Snapshot {
     }
 }
 
-/// Returns `None` for the snapshot of an empty log, which no generation has.
+/// Returns `None` for a snapshot of an empty log, which never occurs in a real generation.
 pub(super) fn map_snapshot(meta: &SnapshotMeta, map: Arc<PartitionMap>) -> Option<MapSnapshot> {
     let head = Head {
         position: position(meta.last_log_id.clone()?),
@@ -90,14 +90,16 @@ pub(super) fn map_snapshot(meta: &SnapshotMeta, map: Arc<PartitionMap>) -> Optio
     Some(MapSnapshot { head, map })
 }
 
-/// Drops all that a future logs. openraft reports each step at the level `info`, and each call to a
-/// dead node as an error. A log filter would not be enough, because a program that embeds a node
-/// has its own. Our own code must not log inside such a future.
+/// Runs a future without a tracing subscriber, discarding everything that it logs.
+///
+/// openraft logs every step at the `info` level, and every RPC to a dead node as an error. A log
+/// filter would not be enough, because an application that embeds a node installs its own.
+/// Ringpost's own code must not log from inside such a future.
 pub(super) fn quietly<F: Future>(future: F) -> WithDispatch<F> {
     future.with_subscriber(tracing::Dispatch::none())
 }
 
-/// Tokio, with tasks that run [`quietly`].
+/// The Tokio runtime, except that spawned tasks run [`quietly`].
 #[derive(Debug)]
 pub(super) struct QuietRuntime(TokioRuntime);
 

@@ -1,5 +1,5 @@
-//! Raft's storage and its state machine: a [`RaftLog`] in memory, each change of which also goes to
-//! the disk, if there is one.
+//! Raft's log storage and state machine. Both are backed by an in-memory [`RaftLog`], whose changes
+//! are written through to disk if the node has one.
 
 use std::fmt::Debug;
 use std::io;
@@ -24,45 +24,50 @@ use super::raft_types::{
     raft_snapshot, snapshot_meta,
 };
 
-/// The storage of one run of Raft. Its clones share it.
+/// The storage of one Raft instance. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(super) struct Store(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// `None` once it is closed.
+    /// `None` once the store is closed.
     log: Mutex<Option<RaftLog>>,
-    /// It does not change while Raft runs.
-    pledge: Pledge,
+    /// Never changes while Raft is running.
+    acceptor: Pledge,
     disk: Option<Disk>,
     applied: watch::Sender<MapSnapshot>,
     counters: Arc<Counters>,
 }
 
 impl Store {
-    /// The disk must have `pledge` and `log` already.
-    pub fn new(pledge: Pledge, log: RaftLog, disk: Option<Disk>, counters: Arc<Counters>) -> Self {
+    /// Creates a store. If there is a `disk`, it must already contain `acceptor` and `log`.
+    pub fn new(
+        acceptor: Pledge,
+        log: RaftLog,
+        disk: Option<Disk>,
+        counters: Arc<Counters>,
+    ) -> Self {
         Self(Arc::new(Shared {
             applied: watch::Sender::new(log.applied.clone()),
             log: Mutex::new(Some(log)),
-            pledge,
+            acceptor,
             disk,
             counters,
         }))
     }
 
-    /// Returns the channel with the state after the last entry that was applied.
+    /// Returns the channel that publishes the state after the last applied entry.
     pub fn applied(&self) -> &watch::Sender<MapSnapshot> {
         &self.0.applied
     }
 
-    /// Closes the store, and returns its log. Tasks of Raft that outlive its shutdown can then
-    /// change neither the log nor the disk.
+    /// Closes the store and returns its log. Raft tasks that outlive the shutdown can then modify
+    /// neither the log nor the disk.
     pub fn close(&self) -> Option<RaftLog> {
         locked(&self.0.log).take()
     }
 
-    /// Uses the log in memory, unless it is closed.
+    /// Calls `act` with the in-memory log. Fails if the store is closed.
     pub fn with<T>(&self, act: impl FnOnce(&mut RaftLog) -> T) -> io::Result<T> {
         let mut log = locked(&self.0.log);
         let log = log
@@ -71,9 +76,9 @@ impl Store {
         Ok(act(log))
     }
 
-    /// Changes the log, and queues the write that `describe` returns under the same lock. So the
-    /// disk gets the changes in the same order as the memory, although several tasks of Raft make
-    /// them.
+    /// Modifies the log and, under the same lock, queues the write that `describe` returns. Several
+    /// Raft tasks make changes, and this ensures that they reach the disk in the order they were
+    /// made in memory.
     async fn change(
         &self,
         change: impl FnOnce(&mut RaftLog),
@@ -85,15 +90,15 @@ impl Store {
             done(Ok(()));
             return Ok(());
         };
-        let place = disk.reserve().await?;
+        let permit = disk.reserve().await?;
         self.with(|log| {
             change(log);
             let (write, done) = (describe(log), Box::new(done));
-            place.send(Job { write, done });
+            permit.send(Job { write, done });
         })
     }
 
-    /// Like [`Self::change`], and waits until the write is synced.
+    /// Like [`Self::change`], but waits until the write is synced.
     async fn change_durably(
         &self,
         change: impl FnOnce(&mut RaftLog),
@@ -105,9 +110,9 @@ impl Store {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Changes the snapshot. The file begins anew with it, which keeps the file small.
+    /// Replaces the snapshot and rewrites the file from it, which keeps the file small.
     async fn change_snapshot(&self, change: impl FnOnce(&mut RaftLog)) -> io::Result<()> {
-        let describe = |log: &RaftLog| Write::Replace(to_file(&self.0.pledge, Some(log)));
+        let describe = |log: &RaftLog| Write::Replace(to_file(&self.0.acceptor, Some(log)));
         self.change_durably(change, describe).await
     }
 
@@ -123,8 +128,8 @@ impl RaftLogReader<Types> for Store {
         &mut self,
         range: R,
     ) -> io::Result<Vec<Entry>> {
-        let is_wanted = |entry: &&Entry| range.contains(&entry.log_id.index);
-        self.with(|log| log.entries.iter().filter(is_wanted).cloned().collect())
+        let is_in_range = |entry: &&Entry| range.contains(&entry.log_id.index);
+        self.with(|log| log.entries.iter().filter(is_in_range).cloned().collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -178,8 +183,8 @@ impl RaftLogStorage<Types> for Store {
             .await
     }
 
-    /// Changes only the memory. The file was rewritten with the snapshot, and has no entries before
-    /// it.
+    /// Purges in memory only. The file was already rewritten with the snapshot, so it contains no
+    /// earlier entries.
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         self.with(|log| {
             log.entries.retain(|entry| entry.log_id.index > last.index);
@@ -188,7 +193,7 @@ impl RaftLogStorage<Types> for Store {
     }
 }
 
-/// The state at the moment at which Raft has asked for a snapshot.
+/// Captures the state at the time Raft requested a snapshot.
 pub(super) struct SnapshotBuilder {
     store: Store,
     state: MapSnapshot,
@@ -199,7 +204,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let keep = |log: &mut RaftLog| {
-            // A leader may have sent a later one meanwhile.
+            // The leader may have installed a newer snapshot in the meantime.
             if self.state.head.position > log.snapshot.head.position {
                 log.snapshot = self.state.clone();
             }
@@ -224,8 +229,8 @@ impl RaftStateMachine<Types> for Store {
     {
         let entries: Vec<_> = entries.try_collect().await?;
         let changes: Vec<_> = self.with(|log| {
-            let entries = entries.iter();
             let changes = entries
+                .iter()
                 .map(|(entry, _)| log::apply(&mut log.applied, entry))
                 .collect();
             if let Some(disk) = &self.0.disk {
@@ -244,8 +249,8 @@ impl RaftStateMachine<Types> for Store {
                 counters.partition_losses.inc_by(summary.losses as u64);
             }
         }
-        // Publish before the writers are answered, so that the coordinator's next decision sees the
-        // result of its last one.
+        // Publish before responding to the writers, so that the coordinator's next decision sees
+        // the result of its previous one.
         self.publish()?;
         for ((_, responder), change) in entries.into_iter().zip(changes) {
             if let Some(responder) = responder {

@@ -90,7 +90,7 @@ fn proposed() -> Proposed {
     }
 }
 
-fn pledge() -> Pledge {
+fn acceptor() -> Pledge {
     Pledge {
         voter: voter("b"),
         lineage: Some(lineage()),
@@ -114,7 +114,7 @@ fn report() -> Report {
     }
 }
 
-/// Returns one entry of each kind. They continue [`snapshot`].
+/// Returns one entry of each kind, following on from [`snapshot`].
 fn entries() -> Vec<Entry> {
     let payloads = [
         EntryPayload::Blank,
@@ -138,7 +138,7 @@ fn append() -> AppendEntriesRequest<Types> {
 }
 
 fn requests() -> Vec<Request> {
-    let questions = [
+    let bootstrap_requests = [
         Question::Hello(report()),
         Question::Fetch,
         Question::Prepare {
@@ -181,12 +181,17 @@ fn requests() -> Vec<Request> {
         Request::RenewLease(MAP, lease_request),
         Request::Submit(MAP, vec![Record::LeasesOver { index: 1 }]),
     ];
-    [&questions.map(Request::Bootstrap)[..], &calls, &others].concat()
+    [
+        &bootstrap_requests.map(Request::Bootstrap)[..],
+        &calls,
+        &others,
+    ]
+    .concat()
 }
 
 fn replies() -> Vec<Reply> {
     let (report, committed) = (report(), snapshot());
-    let answers = [
+    let bootstrap_responses = [
         Answer::Report(report.clone()),
         Answer::Map { report, committed },
         Answer::Promise(Promise {
@@ -203,22 +208,22 @@ fn replies() -> Vec<Reply> {
     let (log_id, hint) = (id(1, 4), None);
     let others = [
         Reply::Lease { has_lease: true },
-        Reply::Taken,
+        Reply::Ack,
         Reply::Appended(Ok(Some(id(2, 7)))),
         Reply::Appended(Err(AppendError::Conflict { log_id, hint })),
         Reply::Appended(Err(AppendError::HigherVote(vote()))),
         Reply::Voted(VoteResponse::new(vote(), Some(id(2, 7)), true)),
         Reply::Installed(vote()),
     ];
-    [&answers.map(Reply::Bootstrap)[..], &others].concat()
+    [&bootstrap_responses.map(Reply::Bootstrap)[..], &others].concat()
 }
 
-/// Returns a file whose last entry was dropped again.
+/// Returns a file in which the last entry was appended and then truncated.
 fn file() -> Vec<Saved> {
     let mut log = RaftLog::from_snapshot(snapshot());
     log.entries = entries().into();
     let changes = [Kind::Vote(vote().into_raft_proto()), Kind::Truncate(7)];
-    [to_file(&pledge(), Some(&log)), changes.map(saved).into()].concat()
+    [to_file(&acceptor(), Some(&log)), changes.map(saved).into()].concat()
 }
 
 fn recovered(records: Vec<Saved>) -> RecoveredLog {
@@ -226,9 +231,9 @@ fn recovered(records: Vec<Saved>) -> RecoveredLog {
     RecoveredLog::from_file(SavedLog { records, condition })
 }
 
-/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk.
+/// Detects encoding changes, which require a new `PROTOCOL_VERSION` or a new on-disk format.
 #[test]
-fn all_messages_survive_encoding_and_it_is_unchanged() {
+fn messages_round_trip_and_match_the_golden_encoding() {
     fn encoded<T>(value: T) -> Vec<u8>
     where
         T: Wire<Proto: prost::Message + Default> + std::fmt::Debug,
@@ -252,7 +257,7 @@ fn all_messages_survive_encoding_and_it_is_unchanged() {
 }
 
 #[test]
-fn entries_that_raft_cannot_take_are_rejected() {
+fn invalid_append_requests_are_rejected() {
     fn electorate(append: &mut proto::request::Append) -> &mut proto::Electorate {
         match &mut append.entries[1].kind {
             Some(proto::entry::Kind::Electorate(electorate)) => electorate,
@@ -276,11 +281,11 @@ fn entries_that_raft_cannot_take_are_rejected() {
 }
 
 #[test]
-fn a_file_gives_back_the_pledge_the_vote_and_the_entries_that_were_not_dropped() {
+fn recovery_restores_the_acceptor_state_vote_and_untruncated_entries() {
     let found = recovered(file());
     assert_eq!(
-        (found.pledge, found.condition),
-        (Some(pledge()), Condition::Whole)
+        (found.acceptor, found.condition),
+        (Some(acceptor()), Condition::Whole)
     );
     let log = found.log.unwrap();
     assert_eq!((&log.vote, &log.applied), (&vote(), &snapshot()));
@@ -288,11 +293,11 @@ fn a_file_gives_back_the_pledge_the_vote_and_the_entries_that_were_not_dropped()
         position: position(2, 6),
         electorate: electorate("d").into(),
     };
-    assert_eq!((log.head(), log.whole().head), (head.clone(), head));
+    assert_eq!((log.head(), log.latest().head), (head.clone(), head));
 }
 
 #[test]
-fn a_file_with_a_gap_is_damaged_and_keeps_what_came_before() {
+fn a_file_with_a_gap_is_damaged_and_keeps_its_prefix() {
     let mut records = file();
     records.remove(2);
     let found = recovered(records);
@@ -301,7 +306,7 @@ fn a_file_with_a_gap_is_damaged_and_keeps_what_came_before() {
 }
 
 #[test]
-fn entries_that_a_leaders_snapshot_has_overruled_are_not_kept() {
+fn entries_superseded_by_a_snapshot_are_discarded() {
     let mut log = recovered(file()).log.unwrap();
     log.applied.head.position = position(3, 5);
     assert_eq!(log.head().position, position(3, 5));
