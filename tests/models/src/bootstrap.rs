@@ -1,33 +1,35 @@
-//! How nodes found a map, change its voters, and found it again when the majority is lost.
+//! A model of bootstrap: creating the first map, changing its voters, and bootstrapping again after
+//! the quorum is lost.
 //!
-//! Raft is taken as correct, and reduced to one log per map generation. Each member has a prefix of
-//! it, and its last entry may not be committed yet. An entry either changes the voters by joint
-//! consensus, or moves the last replica of a partition. The model has no terms, so it lacks entries
-//! that a later leader overwrites.
+//! Raft is assumed to be correct, and is reduced to one log per map generation. Each member holds a
+//! prefix of that log, whose last entry may be uncommitted. An entry either changes the voters by
+//! joint consensus or moves a partition's last replica. The model has no terms, so it does not
+//! cover entries that a later leader overwrites.
 //!
-//! A node with a disk syncs all that is here before it answers, so its restart changes nothing, and is no event. A node may begin
-//! a ballot at any time, and may abandon it after any step.
+//! A node with a disk syncs all modeled state before it responds, so a restart has no effect and is
+//! not modeled. A node can start a ballot at any time, and can abandon it after any step.
 //!
-//! Either all nodes are durable or none is. A durable node has two directories and mounts one at a
-//! time. The second starts empty, like the mount point of a late volume.
+//! Either all nodes are durable or none are. A durable node has two directories and mounts one at a
+//! time. The second starts out empty, like the mount point of a volume that is attached late.
 
 use std::cmp::Reverse;
 
 use stateright::{Model, Property};
 
+use crate::check::require;
 use crate::set::Set;
 
 const NODES_MAX: usize = 4;
-/// Added to a [`Voter`] for the in-memory learner that replaces it while its log is unwritable.
+/// Added to a [`Voter`] to identify the in-memory learner that replaces it while its log is
+/// unwritable.
 const TEMPORARY: usize = 16;
-/// Added to a [`Voter`] on a node's second directory.
+/// Added to a [`Voter`] that runs on a node's second directory.
 const SECOND_DIRECTORY: usize = 32;
-/// A ballot may have to finish an old plan whose voters are gone. The next one is free.
+/// One ballot may have to finish an old plan whose voters are gone. The next can choose a new plan.
 const HEALING_ROUNDS: usize = 3;
 
-const ONE_LINE: &str =
-    "no map is founded twice, unless a log is lost, all are unmounted, or an operator forces it";
-const EXACT_IS_COMPLETE: &str = "an exact map has all that the one before it ever commits";
+const ONE_LINEAGE: &str = "no map is bootstrapped twice, unless a log is lost, all are unmounted, or an operator forces it";
+const EXACT_IS_COMPLETE: &str = "an exact map contains everything that its parent ever commits";
 const EXACT_IS_UNIQUE: &str = "a map has at most one exact successor";
 const HEALS: &str =
     "once all nodes and directories are back, one map works or durable maps conflict";
@@ -35,37 +37,38 @@ const KEEPS_DATA: &str = "no directory with data joins a map of another lineage"
 const FINDS_DATA: &str = "no map continues without a partition's last replica unless it is forced";
 const STAYS_OUT: &str = "a directory that was forced out never rejoins";
 const CONFLICT: &str = "two maps of different lineages both keep their data";
-const DISSOLVES: &str = "a founder of a cluster without data joins another cluster";
+const DISSOLVES: &str = "a node that bootstrapped a cluster without data joins another cluster";
 const FORCED_OUT: &str = "a node runs on a forced-out directory with data";
 const EXACT_AFTER_LOSS: &str = "a map is exact although one of the old voters has lost its disk";
-const IN_DOUBT: &str = "a map is founded in doubt";
-const TWO_WORK: &str = "two maps work at once, because nodes have forgotten";
+const IN_DOUBT: &str = "an in-doubt map is bootstrapped";
+const TWO_WORK: &str = "two maps work simultaneously because nodes lost their logs";
 
-/// The bounds of a check, and the rules that it follows.
+/// The model's configuration: the bounds of the search, and an optional planted bug.
 #[derive(Debug, Clone, Copy)]
 struct Cluster {
-    /// All nodes are seeds.
+    /// The number of nodes, all of which are seeds.
     nodes: usize,
-    /// So many nodes are the voters of a working map at first. With 0, no node knows a map.
+    /// The number of voters in the initial working map. If 0, no node starts with a map.
     voters: usize,
-    /// Number of nodes that have not joined that map yet.
+    /// The number of nodes that have not joined the initial map.
     newcomers: usize,
     is_durable: bool,
     ballots: usize,
-    /// Entries that Raft may add to its logs.
+    /// Maximum number of entries that Raft appends.
     entries: u8,
-    /// Restarts without a disk, or of a durable node with a damaged log.
+    /// Maximum number of restarts that lose the log: without a disk, or with a damaged log on a
+    /// durable node.
     losses: u8,
-    /// Restarts on the node's other directory.
+    /// Maximum number of restarts on a node's other directory.
     swaps: u8,
-    /// Periods in which a node cannot write its log.
+    /// Maximum number of periods in which a node cannot write its log.
     write_failures: u8,
-    /// Uses of `ringpost bootstrap` and `ringpost remove --force`.
+    /// Maximum number of uses of `ringpost bootstrap` and `ringpost remove --force`.
     commands: u8,
     bug: Option<Bug>,
 }
 
-/// A rule that is left out.
+/// A planted bug, which omits one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
     HalfIsEnough,
@@ -74,7 +77,7 @@ enum Bug {
     SuccessorsDoNotCount,
     SuccessorsProveTheMap,
     OnlyNewVotersCount,
-    RenouncingIsRevoked,
+    PromiseIsRevoked,
     MajorityOfSeedsIsEnough,
     EmptyDirectoryCounts,
     MajorityIsEnoughInDoubt,
@@ -84,14 +87,14 @@ enum Bug {
     TemporaryLearnerVotes,
 }
 
-/// The identity of a voter: its node, and how many identities that node has had before.
+/// A voter identity, which encodes its node and how many identities that node had before.
 type Voter = usize;
 
 fn node_of(voter: Voter) -> usize {
     voter % NODES_MAX
 }
 
-/// A data directory, named by its first voter.
+/// A data directory, identified by its first voter.
 type Directory = usize;
 
 fn directory_of(voter: Voter) -> Directory {
@@ -102,7 +105,8 @@ fn directories_of(voters: Set) -> Set {
     voters.iter().map(directory_of).collect()
 }
 
-/// The voters from an entry of the log on. While the two sets differ, a decision needs a majority of each.
+/// The voter configuration as of a log entry. While the two sets differ, a quorum is a majority of
+/// both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Voters {
     old: Set,
@@ -130,24 +134,24 @@ impl Voters {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Entry {
     voters: Voters,
-    /// The location of a partition's last replica, once it has data.
+    /// The location of a partition's last replica, once the partition has data.
     replica: Option<Directory>,
 }
 
-/// What a ballot decides: how a generation of the map begins.
+/// The value that a ballot decides: the initial state of a map generation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Plan {
-    /// The ballot that first proposed it. It stands for the generation's random name.
+    /// The ballot that first proposed the plan. Models the generation's random name.
     name: usize,
-    /// The index of the generation before, if there is one.
+    /// The index of the parent generation, if any.
     parent: Option<usize>,
-    /// Number of the parent's entries that it takes over.
+    /// The number of entries inherited from the parent.
     inherited: usize,
-    /// The plan claims that the parent has committed nothing else, and never will.
+    /// Whether the plan claims that the parent has committed nothing else, and never will.
     is_exact: bool,
     voters: Set,
     replica: Option<Directory>,
-    /// The nodes that an operator said to proceed without.
+    /// The nodes that an operator chose to proceed without.
     forced: Set,
     /// The directories that were forced out of this generation or an ancestor.
     excluded: Set,
@@ -157,7 +161,7 @@ struct Plan {
 struct Generation {
     plan: Plan,
     log: Vec<Entry>,
-    /// Those who have ever acknowledged the last entry, while that is not committed.
+    /// The voters that have ever acknowledged the last entry, or `None` once it is committed.
     acks: Option<Set>,
 }
 
@@ -178,7 +182,7 @@ impl Generation {
     }
 
     fn last(&self) -> Entry {
-        *self.log.last().expect("a log begins with an entry")
+        *self.log.last().expect("a log is never empty")
     }
 
     fn committed(&self) -> usize {
@@ -195,20 +199,20 @@ impl Generation {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Node {
     voter: Voter,
-    /// The index of the generation that this node knows. A ballot at this node is about the next one.
+    /// The index of this node's current generation. Its ballots decide the next one.
     generation: Option<usize>,
-    /// Number of that generation's entries that it has.
+    /// The number of that generation's entries that this node holds.
     entries: usize,
-    /// The highest ballot that it has promised. A node that has promised one has renounced its generation.
+    /// The highest ballot promised. After any promise, the node no longer votes in its generation.
     promised: Option<usize>,
-    /// The last ballot that it has accepted.
+    /// The last ballot accepted.
     accepted: Option<usize>,
-    /// Its directory has accepted a write.
+    /// Whether the directory has accepted a write.
     has_data: bool,
 }
 
 impl Node {
-    /// Returns the next process of this node, which knows nothing.
+    /// Returns this node's next process, which starts with no state.
     fn successor(self) -> Self {
         Self {
             voter: self.voter + NODES_MAX,
@@ -220,7 +224,7 @@ impl Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Ballot {
     parent: Option<usize>,
-    /// The nodes as they were when they promised.
+    /// The state of each node at the time of its promise.
     promises: [Option<Node>; NODES_MAX],
     plan: Option<Plan>,
     /// The nodes that have accepted the plan.
@@ -235,32 +239,33 @@ struct State {
     /// The on-disk state of the node that cannot write its log.
     unwritable: Option<Node>,
     generations: Vec<Generation>,
-    /// The number of a ballot is its index.
+    /// Indexed by ballot number.
     ballots: Vec<Ballot>,
-    /// The events so far.
+    /// This field and the next four count events, to enforce the bounds in [`Cluster`].
     entries: u8,
     losses: u8,
     swaps: u8,
     write_failures: u8,
     commands: u8,
-    /// For the checks: a directory with data has left its lineage, which resets its replicas.
+    /// History variable: whether a directory with data has left its lineage, which resets its
+    /// replicas.
     has_discarded_data: bool,
 }
 
-/// An event. Single numbers are those of nodes.
+/// A state transition. Unnamed fields are node indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
-    /// A node begins a ballot, and promises it.
-    Begin(usize),
+    /// A node starts a ballot and promises it.
+    StartBallot(usize),
     Promise {
         ballot: usize,
         node: usize,
     },
-    /// The founder of a ballot ends the promises, and makes its plan.
+    /// The proposer stops collecting promises and chooses a plan.
     Plan {
         ballot: usize,
     },
-    /// The same, after an operator has said to proceed without these nodes.
+    /// Like `Plan`, after an operator has chosen to proceed without `nodes`.
     Force {
         ballot: usize,
         nodes: Set,
@@ -269,31 +274,32 @@ enum Action {
         ballot: usize,
         node: usize,
     },
-    /// A node hears of a generation, and takes its first entry.
+    /// A node discovers a generation and adopts its first entry.
     Join {
         node: usize,
         generation: usize,
     },
-    /// A node that has renounced its generation finds that it works, and returns as a new voter.
-    Return(usize),
-    /// A leader adds an entry that leads to these voters.
+    /// A node that promised a ballot finds that its generation still works, and rejoins as a new
+    /// voter.
+    Rejoin(usize),
+    /// A leader appends an entry that moves the voter set toward `to`.
     Change {
         leader: usize,
         to: Set,
     },
-    /// A node gets the whole log.
+    /// A node receives the entire log.
     Replicate(usize),
     /// A node restarts without its disk, or with a damaged log if it is durable.
     Lose(usize),
-    /// A leader stores a write, and adds an entry that makes it the partition's last replica.
+    /// A leader stores a write, and appends an entry that makes it the partition's last replica.
     Store(usize),
     /// A node restarts on its other directory.
     Swap(usize),
     /// A node's log becomes unwritable.
     FailWrites(usize),
-    /// That node resumes from what is on its disk.
+    /// The node with the unwritable log resumes from its on-disk state.
     Recover,
-    /// A durable node leaves its lineage for that of a peer.
+    /// A durable node leaves its lineage for a peer's.
     Dissolve {
         node: usize,
         peer: usize,
@@ -313,13 +319,14 @@ impl State {
             })
     }
 
-    /// Returns true if a generation descends from another one. All descend from `None`.
+    /// Returns true if `generation` descends from `ancestor`. Every generation descends from
+    /// `None`.
     fn descends(&self, generation: usize, ancestor: Option<usize>) -> bool {
         let parent = self.generations[generation].plan.parent;
         parent == ancestor || parent.is_some_and(|parent| self.descends(parent, ancestor))
     }
 
-    /// Returns the first generation of a lineage, which stands for the cluster ID.
+    /// Returns the first generation of a lineage, which models the cluster ID.
     fn cluster_of(&self, generation: usize) -> usize {
         let parent = self.generations[generation].plan.parent;
         parent.map_or(generation, |parent| self.cluster_of(parent))
@@ -349,7 +356,7 @@ impl State {
         }
     }
 
-    fn begin(&mut self, node: usize) -> usize {
+    fn start_ballot(&mut self, node: usize) -> usize {
         let parent = self.nodes[node].generation;
         self.ballots.push(Ballot {
             parent,
@@ -361,20 +368,22 @@ impl State {
     fn promise(&mut self, number: usize, node: usize) -> Option<()> {
         let (ballot, acceptor) = (&mut self.ballots[number], &mut self.nodes[node]);
         let is_open = ballot.plan.is_none() && ballot.promises[node].is_none();
-        (is_open && acceptor.generation == ballot.parent && acceptor.promised < Some(number))
-            .then_some(())?;
+        require(
+            is_open && acceptor.generation == ballot.parent && acceptor.promised < Some(number),
+        )?;
         acceptor.promised = Some(number);
         ballot.promises[node] = Some(*acceptor);
         Some(())
     }
 
-    /// Lets a node accept the plan of a ballot. The plan is decided when all who have promised have accepted it.
+    /// Makes a node accept a ballot's plan. The plan is chosen once every node that promised has
+    /// accepted it.
     fn accept(&mut self, number: usize, node: usize) -> Option<()> {
         let (ballot, acceptor) = (&mut self.ballots[number], &mut self.nodes[node]);
         let plan = ballot.plan?;
         let is_same =
             ballot.promises[node]?.voter == acceptor.voter && acceptor.generation == ballot.parent;
-        (is_same && acceptor.promised == Some(number)).then_some(())?;
+        require(is_same && acceptor.promised == Some(number))?;
         acceptor.accepted = Some(number);
         ballot.accepts = ballot.accepts.with(node);
         let is_decided = ballot.accepts.len() == ballot.promises.iter().flatten().count();
@@ -384,8 +393,9 @@ impl State {
         Some(())
     }
 
-    /// Drops what can no longer matter about ballots, so that states which differ only in that count as one.
-    fn forget_ended_ballots(&mut self) {
+    /// Clears the state of ballots that can make no more progress, so that states that differ only
+    /// in such ballots are deduplicated.
+    fn prune_ballots(&mut self) {
         for (number, ballot) in self.ballots.iter_mut().enumerate() {
             let may_accept = |node: &Node| {
                 ballot.promises[node_of(node.voter)].is_some_and(|promise| {
@@ -415,8 +425,8 @@ impl State {
         plans().any(|one| plans().any(|other| one != other && one.parent == other.parent))
     }
 
-    /// Returns true if a plan leads to the last replica that its parent has committed: either the
-    /// inherited map is right about it, or its directory takes part and reports it.
+    /// Returns true if a plan can locate the last replica that its parent committed: either the
+    /// inherited map is correct, or the replica's directory participates and reports it.
     fn finds_data(&self, plan: Plan) -> bool {
         let Some(parent) = plan.parent.map(|parent| &self.generations[parent]) else {
             return true;
@@ -437,19 +447,23 @@ impl State {
     }
 
     fn has_dissolved(&self) -> bool {
-        self.generations.iter().enumerate().any(|(index, founded)| {
-            self.nodes.iter().any(|node| {
-                directories_of(founded.plan.voters).contains(directory_of(node.voter))
-                    && node.voter != directory_of(node.voter)
-                    && node
-                        .generation
-                        .is_some_and(|known| self.cluster_of(known) != self.cluster_of(index))
+        self.generations
+            .iter()
+            .enumerate()
+            .any(|(index, generation)| {
+                self.nodes.iter().any(|node| {
+                    directories_of(generation.plan.voters).contains(directory_of(node.voter))
+                        && node.voter != directory_of(node.voter)
+                        && node
+                            .generation
+                            .is_some_and(|known| self.cluster_of(known) != self.cluster_of(index))
+                })
             })
-        })
     }
 }
 
-/// The rules that a bug can leave out. `None` means that an event cannot happen in this state.
+/// The rules that a planted bug can omit. A transition returns `None` if it is not enabled in the
+/// given state.
 impl Cluster {
     fn has(self, bug: Bug) -> bool {
         self.bug == Some(bug)
@@ -459,7 +473,7 @@ impl Cluster {
         let node = state.nodes[number];
         let is_admitted =
             !state.excludes(generation, node) || self.has(Bug::ForcedOutDirectoryRejoins);
-        (is_admitted && state.descends(generation, node.generation)).then_some(())?;
+        require(is_admitted && state.descends(generation, node.generation))?;
         state.nodes[number] = Node {
             generation: Some(generation),
             entries: 1,
@@ -480,7 +494,7 @@ impl Cluster {
             let (ours, theirs) = (state.cluster_of(ours), state.cluster_of(theirs));
             ours != theirs && !node.has_data && (peer.has_data || theirs < ours)
         };
-        yields.then_some(())?;
+        require(yields)?;
         state.has_discarded_data |= node.has_data;
         state.nodes[number] = Node {
             has_data: peer.has_data,
@@ -500,7 +514,8 @@ impl Cluster {
         }
     }
 
-    /// Returns true if a promise from the same node counts for a voter in a re-bootstrap.
+    /// Returns true if a promise from `promiser` counts for `voter`, on the same node, when
+    /// bootstrapping a later generation.
     fn counts_for(self, promiser: Voter, voter: Voter) -> bool {
         if self.has(Bug::SuccessorsDoNotCount) {
             promiser == voter
@@ -535,36 +550,38 @@ impl Cluster {
                     .is_some_and(|promise| self.counts_for(promise.voter, voter))
             };
             let counts = |voter| is_present(voter) || forced.contains(node_of(voter));
-            voters.have_majority(counts).then_some(())?;
+            require(voters.have_majority(counts))?;
             let may_hide = |half: Set| half.has_majority(|voter| !new.voters.contains(voter));
             new.is_exact = !may_hide(voters.old) && !may_hide(voters.new)
                 || self.has(Bug::SuccessorsProveTheMap);
             let needs_all = self.is_durable && !new.is_exact && forced.is_empty();
             if needs_all && !self.has(Bug::MajorityIsEnoughInDoubt) {
-                voters.all().iter().all(counts).then_some(())?;
+                require(voters.all().iter().all(counts))?;
             }
-            let given_up: Set = voters
+            let abandoned: Set = voters
                 .all()
                 .iter()
                 .filter(|voter| counts(*voter) && !is_present(*voter))
                 .collect();
-            // The command fails for a node that has no directory to give up.
-            (forced == given_up.iter().map(node_of).collect()).then_some(())?;
-            new.excluded = parent.plan.excluded.union(directories_of(given_up));
+            // The command fails for a node that has no directory to abandon.
+            require(forced == abandoned.iter().map(node_of).collect())?;
+            new.excluded = parent.plan.excluded.union(directories_of(abandoned));
             new.replica = replica;
         } else {
             let seeds: Set = new.voters.iter().map(node_of).collect();
             let is_enough = seeds.len() + forced.len() >= self.required_seeds();
-            (is_enough && !seeds.intersects(forced)).then_some(())?;
+            require(is_enough && !seeds.intersects(forced))?;
         }
-        let accepted = promises().filter_map(|promise| promise.accepted).max();
-        let accepted = accepted.filter(|_| !self.has(Bug::AcceptedPlanIsIgnored));
+        let accepted = promises()
+            .filter_map(|promise| promise.accepted)
+            .max()
+            .filter(|_| !self.has(Bug::AcceptedPlanIsIgnored));
         state.ballots[number].plan =
             accepted.map_or(Some(new), |earlier| state.ballots[earlier].plan);
         Some(())
     }
 
-    /// Returns the generation in which a node takes part in Raft.
+    /// Returns the generation in which a node participates in Raft.
     fn active_in(self, node: Node) -> Option<usize> {
         node.generation
             .filter(|_| node.promised.is_none() || self.has(Bug::SurvivorsKeepVoting))
@@ -580,13 +597,13 @@ impl Cluster {
         let generation = state.nodes[leader].generation?;
         let last = state.generations[generation].last();
         let Voters { old, new } = last.voters;
-        // A joint entry is followed by one with the new voters alone.
+        // A joint entry must be followed by an entry with only the new voters.
         let is_next = (old == new) != (to == new);
-        // A second directory must join before it gets a vote, and joining takes a quorum.
+        // A second directory must join before it can vote, and joining requires a quorum.
         let adds_directory = to
             .iter()
             .any(|voter| voter >= SECOND_DIRECTORY && !new.contains(voter));
-        (is_next && (!adds_directory || state.works(generation))).then_some(())?;
+        require(is_next && (!adds_directory || state.works(generation)))?;
         let voters = Voters { old: new, new: to };
         self.append(state, leader, Entry { voters, ..last })
     }
@@ -595,7 +612,7 @@ impl Cluster {
         let node = &mut state.nodes[leader];
         let last = state.generations[node.generation?].last();
         let replica = Some(directory_of(node.voter));
-        (replica != last.replica).then_some(())?;
+        require(replica != last.replica)?;
         node.has_data = true;
         self.append(state, leader, Entry { replica, ..last })
     }
@@ -605,7 +622,7 @@ impl Cluster {
         let generation = &mut state.generations[self.active_in(*node)?];
         let may_lead =
             generation.voters().all().contains(node.voter) && node.entries == generation.log.len();
-        (may_lead && generation.acks.is_none()).then_some(())?;
+        require(may_lead && generation.acks.is_none())?;
         generation.log.push(entry);
         generation.acks = Some(Set::default());
         generation.acknowledge(node.voter);
@@ -622,10 +639,10 @@ impl Cluster {
         Some(())
     }
 
-    fn come_back(self, state: &mut State, number: usize) -> Option<()> {
+    fn rejoin(self, state: &mut State, number: usize) -> Option<()> {
         let node = state.nodes[number];
-        (node.promised.is_some() && state.works(node.generation?)).then_some(())?;
-        let voter = if self.has(Bug::RenouncingIsRevoked) {
+        require(node.promised.is_some() && state.works(node.generation?))?;
+        let voter = if self.has(Bug::PromiseIsRevoked) {
             node.voter
         } else {
             node.successor().voter
@@ -672,8 +689,9 @@ impl Cluster {
         state.has_siblings(|_| true) || self.heals_by_remounting(&state, HEALING_ROUNDS)
     }
 
-    /// Tries every choice of directories in each round. One choice may not do for all rounds: a
-    /// ballot that needs a node's first directory may have to finish a plan that names its second.
+    /// Tries every choice of directories in each round. A single choice may not work for all
+    /// rounds: a ballot that needs a node's first directory may have to finish a plan that includes
+    /// its second.
     fn heals_by_remounting(self, state: &State, rounds: usize) -> bool {
         let all: Set = (0..self.nodes).collect();
         let heals_after = |swapped: Set| {
@@ -697,9 +715,9 @@ impl Cluster {
         rounds > 0 && (heals_after(Set::default()) || all.subsets().any(heals_after))
     }
 
-    /// Runs an undisturbed ballot among these nodes, and returns the generation that it decides.
+    /// Runs an uncontested ballot among `nodes`, and returns the generation that it chooses.
     fn run_ballot(self, state: &mut State, nodes: Set) -> Option<usize> {
-        let ballot = state.begin(nodes.iter().next()?);
+        let ballot = state.start_ballot(nodes.iter().next()?);
         nodes
             .iter()
             .try_for_each(|node| state.promise(ballot, node))?;
@@ -714,7 +732,7 @@ impl Cluster {
             .position(|known| known.plan == plan)
     }
 
-    /// Runs the cluster without further faults. Returns `None` if it does not come to work.
+    /// Runs the cluster without further faults. Returns `None` if it never reaches a working map.
     fn heal_diskless(self, state: &mut State) -> Option<()> {
         for _ in 0..HEALING_ROUNDS {
             let known = state.nodes.iter().filter_map(|node| node.generation);
@@ -725,7 +743,7 @@ impl Cluster {
                     if state.nodes[node].generation != Some(best)
                         && self.join(state, node, best).is_none()
                     {
-                        // The node is in another cluster, which gives way.
+                        // The node belongs to another cluster, which loses the merge.
                         state.nodes[node] = state.nodes[node].successor();
                         self.join(state, node, best)?;
                     }
@@ -794,15 +812,23 @@ impl Model for Cluster {
             actions.extend(later.map(|generation| Action::Join { node, generation }));
         }
         for node in voting.iter() {
-            actions.push(Action::Return(node));
-            actions.extend((state.ballots.len() < self.ballots).then_some(Action::Begin(node)));
-            actions.extend((state.losses < self.losses).then_some(Action::Lose(node)));
-            actions.extend((state.swaps < self.swaps).then_some(Action::Swap(node)));
+            actions.push(Action::Rejoin(node));
+            if state.ballots.len() < self.ballots {
+                actions.push(Action::StartBallot(node));
+            }
+            if state.losses < self.losses {
+                actions.push(Action::Lose(node));
+            }
+            if state.swaps < self.swaps {
+                actions.push(Action::Swap(node));
+            }
             if state.write_failures < self.write_failures && state.unwritable.is_none() {
                 actions.push(Action::FailWrites(node));
             }
             if self.is_durable {
-                actions.extend((state.entries < self.entries).then_some(Action::Store(node)));
+                if state.entries < self.entries {
+                    actions.push(Action::Store(node));
+                }
                 actions.extend(
                     all.without(node)
                         .iter()
@@ -839,15 +865,15 @@ impl Model for Cluster {
         let mut after = before.clone();
         let state = &mut after;
         match action {
-            Action::Begin(node) => {
-                let ballot = state.begin(node);
+            Action::StartBallot(node) => {
+                let ballot = state.start_ballot(node);
                 state.promise(ballot, node)?;
             }
             Action::Promise { ballot, node } => state.promise(ballot, node)?,
             Action::Plan { ballot } => self.plan(state, ballot, Set::default())?,
             Action::Accept { ballot, node } => state.accept(ballot, node)?,
             Action::Join { node, generation } => self.join(state, node, generation)?,
-            Action::Return(node) => self.come_back(state, node)?,
+            Action::Rejoin(node) => self.rejoin(state, node)?,
             Action::Change { leader, to } => self.change(state, leader, to)?,
             Action::Replicate(node) => self.replicate(state, node)?,
             Action::Lose(node) => self.lose(state, node),
@@ -864,14 +890,14 @@ impl Model for Cluster {
             Action::Recover => state.recover(),
             Action::Dissolve { node, peer } => self.dissolve(state, node, peer)?,
         }
-        after.forget_ended_ballots();
+        after.prune_ballots();
         (after != *before).then_some(after)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::<Self>::always(ONE_LINE, |_, state| {
-                // Seeds that are all on empty directories look like a new cluster.
+            Property::<Self>::always(ONE_LINEAGE, |_, state| {
+                // If all seeds are on empty directories, they look like a new cluster.
                 let may_look_new = state
                     .generations
                     .first()
@@ -896,8 +922,11 @@ impl Model for Cluster {
             Property::<Self>::always(HEALS, |model, state| model.heals(state.clone())),
             Property::<Self>::always(KEEPS_DATA, |_, state| !state.has_discarded_data),
             Property::<Self>::always(FINDS_DATA, |_, state| {
-                let mut plans = state.generations.iter().map(|generation| generation.plan);
-                plans.all(|plan| !plan.forced.is_empty() || state.finds_data(plan))
+                state
+                    .generations
+                    .iter()
+                    .map(|generation| generation.plan)
+                    .all(|plan| !plan.forced.is_empty() || state.finds_data(plan))
             }),
             Property::<Self>::always(STAYS_OUT, |_, state| {
                 state.nodes.iter().all(|node| {
@@ -922,8 +951,11 @@ impl Model for Cluster {
                 state.losses > 0 && plans.any(|plan| plan.is_exact && has_successor(&plan))
             }),
             Property::<Self>::sometimes(IN_DOUBT, |_, state| {
-                let mut plans = state.generations.iter().map(|generation| generation.plan);
-                plans.any(|plan| plan.parent.is_some() && !plan.is_exact)
+                state
+                    .generations
+                    .iter()
+                    .map(|generation| generation.plan)
+                    .any(|plan| plan.parent.is_some() && !plan.is_exact)
             }),
             Property::<Self>::sometimes(TWO_WORK, |_, state| {
                 (0..state.generations.len())
@@ -937,9 +969,10 @@ impl Model for Cluster {
 
 mod tests {
     use super::*;
-    use crate::check::{assert_promise_breaks, assert_promises_hold};
+    use crate::check::{assert_invariant_fails, assert_invariants_hold};
 
-    /// Each further event multiplies the states by about ten. So each test raises only some of these bounds.
+    /// Each additional event multiplies the state count by about ten, so each test raises only a
+    /// few of these bounds.
     const SMALL: Cluster = Cluster {
         nodes: 3,
         voters: 3,
@@ -960,7 +993,7 @@ mod tests {
         entries: 1,
         ..SMALL
     };
-    /// One node grows to three.
+    /// A single-node cluster grows to three nodes.
     const GROWING: Cluster = Cluster {
         voters: 1,
         newcomers: 2,
@@ -1007,9 +1040,9 @@ mod tests {
     };
 
     #[test]
-    fn a_majority_of_seeds_founds_one_map() {
+    fn a_majority_of_seeds_bootstraps_one_map() {
         for (nodes, ballots) in [(2, 4), (3, 3), (4, 2)] {
-            assert_promises_hold(
+            assert_invariants_hold(
                 Cluster {
                     nodes,
                     ballots,
@@ -1021,12 +1054,12 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_disks_come_to_one_map() {
-        assert_promises_hold(Cluster { losses: 2, ..NEW }, &[IN_DOUBT]);
+    fn diskless_nodes_converge_on_one_map() {
+        assert_invariants_hold(Cluster { losses: 2, ..NEW }, &[IN_DOUBT]);
     }
 
     #[test]
-    fn the_promises_hold_for_two_voters() {
+    fn invariants_hold_for_two_voters() {
         let model = Cluster {
             nodes: 2,
             voters: 2,
@@ -1034,23 +1067,23 @@ mod tests {
             losses: 2,
             ..SMALL
         };
-        assert_promises_hold(model, &[EXACT_AFTER_LOSS, IN_DOUBT]);
+        assert_invariants_hold(model, &[EXACT_AFTER_LOSS, IN_DOUBT]);
     }
 
     #[test]
-    fn the_promises_hold_while_three_voters_change() {
+    fn invariants_hold_while_three_voters_change() {
         let model = Cluster {
             ballots: 1,
             entries: 2,
             losses: 1,
             ..SMALL
         };
-        assert_promises_hold(model, &[EXACT_AFTER_LOSS, IN_DOUBT, TWO_WORK]);
+        assert_invariants_hold(model, &[EXACT_AFTER_LOSS, IN_DOUBT, TWO_WORK]);
     }
 
     #[test]
-    fn the_promises_hold_when_two_ballots_meet_a_change_of_voters() {
-        assert_promises_hold(
+    fn invariants_hold_when_two_ballots_race_with_a_voter_change() {
+        assert_invariants_hold(
             Cluster {
                 entries: 1,
                 losses: 1,
@@ -1061,12 +1094,12 @@ mod tests {
     }
 
     #[test]
-    fn the_promises_hold_when_all_voters_lose_their_disks() {
-        assert_promises_hold(Cluster { losses: 3, ..SMALL }, &[IN_DOUBT]);
+    fn invariants_hold_when_all_voters_lose_their_disks() {
+        assert_invariants_hold(Cluster { losses: 3, ..SMALL }, &[IN_DOUBT]);
     }
 
     #[test]
-    fn the_promises_hold_with_a_fourth_node() {
+    fn invariants_hold_with_a_fourth_node() {
         for voters in [3, 4] {
             let model = Cluster {
                 nodes: 4,
@@ -1076,13 +1109,13 @@ mod tests {
                 losses: 1,
                 ..SMALL
             };
-            assert_promises_hold(model, &[EXACT_AFTER_LOSS]);
+            assert_invariants_hold(model, &[EXACT_AFTER_LOSS]);
         }
     }
 
     #[test]
     fn durable_seeds_bootstrap_one_cluster() {
-        assert_promises_hold(
+        assert_invariants_hold(
             Cluster {
                 is_durable: true,
                 swaps: 1,
@@ -1090,19 +1123,19 @@ mod tests {
             },
             &[],
         );
-        assert_promises_hold(GROWING, &[]);
+        assert_invariants_hold(GROWING, &[]);
     }
 
     #[test]
     fn durable_clusters_that_meet_keep_their_data() {
-        assert_promises_hold(TWO_CLUSTERS, &[CONFLICT, DISSOLVES]);
-        assert_promises_hold(DIVERGING, &[CONFLICT]);
+        assert_invariants_hold(TWO_CLUSTERS, &[CONFLICT, DISSOLVES]);
+        assert_invariants_hold(DIVERGING, &[CONFLICT]);
     }
 
     #[test]
     fn durable_voters_wait_for_their_directories() {
-        assert_promises_hold(LATE_VOLUMES, &[]);
-        assert_promises_hold(
+        assert_invariants_hold(LATE_VOLUMES, &[]);
+        assert_invariants_hold(
             Cluster {
                 entries: 2,
                 swaps: 4,
@@ -1114,13 +1147,13 @@ mod tests {
 
     #[test]
     fn durable_voters_recover_from_a_damaged_log() {
-        assert_promises_hold(DAMAGE, &[EXACT_AFTER_LOSS, IN_DOUBT]);
+        assert_invariants_hold(DAMAGE, &[EXACT_AFTER_LOSS, IN_DOUBT]);
     }
 
     #[test]
     fn a_durable_voter_that_was_forced_out_stays_out() {
-        assert_promises_hold(FORCED, &[FORCED_OUT, IN_DOUBT]);
-        assert_promises_hold(
+        assert_invariants_hold(FORCED, &[FORCED_OUT, IN_DOUBT]);
+        assert_invariants_hold(
             Cluster {
                 swaps: 2,
                 commands: 1,
@@ -1132,24 +1165,24 @@ mod tests {
 
     #[test]
     fn a_durable_voter_resumes_after_a_write_failure() {
-        assert_promises_hold(FULL_DISK, &[]);
-        assert_promises_hold(ONLY_DISK_FULL, &[]);
+        assert_invariants_hold(FULL_DISK, &[]);
+        assert_invariants_hold(ONLY_DISK_FULL, &[]);
     }
 
     #[test]
     fn each_durable_rule_is_needed() {
         let bugs = [
-            (Bug::MajorityOfSeedsIsEnough, GROWING, ONE_LINE),
+            (Bug::MajorityOfSeedsIsEnough, GROWING, ONE_LINEAGE),
             (Bug::EmptyDirectoryCounts, LATE_VOLUMES, FINDS_DATA),
             (Bug::MajorityIsEnoughInDoubt, DAMAGE, FINDS_DATA),
             (Bug::ForcedOutDirectoryRejoins, FORCED, STAYS_OUT),
             (Bug::ConflictHasAWinner, TWO_CLUSTERS, KEEPS_DATA),
             (Bug::FailedVoterKeepsVoting, FULL_DISK, FINDS_DATA),
-            (Bug::TemporaryLearnerVotes, ONLY_DISK_FULL, ONE_LINE),
+            (Bug::TemporaryLearnerVotes, ONLY_DISK_FULL, ONE_LINEAGE),
         ];
-        for (bug, model, promise) in bugs {
+        for (bug, model, invariant) in bugs {
             let bug = Some(bug);
-            assert_promise_breaks(Cluster { bug, ..model }, promise);
+            assert_invariant_fails(Cluster { bug, ..model }, invariant);
         }
     }
 
@@ -1166,21 +1199,21 @@ mod tests {
             ..change
         };
         let bugs = [
-            (Bug::HalfIsEnough, pair, ONE_LINE),
-            (Bug::AcceptedPlanIsIgnored, pair, ONE_LINE),
+            (Bug::HalfIsEnough, pair, ONE_LINEAGE),
+            (Bug::AcceptedPlanIsIgnored, pair, ONE_LINEAGE),
             (Bug::SurvivorsKeepVoting, change, EXACT_IS_COMPLETE),
             (Bug::SuccessorsDoNotCount, loss, HEALS),
             (Bug::SuccessorsProveTheMap, loss, EXACT_IS_COMPLETE),
             (Bug::OnlyNewVotersCount, change, EXACT_IS_UNIQUE),
-            (Bug::RenouncingIsRevoked, change, EXACT_IS_COMPLETE),
+            (Bug::PromiseIsRevoked, change, EXACT_IS_COMPLETE),
         ];
-        for (bug, model, promise) in bugs {
-            assert_promise_breaks(
+        for (bug, model, invariant) in bugs {
+            assert_invariant_fails(
                 Cluster {
                     bug: Some(bug),
                     ..model
                 },
-                promise,
+                invariant,
             );
         }
     }

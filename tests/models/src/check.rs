@@ -1,13 +1,14 @@
-//! The two ways in which the tests run the model checker.
+//! Helpers for writing models and running the model checker.
 
 use std::fmt::Debug;
 use std::hash::Hash;
 
 use stateright::{Checker as _, Expectation, HasDiscoveries, Model};
 
-/// Visits all states of a model. Panics if one of them breaks a promise, or if none of them shows one of the `examples`, which
-/// are names of the model's properties. The examples guard against a model in which too little can happen.
-pub fn assert_promises_hold<M>(model: M, examples: &[&'static str])
+/// Explores all states of a model. Panics if any state violates an invariant, or if one of the
+/// `sometimes` properties named in `examples` is never reached. The examples guard against a model
+/// that passes only because too little can happen in it.
+pub fn assert_invariants_hold<M>(model: M, examples: &[&'static str])
 where
     M: Model<
             State: Clone + Debug + Hash + PartialEq + Send + Sync,
@@ -22,14 +23,14 @@ where
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
     let checker = checker.spawn_bfs().join();
     println!("{name}: {} states", checker.unique_state_count());
-    for promise in properties
+    for invariant in properties
         .iter()
         .filter(|property| property.expectation == Expectation::Always)
     {
-        if let Some(path) = checker.discovery(promise.name) {
+        if let Some(path) = checker.discovery(invariant.name) {
             panic!(
-                "{name} breaks \"{}\": {:#?}",
-                promise.name,
+                "{name} violates \"{}\": {:#?}",
+                invariant.name,
                 lines(path.into_actions())
             );
         }
@@ -37,13 +38,13 @@ where
     for example in examples {
         assert!(
             checker.discovery(example).is_some(),
-            "{name} never shows \"{example}\""
+            "{name} never reaches \"{example}\""
         );
     }
 }
 
-/// Panics unless some state of a model breaks the named promise.
-pub fn assert_promise_breaks<M>(model: M, promise: &'static str)
+/// Panics unless some reachable state violates the named invariant.
+pub fn assert_invariant_fails<M>(model: M, invariant: &'static str)
 where
     M: Model<
             State: Clone + Debug + Hash + PartialEq + Send + Sync,
@@ -56,14 +57,19 @@ where
     let name = format!("{model:?}");
     let checker = model
         .checker()
-        .finish_when(HasDiscoveries::AnyOf([promise].into()));
-    let Some(path) = checker.spawn_bfs().join().discovery(promise) else {
-        panic!("{name} does not break \"{promise}\"");
+        .finish_when(HasDiscoveries::AnyOf([invariant].into()));
+    let Some(path) = checker.spawn_bfs().join().discovery(invariant) else {
+        panic!("{name} does not violate \"{invariant}\"");
     };
     println!(
-        "{name} breaks \"{promise}\": {:#?}",
+        "{name} violates \"{invariant}\": {:#?}",
         lines(path.into_actions())
     );
+}
+
+/// Guards a transition: `require(condition)?` disables the action unless `condition` holds.
+pub fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
 }
 
 fn lines(actions: Vec<impl Debug>) -> Vec<String> {

@@ -1,80 +1,84 @@
-//! One partition on three nodes: its entry in the map, its owner, the in-sync set and a stand-in.
+//! A model of one partition on three nodes: its map entry, its owner, the in-sync set and one
+//! temporary replica.
 //!
-//! The map is taken as agreed: one list of entries, of which each node has seen a prefix. [`crate::founding`] checks what stands
-//! behind that. The coordinator may elect any in-sync copy at any time.
+//! The map is assumed to be consistent: it is a single list of entries, of which each node has seen
+//! a prefix. [`crate::bootstrap`] checks that assumption. The coordinator can elect any in-sync
+//! replica at any time.
 //!
-//! A request between two nodes and its answer are one step. So the model relies on the numbers of rule 6, by which a request
-//! that later ones have overtaken is ignored. Proposals to the map do travel, and may arrive after their sender has died.
+//! A request between two nodes and its response form one atomic step. The model therefore relies on
+//! the command numbers of rule 6, which make nodes ignore superseded requests. Proposals to the map
+//! are asynchronous, and can arrive after their sender has crashed.
 //!
-//! A durable node has two directories and mounts one at a time. The second starts empty, like the
-//! mount point of a late volume. Removal without `--accept-loss` is the same as unmounting: the
-//! directory is missing, and may return.
+//! A durable node has two directories and mounts one at a time. The second starts out empty, like
+//! the mount point of a volume that is attached late. Removal without `--accept-loss` is equivalent
+//! to unmounting: the directory is missing, and may return.
 
 use arrayvec::ArrayVec;
 use stateright::{Model, Property};
 
+use crate::check::require;
 use crate::set::Set;
 
 const NODES: usize = 3;
-/// Bounds of the state's arrays.
+/// Capacities of the arrays in the state.
 const OPERATIONS_MAX: usize = 3;
 const ENTRIES_MAX: usize = 5;
 
 const ONE_HISTORY: &str = "all committed operations form one history";
-const IN_SYNC_IS_WHOLE: &str = "each in-sync copy has all committed operations";
-const STAND_IN_HAS_THE_REST: &str = "a stand-in has all committed operations after its base";
-const NAMED_COPIES_AGREE: &str = "no copy that the map names has to give up an operation";
+const IN_SYNC_IS_COMPLETE: &str = "each in-sync replica has all committed operations";
+const TEMP_REPLICA_HAS_SUFFIX: &str =
+    "a temporary replica has all committed operations after its base";
+const LISTED_REPLICAS_AGREE: &str = "listed replicas never conflict";
 const READS_ARE_FRESH: &str =
-    "an owner whose copies confirm its epoch has all committed operations";
+    "an owner whose replicas confirm its epoch has all committed operations";
 const NO_LOSS: &str =
     "intact directories lose no committed operation without an operator's consent";
 const AWAITS_DIRECTORIES: &str =
     "no partition continues without the operations on a missing directory that it relies on";
 const RESUMES: &str = "a partition reopens after all its in-sync directories were missing";
 const FAILS_OVER: &str = "a later owner commits an operation";
-const IS_REBUILT: &str =
-    "a stand-in and an old copy save operations whose in-sync copies are all gone";
+const IS_REBUILT: &str = "a rebuild recovers operations whose in-sync replicas are all gone";
 const ANNOUNCES_LOSS: &str = "a partition announces a loss";
-const BEGINS_AGAIN: &str = "a partition commits an operation after a loss";
+const COMMITS_AFTER_LOSS: &str = "a partition commits an operation after a loss";
 
-/// The bounds of a check, and the rules that it follows.
+/// The model's configuration: the bounds of the search, and an optional planted bug.
 #[derive(Debug, Clone, Copy)]
 struct Partition {
-    /// Size of the first in-sync set.
+    /// The size of the initial in-sync set.
     replicas: usize,
     min_copies: usize,
-    /// Operations that clients may add to the first one.
+    /// Maximum number of client operations after the initial one.
     operations: u8,
-    /// Changes of the partition's entry.
+    /// Maximum number of changes to the partition's entry.
     changes: usize,
-    /// Restarts with an intact disk.
+    /// Maximum number of restarts with an intact disk.
     restarts: u8,
-    /// Restarts without a disk, or with one that lacks the last operations.
+    /// Maximum number of restarts without a disk, or with a disk that lost its latest operations.
     losses: u8,
-    /// Restarts of the first replicas on their other directories. The nodes are durable if this is
-    /// not 0, and a loss then stands for a power failure or a damaged file.
+    /// Maximum number of times that an initial replica restarts on its other directory. If nonzero,
+    /// the nodes are durable, and a loss models a power failure or a damaged file.
     swaps: u8,
-    /// Uses of `ringpost remove --accept-loss`.
+    /// Maximum number of uses of `ringpost remove --accept-loss`.
     consents: u8,
     bug: Option<Bug>,
 }
 
-/// A rule that is left out.
+/// A planted bug, which omits one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
     OwnerIgnoresItsProposal,
     ProposalIgnoresVersion,
-    CopyEntersWhileBehind,
-    AnyCopyIsElected,
-    MapNamesIds,
+    LaggingReplicaIsListed,
+    AnyReplicaIsElected,
+    MapListsNodeIds,
     ReplicaAcceptsOldEpoch,
     RestartKeepsEpoch,
     RestartForgetsEpoch,
     OwnerWritesBeforeItOpens,
     ReadsAreNotConfirmed,
     TempReplicaIsNotFenced,
-    OldCopyIsNotCompared,
-    CopyContinuesAfterLoss,
+    FormerReplicaIsNotCompared,
+    ReplicaContinuesAfterLoss,
     EmptyDirectoryReplacesTheOld,
     DirectoryReturnsAsNewIncarnation,
     FormerReplicaIsNotAwaited,
@@ -82,22 +86,23 @@ enum Bug {
     ConsentCoversAllDirectories,
 }
 
-/// A process without a disk, or an intact disk. The number is never used again.
+/// Identifies a diskless process or an intact disk. Numbers are never reused.
 type Incarnation = usize;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Operation {
     epoch: u8,
-    /// Tells operations apart for the checks. Nodes compare only epochs and offsets.
+    /// Distinguishes operations for the invariants only. Nodes compare just epochs and offsets.
     content: u8,
 }
 
-/// The content of an operation that a partition has begun again without.
+/// The content of an operation that was lost in an unclean recovery.
 const LOST: u8 = u8::MAX;
 
 type Log = ArrayVec<Operation, OPERATIONS_MAX>;
 
-/// Returns true if `log` has the position at which `start` ends. This is all that nodes can find out about two copies.
+/// Returns true if `log` contains the position at which `start` ends. This is the only comparison
+/// of two replicas that nodes can make.
 fn continues(log: &[Operation], start: &[Operation]) -> bool {
     let Some(last) = start.last() else {
         return true;
@@ -109,23 +114,23 @@ fn continues(log: &[Operation], start: &[Operation]) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct TempReplica {
     incarnation: Incarnation,
-    /// Stands for the position after which the stand-in has all operations.
+    /// Represents the position after which the temporary replica holds every operation.
     base: Log,
 }
 
-/// What the map says about the partition.
+/// The map's state for the partition.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Entry {
     epoch: u8,
     owner: Option<Incarnation>,
     in_sync: Set,
     temp_replica: Option<TempReplica>,
-    /// The epoch with which the partition last began again, or 0.
+    /// The epoch of the last unclean recovery, or 0 if there was none.
     loss_epoch: u8,
 }
 
 impl Entry {
-    fn named(&self) -> Set {
+    fn listed(&self) -> Set {
         let temp_replica = self
             .temp_replica
             .iter()
@@ -142,7 +147,7 @@ impl Entry {
     }
 }
 
-/// What a replica last told the owner.
+/// A replica's latest acknowledgment to the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Ack {
     incarnation: Incarnation,
@@ -152,25 +157,27 @@ struct Ack {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Owner {
-    /// Number of committed operations. `None` until the owner has opened the partition.
+    /// The number of committed operations. `None` until the owner opens the partition.
     committed: Option<usize>,
-    /// By the number of the node.
+    /// Indexed by node.
     acks: [Option<Ack>; NODES],
-    /// The copies that the owner's open proposal names.
+    /// The replicas listed in the owner's pending proposal.
     proposed: Option<Set>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Node {
     incarnation: Incarnation,
-    /// The earlier holders of this directory, which an entry may still name.
+    /// The earlier incarnations of this directory, which an entry may still list.
     predecessors: Set,
-    /// Index of the newest entry that this node has seen.
+    /// The index of the newest entry that this node has seen.
     seen: usize,
     log: Log,
-    /// The copy lacks so many operations at the beginning of `log`. It knows only their position.
+    /// The number of operations at the start of `log` that the replica lacks. It knows only their
+    /// positions.
     gap: usize,
-    /// The last loss that the copy has been made after; see [`Entry::loss_epoch`].
+    /// The last unclean recovery that preceded the creation of this replica. See
+    /// [`Entry::loss_epoch`].
     loss_epoch: u8,
     owner: Option<Owner>,
 }
@@ -187,99 +194,102 @@ impl Node {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
-    /// All entries that the partition has had.
+    /// Every version of the partition's entry, oldest first.
     map: ArrayVec<Entry, ENTRIES_MAX>,
     nodes: [Node; NODES],
-    /// Each node's unmounted directory, unless an operator has given it up.
+    /// Each node's unmounted directory, unless an operator has abandoned it.
     missing: [Option<Box<Node>>; NODES],
-    /// The proposals on their way to the coordinator, by the node that has sent them.
+    /// The proposals in flight to the coordinator, indexed by sender.
     proposals: [Option<Entry>; NODES],
-    /// The faults and operations so far.
+    /// This field and the next four count events, to enforce the bounds in [`Partition`].
     operations: u8,
     restarts: u8,
     losses: u8,
     swaps: u8,
     consents: u8,
-    /// For the checks: what any owner has committed since the last loss, and whether one has contradicted that.
+    /// History variable: everything that any owner has committed since the last unclean recovery.
     committed: Log,
+    /// History variable: whether an owner committed something that conflicts with `committed`.
     has_two_histories: bool,
-    /// For the checks: the partition began again without data that a missing directory has.
+    /// History variable: whether an unclean recovery dropped data that a missing directory holds.
     has_abandoned_data: bool,
-    /// For the checks: the last epoch in which no in-sync directory was mounted.
+    /// History variable: the last epoch in which no in-sync directory was mounted.
     outage_epoch: Option<u8>,
 }
 
-/// An event. Numbers are those of nodes.
+/// A state transition. Unless named otherwise, numbers are node indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
-    /// A node sees the entry with this index, which makes or keeps it the owner. Other news only makes a node refuse more, so it
-    /// learns that when a request forces it to.
+    /// A node sees the entry at `index`, in which it is the owner. Other entries only make a node
+    /// reject more requests, so it sees those when a request forces it to.
     Learn {
         node: usize,
         index: usize,
     },
-    /// An owner applies the operation of a client.
+    /// An owner applies a client's operation.
     Append(usize),
-    /// One operation goes to whichever of the two lacks it, and the replica acknowledges its copy.
+    /// One operation is sent to whichever of the two nodes lacks it, and the replica acknowledges
+    /// its state.
     Replicate {
         owner: usize,
         replica: usize,
     },
-    /// A replica gives up its copy, and follows the owner from the last committed operation on.
+    /// A replica is reset, and follows the owner from the last committed operation.
     Follow {
         owner: usize,
         replica: usize,
     },
-    /// A snapshot fills the gap of a replica.
-    Fill {
+    /// A replica is backfilled from a snapshot.
+    Backfill {
         owner: usize,
         replica: usize,
     },
     Commit(usize),
-    /// An owner proposes a new in-sync copy or stand-in, that a holder leaves, or both.
+    /// An owner proposes adding an in-sync or temporary replica, dropping a replica, or both.
     Propose {
         owner: usize,
-        enters: Option<usize>,
-        leaves: Option<Incarnation>,
+        adds: Option<usize>,
+        drops: Option<Incarnation>,
     },
-    /// The proposal of a node reaches the coordinator.
+    /// A node's proposal reaches the coordinator.
     Apply(usize),
     Elect(usize),
-    /// The coordinator begins an epoch without an owner.
+    /// The coordinator starts an epoch without an owner.
     Fence,
-    /// A node joins its old copy with the stand-in's operations, and proposes itself as the owner.
+    /// A node applies the temporary replica's operations to its former replica, and proposes itself
+    /// as the owner.
     Rebuild(usize),
-    /// The partition begins again from a node's copy.
-    BeginAgain(usize),
+    /// The partition resumes from a node's replica after a loss.
+    RecoverUnclean(usize),
     Restart(usize),
-    /// A node restarts, and has only so many of its operations.
+    /// A node restarts with only its first `kept` operations.
     Lose {
         node: usize,
         kept: usize,
     },
     /// A node restarts on its other directory.
     Swap(usize),
-    /// An operator gives up a node's missing directory, which can then never rejoin.
+    /// An operator abandons a node's missing directory, which can then never rejoin.
     AcceptLoss(usize),
 }
 
 impl State {
     fn newest(&self) -> &Entry {
-        self.map.last().expect("the map begins with an entry")
+        self.map.last().expect("the map is never empty")
     }
 
     fn entry_at(&self, node: usize) -> &Entry {
         &self.map[self.nodes[node].seen]
     }
 
-    /// Returns the node of a holder, unless that is gone.
+    /// Returns the node that runs `incarnation`, or `None` if it is gone.
     fn node_of(&self, incarnation: Incarnation) -> Option<usize> {
         self.nodes
             .iter()
             .position(|node| node.incarnation == incarnation)
     }
 
-    fn copies(&self, incarnations: Set) -> impl Iterator<Item = &Node> {
+    fn replicas_of(&self, incarnations: Set) -> impl Iterator<Item = &Node> {
         self.nodes
             .iter()
             .filter(move |node| incarnations.contains(node.incarnation))
@@ -289,17 +299,18 @@ impl State {
         self.missing.iter().filter_map(Option::as_deref)
     }
 
-    /// Returns the named holders, and those that were in sync since the entry last had no
-    /// stand-in. The partition relies on these former replicas for its old data (rule 8).
+    /// Returns the listed incarnations, plus those that have been in sync since the entry last had
+    /// no temporary replica. The partition relies on these former replicas for its older data (rule
+    /// 8).
     fn relied_on(&self) -> Set {
         let complete = self
             .map
             .iter()
             .rposition(|entry| entry.temp_replica.is_none());
-        self.map[complete.expect("the first entry has no stand-in")..]
+        self.map[complete.expect("the first entry has no temporary replica")..]
             .iter()
             .map(|entry| entry.in_sync)
-            .fold(self.newest().named(), Set::union)
+            .fold(self.newest().listed(), Set::union)
     }
 
     /// Returns true if a missing directory that the partition relies on has a committed operation
@@ -318,7 +329,7 @@ impl State {
         NODES + usize::from(self.losses + self.swaps)
     }
 
-    /// Lets a node see the entries up to `index`.
+    /// Makes a node see the entries up to `index`.
     fn learn(&mut self, node: usize, index: usize) {
         let node = &mut self.nodes[node];
         if index <= node.seen {
@@ -328,7 +339,7 @@ impl State {
         if entry.epoch != self.map[node.seen].epoch {
             node.owner = (entry.owner == Some(node.incarnation)).then(Owner::default);
         } else if let Some(owner) = &mut node.owner {
-            // The entry has changed, so the proposal is either applied, or never will be.
+            // The entry changed, so the proposal was either applied or never will be.
             owner.proposed = None;
         }
         node.seen = index;
@@ -348,7 +359,7 @@ impl State {
     }
 }
 
-/// The rules. `None` means that an event cannot happen in this state.
+/// The protocol rules. A transition returns `None` if it is not enabled in the given state.
 impl Partition {
     fn has(self, bug: Bug) -> bool {
         self.bug == Some(bug)
@@ -358,37 +369,39 @@ impl Partition {
         self.swaps > 0
     }
 
-    /// Returns the holders that an owner waits for, itself included.
-    fn awaited(self, state: &State, node: usize) -> Option<Set> {
+    /// Returns an owner's required replicas, including its own.
+    fn required(self, state: &State, node: usize) -> Option<Set> {
         let proposed = state.nodes[node].owner.as_ref()?.proposed;
         let proposed = proposed.filter(|_| !self.has(Bug::OwnerIgnoresItsProposal));
         Some(
             state
                 .entry_at(node)
-                .named()
+                .listed()
                 .union(proposed.unwrap_or_default()),
         )
     }
 
-    /// Returns true if the positions of a node's copy mean the same as those of the partition, as another node sees it.
+    /// Returns true if the positions in `node`'s replica belong to the partition's current history,
+    /// as known to `seen_by`.
     fn is_comparable(self, state: &State, node: usize, seen_by: usize) -> bool {
         state.nodes[node].loss_epoch == state.entry_at(seen_by).loss_epoch
-            || self.has(Bug::CopyContinuesAfterLoss)
+            || self.has(Bug::ReplicaContinuesAfterLoss)
     }
 
-    /// Begins a request of an owner: the replica first sees as much of the map as the owner, and refuses an older epoch.
+    /// Starts a request from an owner. The replica first catches up to the owner's map, and then
+    /// rejects an older epoch.
     fn reach(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
         state.learn(replica, state.nodes[owner].seen);
         let is_current = state.entry_at(replica).epoch == state.entry_at(owner).epoch;
-        (is_current || self.has(Bug::ReplicaAcceptsOldEpoch)).then_some(())
+        require(is_current || self.has(Bug::ReplicaAcceptsOldEpoch))
     }
 
     fn append(self, state: &mut State, node: usize) -> Option<()> {
         let entry = state.entry_at(node);
         let is_open = state.nodes[node].owner.as_ref()?.committed.is_some();
         let may_write = (is_open || self.has(Bug::OwnerWritesBeforeItOpens))
-            && entry.named().len() >= self.min_copies;
-        may_write.then_some(())?;
+            && entry.listed().len() >= self.min_copies;
+        require(may_write)?;
         let epoch = entry.epoch;
         state.operations += 1;
         let content = state.operations;
@@ -398,7 +411,7 @@ impl Partition {
 
     fn replicate(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
         self.reach(state, owner, replica)?;
-        self.is_comparable(state, replica, owner).then_some(())?;
+        require(self.is_comparable(state, replica, owner))?;
         let (ours, theirs) = (
             state.nodes[owner].log.clone(),
             state.nodes[replica].log.clone(),
@@ -409,13 +422,13 @@ impl Partition {
                 .extend(ours.get(theirs.len()).copied());
             return state.acknowledge(owner, replica);
         }
-        let is_named = state
+        let is_listed = state
             .entry_at(owner)
-            .named()
+            .listed()
             .contains(state.nodes[replica].incarnation);
         let is_open = state.nodes[owner].owner.as_ref()?.committed.is_some();
         let has_next = state.nodes[replica].gap <= ours.len() && continues(&theirs, &ours);
-        (is_named && !is_open && has_next).then_some(())?;
+        require(is_listed && !is_open && has_next)?;
         state.nodes[owner].log.push(theirs[ours.len()]);
         Some(())
     }
@@ -423,9 +436,9 @@ impl Partition {
     fn follow(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
         self.reach(state, owner, replica)?;
         let is_free = !self
-            .awaited(state, owner)?
+            .required(state, owner)?
             .contains(state.nodes[replica].incarnation);
-        is_free.then_some(())?;
+        require(is_free)?;
         let from = &state.nodes[owner];
         let gap = from.owner.as_ref()?.committed.unwrap_or(from.log.len());
         state.nodes[replica].log = from.log[..gap].iter().copied().collect();
@@ -434,23 +447,25 @@ impl Partition {
         state.acknowledge(owner, replica)
     }
 
-    fn fill(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
+    fn backfill(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
         self.reach(state, owner, replica)?;
-        self.is_comparable(state, replica, owner).then_some(())?;
+        require(self.is_comparable(state, replica, owner))?;
         let (ours, theirs) = (&state.nodes[owner].log, &state.nodes[replica].log);
-        (state.nodes[replica].gap > 0 && ours.len() == theirs.len() && continues(ours, theirs))
-            .then_some(())?;
+        require(
+            state.nodes[replica].gap > 0 && ours.len() == theirs.len() && continues(ours, theirs),
+        )?;
         state.nodes[replica].gap = 0;
         state.acknowledge(owner, replica)
     }
 
-    /// Commits what all awaited copies have. The first commit of an owner covers all that it holds, and opens the partition.
+    /// Commits the operations that all required replicas hold. An owner's first commit must cover
+    /// its entire log, and opens the partition.
     fn commit(self, state: &mut State, number: usize) -> Option<()> {
         let node = &state.nodes[number];
         let owner = node.owner.as_ref()?;
         let mut end = node.log.len();
         for incarnation in self
-            .awaited(state, number)?
+            .required(state, number)?
             .without(node.incarnation)
             .iter()
         {
@@ -460,8 +475,9 @@ impl Partition {
         let is_new = owner
             .committed
             .map_or(end == node.log.len(), |committed| end > committed);
-        is_new.then_some(())?;
-        // The mark of a loss also covers what an earlier owner commits on late acknowledgements.
+        require(is_new)?;
+        // A reported loss also covers anything that an earlier owner commits on late
+        // acknowledgments.
         if state.entry_at(number).epoch >= state.newest().loss_epoch {
             let log = &node.log[..end];
             if log.starts_with(&state.committed) {
@@ -478,8 +494,8 @@ impl Partition {
         self,
         state: &mut State,
         number: usize,
-        enters: Option<usize>,
-        leaves: Option<Incarnation>,
+        adds: Option<usize>,
+        drops: Option<Incarnation>,
     ) -> Option<()> {
         let node = &state.nodes[number];
         let owner = node
@@ -487,22 +503,21 @@ impl Partition {
             .as_ref()
             .filter(|owner| owner.proposed.is_none())?;
         let mut entry = state.entry_at(number).clone();
-        if let Some(incarnation) = leaves {
+        if let Some(incarnation) = drops {
             entry.in_sync = entry.in_sync.without(incarnation);
             entry
                 .temp_replica
                 .take_if(|temp_replica| temp_replica.incarnation == incarnation);
         }
-        if let Some(replica) = enters {
+        if let Some(replica) = adds {
             let Ack {
                 incarnation,
                 end,
                 gap,
             } = owner.acks[replica]?;
             let has_caught_up = end >= owner.committed.unwrap_or(node.log.len());
-            let may_enter = has_caught_up || self.has(Bug::CopyEntersWhileBehind);
-            (may_enter && leaves != Some(incarnation) && !entry.in_sync.contains(incarnation))
-                .then_some(())?;
+            let may_add = has_caught_up || self.has(Bug::LaggingReplicaIsListed);
+            require(may_add && drops != Some(incarnation) && !entry.in_sync.contains(incarnation))?;
             if gap == 0 {
                 entry
                     .temp_replica
@@ -513,17 +528,16 @@ impl Partition {
                 entry.temp_replica = Some(TempReplica { incarnation, base });
             }
         }
-        (entry != *state.entry_at(number) && entry.named().len() >= self.min_copies)
-            .then_some(())?;
-        state.nodes[number].owner.as_mut()?.proposed = Some(entry.named());
+        require(entry != *state.entry_at(number) && entry.listed().len() >= self.min_copies)?;
+        state.nodes[number].owner.as_mut()?.proposed = Some(entry.listed());
         self.send(state, number, entry)
     }
 
-    /// Sends a proposal. One that rests on an old entry would be refused, so the model leaves it out.
+    /// Sends a proposal. A proposal based on an old entry would be rejected, so the model omits it.
     fn send(self, state: &mut State, node: usize, entry: Entry) -> Option<()> {
         let is_current = state.nodes[node].seen == state.map.len() - 1;
         let may_apply = is_current || self.has(Bug::ProposalIgnoresVersion);
-        may_apply.then_some(())?;
+        require(may_apply)?;
         state.proposals[node] = Some(entry);
         Some(())
     }
@@ -531,7 +545,7 @@ impl Partition {
     fn change(self, state: &mut State, entry: Entry) {
         state.map.push(entry);
         if !self.has(Bug::ProposalIgnoresVersion) {
-            // They rest on the entry before this one.
+            // Pending proposals are based on the previous entry, and would be rejected.
             state.proposals = Default::default();
         }
     }
@@ -539,17 +553,17 @@ impl Partition {
     fn elect(self, state: &mut State, node: usize) -> Option<()> {
         let incarnation = state.nodes[node].incarnation;
         let mut entry = state.newest().in_next_epoch(Some(incarnation));
-        if self.has(Bug::AnyCopyIsElected) {
+        if self.has(Bug::AnyReplicaIsElected) {
             entry.in_sync = entry.in_sync.with(incarnation);
         }
-        entry.in_sync.contains(incarnation).then_some(())?;
+        require(entry.in_sync.contains(incarnation))?;
         self.change(state, entry);
         Some(())
     }
 
     fn fence(self, state: &mut State) -> Option<()> {
         let entry = state.newest();
-        (entry.owner.is_some() && entry.temp_replica.is_some()).then_some(())?;
+        require(entry.owner.is_some() && entry.temp_replica.is_some())?;
         self.change(state, entry.in_next_epoch(None));
         Some(())
     }
@@ -558,16 +572,16 @@ impl Partition {
         state.learn(number, state.map.len() - 1);
         let (node, entry) = (state.nodes[number].clone(), state.entry_at(number).clone());
         let is_fenced = entry.owner.is_none() || self.has(Bug::TempReplicaIsNotFenced);
-        let is_whole = node.gap == 0 && self.is_comparable(state, number, number);
-        (is_fenced && is_whole && !entry.in_sync.contains(node.incarnation)).then_some(())?;
+        let is_complete = node.gap == 0 && self.is_comparable(state, number, number);
+        require(is_fenced && is_complete && !entry.in_sync.contains(node.incarnation))?;
         let temp_replica = entry.temp_replica.as_ref()?;
         let source = state.node_of(temp_replica.incarnation)?;
         self.reach(state, number, source)?;
         let rest = state.nodes[source].log.clone();
         let is_one_history = continues(&rest, &node.log) || continues(&node.log, &rest);
         let fits = continues(&node.log, &temp_replica.base)
-            && (is_one_history || self.has(Bug::OldCopyIsNotCompared));
-        fits.then_some(())?;
+            && (is_one_history || self.has(Bug::FormerReplicaIsNotCompared));
+        require(fits)?;
         state.nodes[number]
             .log
             .extend(rest.into_iter().skip(node.log.len()));
@@ -583,7 +597,7 @@ impl Partition {
             Some(Bug::EmptyDirectoryReplacesTheOld) => false,
             Some(Bug::ConsentCoversAllDirectories) if state.consents > 0 => false,
             Some(Bug::FormerReplicaIsNotAwaited) => {
-                state.newest().named().intersects(directory.incarnations())
+                state.newest().listed().intersects(directory.incarnations())
             }
             Some(Bug::OnlyLastIncarnationIsAwaited) => {
                 state.relied_on().contains(directory.incarnation)
@@ -592,28 +606,31 @@ impl Partition {
         })
     }
 
-    fn begin_again(self, state: &mut State, number: usize) -> Option<()> {
-        let are_all_gone = state.copies(state.newest().in_sync).next().is_none();
-        (are_all_gone && !self.awaits_directory(state)).then_some(())?;
+    fn recover_unclean(self, state: &mut State, number: usize) -> Option<()> {
+        let are_all_gone = state.replicas_of(state.newest().in_sync).next().is_none();
+        require(are_all_gone && !self.awaits_directory(state))?;
         state.has_abandoned_data |= state.would_abandon_data(number);
         let incarnation = state.nodes[number].incarnation;
         let mut entry = state.newest().in_next_epoch(Some(incarnation));
-        (entry.in_sync, entry.temp_replica, entry.loss_epoch) =
-            (Set::default().with(incarnation), None, entry.epoch);
+        entry.in_sync = Set::default().with(incarnation);
+        entry.temp_replica = None;
+        entry.loss_epoch = entry.epoch;
         self.change(state, entry);
         state.learn(number, state.map.len() - 1);
-        // What the copy lacks is lost, so it counts as whole from now on.
+        // Whatever the replica lacks is now lost, so it counts as complete from here on.
         let loss_epoch = state.newest().loss_epoch;
         let node = &mut state.nodes[number];
         for operation in &mut node.log[..node.gap] {
             operation.content = LOST;
         }
-        (node.gap, node.loss_epoch) = (0, loss_epoch);
+        node.gap = 0;
+        node.loss_epoch = loss_epoch;
         state.committed.clear();
         Some(())
     }
 
-    /// Starts a new process. It joins through the coordinator, so it sees the newest entry, and owns nothing in that epoch.
+    /// Starts a new process. It joins through the coordinator, so it sees the newest entry, and is
+    /// not the owner in that epoch.
     fn start(self, state: &mut State, number: usize) {
         let newest = state.map.len() - 1;
         let node = &mut state.nodes[number];
@@ -633,7 +650,7 @@ impl Partition {
         if self.is_durable() {
             node.predecessors = node.incarnations();
         }
-        if !self.has(Bug::MapNamesIds) {
+        if !self.has(Bug::MapListsNodeIds) {
             node.incarnation = incarnation;
         }
         node.log.truncate(kept);
@@ -659,35 +676,40 @@ impl Partition {
             ..unmounted
         }));
         state.swaps += 1;
-        if state.copies(state.newest().in_sync).next().is_none() {
+        if state.replicas_of(state.newest().in_sync).next().is_none() {
             state.outage_epoch = Some(state.newest().epoch);
         }
         self.start(state, number);
     }
 }
 
-/// The checks.
+/// The properties to check.
 impl Partition {
-    fn in_sync_is_whole(state: &State) -> bool {
-        let mut copies = state.copies(state.newest().in_sync);
-        copies.all(|copy| copy.gap == 0 && copy.log.starts_with(&state.committed))
+    fn in_sync_is_complete(state: &State) -> bool {
+        let mut replicas = state.replicas_of(state.newest().in_sync);
+        replicas.all(|replica| replica.gap == 0 && replica.log.starts_with(&state.committed))
     }
 
-    fn temp_replica_has_the_rest(state: &State) -> bool {
+    fn temp_replica_has_suffix(state: &State) -> bool {
         state.newest().temp_replica.iter().all(|temp_replica| {
-            let mut copies = state.copies(Set::default().with(temp_replica.incarnation));
-            copies.all(|copy| {
-                copy.gap <= temp_replica.base.len() && copy.log.starts_with(&state.committed)
+            let mut replicas = state.replicas_of(Set::default().with(temp_replica.incarnation));
+            replicas.all(|replica| {
+                replica.gap <= temp_replica.base.len() && replica.log.starts_with(&state.committed)
             })
         })
     }
 
-    fn named_copies_agree(state: &State) -> bool {
-        let logs = || state.copies(state.newest().named()).map(|copy| &copy.log);
+    fn listed_replicas_agree(state: &State) -> bool {
+        let logs = || {
+            state
+                .replicas_of(state.newest().listed())
+                .map(|replica| &replica.log)
+        };
         logs().all(|one| logs().all(|other| one.starts_with(other) || other.starts_with(one)))
     }
 
-    /// A copy that has left an epoch never confirms it again. So a confirmation after a request also held when the request came.
+    /// A replica that has left an epoch never confirms it again, so a confirmation received after a
+    /// request was also valid when the request arrived.
     fn reads_are_fresh(self, state: &State) -> bool {
         (0..NODES).all(|number| {
             let node = &state.nodes[number];
@@ -700,9 +722,9 @@ impl Partition {
                     state.entry_at(replica).epoch <= state.entry_at(number).epoch
                 })
             };
-            let awaited = self.awaited(state, number).unwrap_or_default();
-            let may_answer = awaited.iter().all(confirms) || self.has(Bug::ReadsAreNotConfirmed);
-            !may_answer
+            let required = self.required(state, number).unwrap_or_default();
+            let may_respond = required.iter().all(confirms) || self.has(Bug::ReadsAreNotConfirmed);
+            !may_respond
                 || committed >= state.committed.len() && node.log.starts_with(&state.committed)
         })
     }
@@ -730,8 +752,8 @@ impl Partition {
         let [.., before, _] = state.map.as_slice() else {
             return false;
         };
-        let are_all_gone = state.copies(before.in_sync).next().is_none();
-        let mut rebuilt = state.copies(state.newest().in_sync);
+        let are_all_gone = state.replicas_of(before.in_sync).next().is_none();
+        let mut rebuilt = state.replicas_of(state.newest().in_sync);
         let is_saved = |temp_replica: &TempReplica| state.committed.len() > temp_replica.base.len();
         are_all_gone
             && rebuilt.next().is_some()
@@ -743,7 +765,7 @@ impl Model for Partition {
     type State = State;
     type Action = Action;
 
-    /// Node 0 owns the partition, and has committed one operation.
+    /// Node 0 owns the partition and has committed one operation.
     fn init_states(&self) -> Vec<State> {
         let committed = Log::from_iter([Operation {
             epoch: 1,
@@ -791,7 +813,9 @@ impl Model for Partition {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let may_change = state.map.len() <= self.changes;
-        actions.extend(may_change.then_some(Action::Fence));
+        if may_change {
+            actions.push(Action::Fence);
+        }
         for (number, node) in state.nodes.iter().enumerate() {
             if may_change {
                 actions.extend(
@@ -799,7 +823,7 @@ impl Model for Partition {
                         Action::Apply,
                         Action::Elect,
                         Action::Rebuild,
-                        Action::BeginAgain,
+                        Action::RecoverUnclean,
                     ]
                     .map(|action| action(number)),
                 );
@@ -817,9 +841,9 @@ impl Model for Partition {
                 let kept = (0..=node.log.len()).filter(|kept| *kept == 0 || *kept >= node.gap);
                 actions.extend(kept.map(|kept| Action::Lose { node: number, kept }));
             }
-            let news = (node.seen + 1..state.map.len())
+            let owned = (node.seen + 1..state.map.len())
                 .filter(|index| state.map[*index].owner == Some(node.incarnation));
-            actions.extend(news.map(|index| Action::Learn {
+            actions.extend(owned.map(|index| Action::Learn {
                 node: number,
                 index,
             }));
@@ -828,24 +852,22 @@ impl Model for Partition {
             }
             let owner = number;
             let replicas = (0..NODES).filter(|replica| *replica != owner);
-            actions.extend((state.operations < self.operations).then_some(Action::Append(owner)));
+            if state.operations < self.operations {
+                actions.push(Action::Append(owner));
+            }
             actions.push(Action::Commit(owner));
             for replica in replicas.clone() {
                 actions.push(Action::Replicate { owner, replica });
                 actions.push(Action::Follow { owner, replica });
-                actions.push(Action::Fill { owner, replica });
+                actions.push(Action::Backfill { owner, replica });
             }
             if !may_change {
                 continue;
             }
-            let others = state.entry_at(owner).named().without(node.incarnation);
-            for enters in replicas.map(Some).chain([None]) {
-                let leaves = others.iter().map(Some).chain([None]);
-                actions.extend(leaves.map(|leaves| Action::Propose {
-                    owner,
-                    enters,
-                    leaves,
-                }));
+            let others = state.entry_at(owner).listed().without(node.incarnation);
+            for adds in replicas.map(Some).chain([None]) {
+                let drops = others.iter().map(Some).chain([None]);
+                actions.extend(drops.map(|drops| Action::Propose { owner, adds, drops }));
             }
         }
     }
@@ -858,13 +880,9 @@ impl Model for Partition {
             Action::Append(owner) => self.append(state, owner)?,
             Action::Replicate { owner, replica } => self.replicate(state, owner, replica)?,
             Action::Follow { owner, replica } => self.follow(state, owner, replica)?,
-            Action::Fill { owner, replica } => self.fill(state, owner, replica)?,
+            Action::Backfill { owner, replica } => self.backfill(state, owner, replica)?,
             Action::Commit(owner) => self.commit(state, owner)?,
-            Action::Propose {
-                owner,
-                enters,
-                leaves,
-            } => self.propose(state, owner, enters, leaves)?,
+            Action::Propose { owner, adds, drops } => self.propose(state, owner, adds, drops)?,
             Action::Apply(node) => {
                 let entry = state.proposals[node].take()?;
                 self.change(state, entry);
@@ -872,7 +890,7 @@ impl Model for Partition {
             Action::Elect(node) => self.elect(state, node)?,
             Action::Fence => self.fence(state)?,
             Action::Rebuild(node) => self.rebuild(state, node)?,
-            Action::BeginAgain(node) => self.begin_again(state, node)?,
+            Action::RecoverUnclean(node) => self.recover_unclean(state, node)?,
             Action::Restart(node) => {
                 state.restarts += 1;
                 self.start(state, node);
@@ -890,12 +908,14 @@ impl Model for Partition {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::<Self>::always(ONE_HISTORY, |_, state| !state.has_two_histories),
-            Property::<Self>::always(IN_SYNC_IS_WHOLE, |_, state| Self::in_sync_is_whole(state)),
-            Property::<Self>::always(STAND_IN_HAS_THE_REST, |_, state| {
-                Self::temp_replica_has_the_rest(state)
+            Property::<Self>::always(IN_SYNC_IS_COMPLETE, |_, state| {
+                Self::in_sync_is_complete(state)
             }),
-            Property::<Self>::always(NAMED_COPIES_AGREE, |_, state| {
-                Self::named_copies_agree(state)
+            Property::<Self>::always(TEMP_REPLICA_HAS_SUFFIX, |_, state| {
+                Self::temp_replica_has_suffix(state)
+            }),
+            Property::<Self>::always(LISTED_REPLICAS_AGREE, |_, state| {
+                Self::listed_replicas_agree(state)
             }),
             Property::<Self>::always(READS_ARE_FRESH, |model, state| model.reads_are_fresh(state)),
             Property::<Self>::always(NO_LOSS, |_, state| {
@@ -908,7 +928,7 @@ impl Model for Partition {
             }),
             Property::<Self>::sometimes(IS_REBUILT, |_, state| Self::is_rebuilt(state)),
             Property::<Self>::sometimes(ANNOUNCES_LOSS, |_, state| state.newest().loss_epoch > 0),
-            Property::<Self>::sometimes(BEGINS_AGAIN, |_, state| {
+            Property::<Self>::sometimes(COMMITS_AFTER_LOSS, |_, state| {
                 state
                     .committed
                     .iter()
@@ -920,9 +940,10 @@ impl Model for Partition {
 
 mod tests {
     use super::*;
-    use crate::check::{assert_promise_breaks, assert_promises_hold};
+    use crate::check::{assert_invariant_fails, assert_invariants_hold};
 
-    /// Each further event multiplies the states by five to ten. So each test raises only some of these bounds.
+    /// Each additional event multiplies the state count by five to ten, so each test raises only a
+    /// few of these bounds.
     const SMALL: Partition = Partition {
         replicas: 2,
         min_copies: 2,
@@ -957,9 +978,9 @@ mod tests {
     };
 
     #[test]
-    fn the_promises_hold_with_two_or_three_copies() {
+    fn invariants_hold_with_two_or_three_replicas() {
         for replicas in [2, 3] {
-            assert_promises_hold(
+            assert_invariants_hold(
                 Partition {
                     replicas,
                     operations: 2,
@@ -971,8 +992,8 @@ mod tests {
     }
 
     #[test]
-    fn the_promises_hold_through_four_changes_of_the_entry() {
-        assert_promises_hold(
+    fn invariants_hold_through_four_entry_changes() {
+        assert_invariants_hold(
             Partition {
                 changes: 4,
                 ..SMALL
@@ -982,8 +1003,8 @@ mod tests {
     }
 
     #[test]
-    fn the_promises_hold_when_a_node_restarts_with_its_disk() {
-        assert_promises_hold(
+    fn invariants_hold_when_a_node_restarts_with_its_disk() {
+        assert_invariants_hold(
             Partition {
                 restarts: 1,
                 ..SMALL
@@ -993,24 +1014,24 @@ mod tests {
     }
 
     #[test]
-    fn the_promises_hold_when_a_node_loses_its_data() {
-        assert_promises_hold(Partition { losses: 1, ..SMALL }, &[IS_REBUILT]);
+    fn invariants_hold_when_a_node_loses_its_data() {
+        assert_invariants_hold(Partition { losses: 1, ..SMALL }, &[IS_REBUILT]);
     }
 
     #[test]
-    fn the_promises_hold_when_two_nodes_lose_their_data() {
-        assert_promises_hold(
+    fn invariants_hold_when_two_nodes_lose_their_data() {
+        assert_invariants_hold(
             Partition {
                 changes: 2,
                 losses: 2,
                 ..SMALL
             },
-            &[BEGINS_AGAIN],
+            &[COMMITS_AFTER_LOSS],
         );
     }
 
     #[test]
-    fn the_promises_hold_if_one_copy_is_enough() {
+    fn invariants_hold_when_min_copies_is_one() {
         let model = Partition {
             min_copies: 1,
             operations: 2,
@@ -1018,17 +1039,17 @@ mod tests {
             losses: 1,
             ..SMALL
         };
-        assert_promises_hold(model, &[FAILS_OVER, BEGINS_AGAIN]);
+        assert_invariants_hold(model, &[FAILS_OVER, COMMITS_AFTER_LOSS]);
     }
 
     #[test]
     fn a_durable_partition_waits_for_its_directories() {
-        assert_promises_hold(LATE_VOLUMES, &[RESUMES]);
+        assert_invariants_hold(LATE_VOLUMES, &[RESUMES]);
     }
 
     #[test]
     fn a_durable_replica_returns_as_the_same_incarnation_during_writes() {
-        assert_promises_hold(
+        assert_invariants_hold(
             Partition {
                 operations: 1,
                 swaps: 2,
@@ -1041,7 +1062,7 @@ mod tests {
     #[test]
     fn a_durable_partition_announces_a_loss_only_after_damage_or_consent() {
         for model in [DAMAGE, POWER_FAILURE, CONSENT] {
-            assert_promises_hold(model, &[ANNOUNCES_LOSS]);
+            assert_invariants_hold(model, &[ANNOUNCES_LOSS]);
         }
     }
 
@@ -1062,9 +1083,9 @@ mod tests {
                 AWAITS_DIRECTORIES,
             ),
         ];
-        for (bug, model, promise) in bugs {
+        for (bug, model, invariant) in bugs {
             let bug = Some(bug);
-            assert_promise_breaks(Partition { bug, ..model }, promise);
+            assert_invariant_fails(Partition { bug, ..model }, invariant);
         }
     }
 
@@ -1080,12 +1101,12 @@ mod tests {
         };
         let loss = Partition { losses: 1, ..SMALL };
         let bugs = [
-            (Bug::OwnerIgnoresItsProposal, SMALL, IN_SYNC_IS_WHOLE),
-            (Bug::ProposalIgnoresVersion, SMALL, IN_SYNC_IS_WHOLE),
-            (Bug::CopyEntersWhileBehind, SMALL, STAND_IN_HAS_THE_REST),
-            (Bug::AnyCopyIsElected, SMALL, IN_SYNC_IS_WHOLE),
+            (Bug::OwnerIgnoresItsProposal, SMALL, IN_SYNC_IS_COMPLETE),
+            (Bug::ProposalIgnoresVersion, SMALL, IN_SYNC_IS_COMPLETE),
+            (Bug::LaggingReplicaIsListed, SMALL, TEMP_REPLICA_HAS_SUFFIX),
+            (Bug::AnyReplicaIsElected, SMALL, IN_SYNC_IS_COMPLETE),
             (
-                Bug::MapNamesIds,
+                Bug::MapListsNodeIds,
                 Partition {
                     min_copies: 1,
                     ..loss
@@ -1093,32 +1114,32 @@ mod tests {
                 ONE_HISTORY,
             ),
             (Bug::ReplicaAcceptsOldEpoch, SMALL, READS_ARE_FRESH),
-            (Bug::RestartKeepsEpoch, restart, IN_SYNC_IS_WHOLE),
+            (Bug::RestartKeepsEpoch, restart, IN_SYNC_IS_COMPLETE),
             (Bug::RestartForgetsEpoch, restart, READS_ARE_FRESH),
             (
                 Bug::OwnerWritesBeforeItOpens,
                 two_writes,
-                NAMED_COPIES_AGREE,
+                LISTED_REPLICAS_AGREE,
             ),
             (Bug::ReadsAreNotConfirmed, SMALL, READS_ARE_FRESH),
-            (Bug::TempReplicaIsNotFenced, SMALL, IN_SYNC_IS_WHOLE),
+            (Bug::TempReplicaIsNotFenced, SMALL, IN_SYNC_IS_COMPLETE),
             (
-                Bug::OldCopyIsNotCompared,
+                Bug::FormerReplicaIsNotCompared,
                 Partition {
                     changes: 4,
                     ..two_writes
                 },
-                NAMED_COPIES_AGREE,
+                LISTED_REPLICAS_AGREE,
             ),
-            (Bug::CopyContinuesAfterLoss, loss, NAMED_COPIES_AGREE),
+            (Bug::ReplicaContinuesAfterLoss, loss, LISTED_REPLICAS_AGREE),
         ];
-        for (bug, model, promise) in bugs {
-            assert_promise_breaks(
+        for (bug, model, invariant) in bugs {
+            assert_invariant_fails(
                 Partition {
                     bug: Some(bug),
                     ..model
                 },
-                promise,
+                invariant,
             );
         }
     }

@@ -1,9 +1,13 @@
-//! Models of the rules in `docs/concepts/replication.md`. A model checker visits every state that a small cluster can reach under
-//! these rules, with any order of events, and checks the promises in each state.
+//! Stateright models of the protocol in `docs/concepts/replication.md`.
 //!
-//! The models have no clocks: whatever a timeout may cause can happen at any moment. So what holds here holds for any pause
-//! and any wrong suspicion. Each model also has *planted bugs*, which each leave out one rule. Their tests show that the rule is
-//! needed, and that the checks can fail. With `--nocapture` they print a sequence of events that goes wrong.
+//! The model checker visits every state that a small cluster can reach, under every ordering of
+//! events, and checks the invariants in each state. The models have no clocks: anything that a
+//! timeout can trigger may happen at any moment. The results therefore hold for arbitrary pauses
+//! and false suspicions.
+//!
+//! Each model also has *planted bugs*, each of which omits one rule. Their tests show that the rule
+//! is necessary and that the checks can fail. Run them with `--nocapture` to print a
+//! counterexample.
 
 #![cfg(test)]
 

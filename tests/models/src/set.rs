@@ -1,8 +1,8 @@
-//! A set of small numbers that is cheap to copy and to hash.
+//! A bit set that is cheap to copy and hash.
 
 use std::fmt;
 
-/// A set of the numbers below 64.
+/// A set of integers from 0 to 63.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Set(u64);
 
@@ -40,12 +40,12 @@ impl Set {
         (0..end).filter(move |member| self.contains(*member))
     }
 
-    /// Returns true if more than half of the members satisfy the condition.
+    /// Returns true if more than half of the members satisfy `condition`.
     pub fn has_majority(self, condition: impl Fn(usize) -> bool) -> bool {
         2 * self.iter().filter(|member| condition(*member)).count() > self.len()
     }
 
-    /// Returns all subsets but the empty one.
+    /// Returns all non-empty subsets.
     pub fn subsets(self) -> impl Iterator<Item = Self> {
         let next = move |subset: &Self| Some(Self(subset.0.checked_sub(1)? & self.0));
         std::iter::successors(Some(self), next).take_while(|subset| subset.0 != 0)

@@ -1,7 +1,7 @@
-//! Checks the promises about membership with simulated nodes and a simulated network, for any order of starts, losses,
-//! pauses, partitions and restarts.
+//! A deterministic simulation of gossip membership. It checks convergence and failure detection
+//! under random starts, packet loss, pauses, network partitions and restarts.
 //!
-//! `RINGPOST_SIM_RUNS=1000` runs more seeds. `RINGPOST_SIM_SEED=7` runs one seed.
+//! Set `RINGPOST_SIM_RUNS=1000` to run more seeds, or `RINGPOST_SIM_SEED=7` to run a single seed.
 
 mod process;
 mod scenario;
@@ -23,7 +23,7 @@ const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
-/// Starts all nodes in random order, with at most `apart_ms` between two starts.
+/// Starts all nodes in random order, at most `apart_ms` apart.
 fn starts(rng: &mut StdRng, nodes: usize, apart_ms: u64) -> Vec<Op> {
     let mut order: Vec<usize> = (0..nodes).collect();
     order.shuffle(rng);
@@ -36,7 +36,7 @@ fn starts(rng: &mut StdRng, nodes: usize, apart_ms: u64) -> Vec<Op> {
     ops
 }
 
-/// Divides the nodes into random groups with at least one node each.
+/// Splits the nodes into `count` random, non-empty groups.
 fn groups(rng: &mut StdRng, nodes: usize, count: usize) -> Vec<Vec<usize>> {
     let mut order: Vec<usize> = (0..nodes).collect();
     order.shuffle(rng);
@@ -101,8 +101,8 @@ fn three_hundred_nodes_with_three_seeds_see_each_other() {
 }
 
 #[test]
-fn a_crash_is_known_everywhere_within_five_seconds() {
-    let name = "a_crash_is_known_everywhere_within_five_seconds";
+fn a_crash_is_detected_everywhere_within_five_seconds() {
+    let name = "a_crash_is_detected_everywhere_within_five_seconds";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=12);
         let victim = rng.random_range(0..nodes);
@@ -110,27 +110,27 @@ fn a_crash_is_known_everywhere_within_five_seconds() {
             Op::Wait(ms(rng.random_range(0..10_000))),
             Op::Loss(rng.random_range(0..=1)),
             Op::Crash(victim),
-            Op::ExpectAgreement("crash known", secs(5)),
+            Op::ExpectAgreement("crash detected", secs(5)),
             Op::Start(victim),
-            Op::ExpectAgreement("restart known", secs(2)),
+            Op::ExpectAgreement("restart detected", secs(2)),
         ])
     });
 }
 
 #[test]
-fn a_crash_among_fifty_is_known_everywhere_within_five_seconds() {
-    let name = "a_crash_among_fifty_is_known_everywhere_within_five_seconds";
+fn a_crash_among_fifty_nodes_is_detected_within_five_seconds() {
+    let name = "a_crash_among_fifty_nodes_is_detected_within_five_seconds";
     simulate(name, 100, |rng| {
         Scenario::new(50, 3).started(50).then([
             Op::Crash(rng.random_range(0..50)),
-            Op::ExpectAgreement("crash known, 50 nodes", secs(5)),
+            Op::ExpectAgreement("crash detected, 50 nodes", secs(5)),
         ])
     });
 }
 
 #[test]
-fn a_pause_of_a_second_changes_nothing() {
-    let name = "a_pause_of_a_second_changes_nothing";
+fn a_one_second_pause_causes_no_false_alarm() {
+    let name = "a_one_second_pause_causes_no_false_alarm";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=12);
         let mut scenario = Scenario::new(nodes, 3).started(nodes).then([
@@ -141,9 +141,9 @@ fn a_pause_of_a_second_changes_nothing() {
         for _ in 0..4 {
             let node = rng.random_range(0..nodes);
             scenario = scenario.then([
-                Op::Stop(node),
+                Op::Pause(node),
                 Op::Wait(ms(rng.random_range(300..=1000))),
-                Op::Continue(node),
+                Op::Resume(node),
                 Op::Wait(ms(rng.random_range(2000..5000))),
                 Op::ExpectNoFalseAlarm,
             ]);
@@ -160,16 +160,16 @@ fn a_resumed_node_reads_its_packets_before_it_reports_others_as_down() {
         let mut scenario = Scenario::new(nodes, 3).started(nodes);
         scenario = scenario.then([Op::Wait(secs(6)), Op::Watch]);
         for _ in 0..6 {
-            // When the second node stops, it suspects the first one. The first node denies that while the second one
-            // cannot read.
+            // Node 1 suspects node 0 at the moment it is paused. Node 0 refutes the suspicion while
+            // node 1 cannot read its packets.
             scenario = scenario.then([
-                Op::Stop(0),
+                Op::Pause(0),
                 Op::Wait(ms(950)),
-                Op::Stop(1),
+                Op::Pause(1),
                 Op::Wait(ms(50)),
-                Op::Continue(0),
+                Op::Resume(0),
                 Op::Wait(ms(1550)),
-                Op::Continue(1),
+                Op::Resume(1),
                 Op::Wait(ms(rng.random_range(4000..5000))),
                 Op::ExpectNoFalseAlarm,
             ]);
@@ -180,39 +180,39 @@ fn a_resumed_node_reads_its_packets_before_it_reports_others_as_down() {
 
 fn stutter(
     nodes: impl IntoIterator<Item = usize>,
-    runs_ms: RangeInclusive<u64>,
-    stands_ms: RangeInclusive<u64>,
+    run_ms: RangeInclusive<u64>,
+    pause_ms: RangeInclusive<u64>,
     time: Duration,
 ) -> Op {
     Op::Stutter {
         nodes: nodes.into_iter().collect(),
-        runs_ms,
-        stands_ms,
+        run_ms,
+        pause_ms,
         time,
     }
 }
 
 #[test]
-fn nodes_that_are_all_late_take_nobody_for_dead_and_none_stands_aside() {
-    let name = "nodes_that_are_all_late_take_nobody_for_dead_and_none_stands_aside";
+fn cluster_wide_overload_marks_no_node_as_down_or_unstable() {
+    let name = "cluster_wide_overload_marks_no_node_as_down_or_unstable";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=12);
         Scenario::new(nodes, 3).started(nodes).then([
             Op::Watch,
             stutter(0..nodes, 50..=500, 100..=1000, secs(10)),
-            // Longer than the time of a suspicion.
+            // These pauses can exceed the suspicion timeout.
             stutter(0..nodes, 50..=1500, 200..=2500, secs(120)),
             Op::Wait(secs(20)),
             Op::ExpectNoFalseAlarm,
             Op::Crash(rng.random_range(0..nodes)),
-            Op::ExpectAgreement("crash after an overload known", secs(5)),
+            Op::ExpectAgreement("crash detected after an overload", secs(5)),
         ])
     });
 }
 
 #[test]
-fn a_quota_of_processor_time_makes_no_node_slow_and_hides_no_crash() {
-    let name = "a_quota_of_processor_time_makes_no_node_slow_and_hides_no_crash";
+fn cpu_throttling_makes_no_node_slow_and_hides_no_crash() {
+    let name = "cpu_throttling_makes_no_node_slow_and_hides_no_crash";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=8);
         let throttled = rng.random_range(1..=nodes);
@@ -222,62 +222,62 @@ fn a_quota_of_processor_time_makes_no_node_slow_and_hides_no_crash() {
             Op::ExpectNoFalseAlarm,
             Op::Crash(rng.random_range(0..nodes)),
             stutter(0..throttled, 25..=25, 75..=75, secs(5)),
-            Op::ExpectAgreement("crash under a quota known", Duration::ZERO),
+            Op::ExpectAgreement("crash detected under CPU throttling", Duration::ZERO),
         ])
     });
 }
 
 #[test]
-fn a_slow_node_stands_aside_until_it_has_been_steady() {
-    let name = "a_slow_node_stands_aside_until_it_has_been_steady";
+fn a_slow_node_is_excluded_until_it_is_stable() {
+    let name = "a_slow_node_is_excluded_until_it_is_stable";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=12);
         let slow = rng.random_range(0..nodes);
         Scenario::new(nodes, 3).started(nodes).then([
             Op::Watch,
             stutter([slow], 100..=100, 400..=400, secs(15)),
-            Op::ExpectAside(vec![slow]),
+            Op::ExpectExcluded(vec![slow]),
             stutter([slow], 100..=100, 400..=400, secs(60)),
             Op::Wait(secs(25)),
-            Op::ExpectAside(vec![slow]),
+            Op::ExpectExcluded(vec![slow]),
             Op::Wait(secs(15)),
-            Op::ExpectAside(vec![]),
+            Op::ExpectExcluded(vec![]),
             Op::ExpectNoFalseDown,
         ])
     });
 }
 
 #[test]
-fn a_node_stands_aside_after_its_third_crash_or_cut_in_a_row() {
-    let name = "a_node_stands_aside_after_its_third_crash_or_cut_in_a_row";
+fn a_node_is_excluded_after_three_consecutive_outages() {
+    let name = "a_node_is_excluded_after_three_consecutive_outages";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=12);
         let node = rng.random_range(0..nodes);
         let mut scenario = Scenario::new(nodes, 3).started(nodes);
-        for fall in 1..=4 {
+        for outage in 1..=4 {
             let others = (0..nodes).filter(|other| *other != node).collect();
             scenario = scenario.then(if rng.random() {
                 let away = ms(rng.random_range(0..8000));
                 [Op::Crash(node), Op::Wait(away), Op::Start(node)]
             } else {
-                let cut = Op::Split(vec![vec![node], others]);
+                let cut = Op::Partition(vec![vec![node], others]);
                 [cut, Op::Wait(secs(8)), Op::Heal]
             });
-            let aside = if fall < 3 { vec![] } else { vec![node] };
-            scenario = scenario.then([Op::Wait(secs(10)), Op::ExpectAside(aside)]);
+            let excluded = if outage < 3 { vec![] } else { vec![node] };
+            scenario = scenario.then([Op::Wait(secs(10)), Op::ExpectExcluded(excluded)]);
         }
         scenario.then([
             Op::Wait(secs(45)),
-            Op::ExpectAside(vec![node]),
+            Op::ExpectExcluded(vec![node]),
             Op::Wait(secs(30)),
-            Op::ExpectAside(vec![]),
+            Op::ExpectExcluded(vec![]),
         ])
     });
 }
 
 #[test]
-fn no_number_of_rolling_restarts_makes_a_node_stand_aside() {
-    let name = "no_number_of_rolling_restarts_makes_a_node_stand_aside";
+fn rolling_restarts_never_exclude_a_node() {
+    let name = "rolling_restarts_never_exclude_a_node";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=5);
         let restart = |node| {
@@ -287,7 +287,7 @@ fn no_number_of_rolling_restarts_makes_a_node_stand_aside() {
                 Op::Leave(node),
                 Op::Start(node),
                 Op::Wait(secs(3)),
-                Op::ExpectAside(vec![]),
+                Op::ExpectExcluded(vec![]),
             ]
         };
         let order = [0; 4].into_iter().chain((0..nodes).cycle().take(4 * nodes));
@@ -298,15 +298,15 @@ fn no_number_of_rolling_restarts_makes_a_node_stand_aside() {
 }
 
 #[test]
-fn a_node_that_leaves_is_gone_within_a_second() {
-    let name = "a_node_that_leaves_is_gone_within_a_second";
+fn a_leave_is_detected_within_a_second() {
+    let name = "a_leave_is_detected_within_a_second";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=9);
         Scenario::new(nodes, 3).started(nodes).then([
             Op::Wait(ms(rng.random_range(0..3000))),
             Op::Watch,
             Op::Leave(rng.random_range(0..nodes)),
-            Op::ExpectAgreement("leave known", secs(1)),
+            Op::ExpectAgreement("leave detected", secs(1)),
             Op::Wait(secs(10)),
             Op::ExpectNoFalseAlarm,
             Op::ExpectQuiet(secs(5)),
@@ -315,12 +315,12 @@ fn a_node_that_leaves_is_gone_within_a_second() {
 }
 
 #[test]
-fn a_node_of_fifty_that_leaves_is_gone_within_two_seconds() {
-    let name = "a_node_of_fifty_that_leaves_is_gone_within_two_seconds";
+fn a_leave_among_fifty_nodes_is_detected_within_two_seconds() {
+    let name = "a_leave_among_fifty_nodes_is_detected_within_two_seconds";
     simulate(name, 100, |rng| {
         Scenario::new(50, 3).started(50).then([
             Op::Leave(rng.random_range(0..50)),
-            Op::ExpectAgreement("leave known, 50 nodes", secs(2)),
+            Op::ExpectAgreement("leave detected, 50 nodes", secs(2)),
         ])
     });
 }
@@ -334,19 +334,19 @@ fn a_draining_node_is_off_the_ring_within_a_second_and_still_a_member() {
         Scenario::new(nodes, 3).started(nodes).then([
             Op::Watch,
             Op::Drain(node),
-            Op::ExpectAgreement("drain known", secs(1)),
+            Op::ExpectAgreement("drain detected", secs(1)),
             Op::Wait(secs(20)),
-            Op::ExpectAgreement("drain still known", secs(1)),
+            Op::ExpectAgreement("drain still visible", secs(1)),
             Op::ExpectSameGenerations,
             Op::Leave(node),
-            Op::ExpectAgreement("leave known", secs(1)),
+            Op::ExpectAgreement("leave detected", secs(1)),
         ])
     });
 }
 
 #[test]
-fn a_restarted_node_is_back_within_two_seconds_whatever_its_clock_says() {
-    let name = "a_restarted_node_is_back_within_two_seconds_whatever_its_clock_says";
+fn a_restarted_node_rejoins_within_two_seconds_regardless_of_its_clock() {
+    let name = "a_restarted_node_rejoins_within_two_seconds_regardless_of_its_clock";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=12);
         let node = rng.random_range(0..nodes);
@@ -354,12 +354,12 @@ fn a_restarted_node_is_back_within_two_seconds_whatever_its_clock_says() {
         Scenario::new(nodes, nodes.min(3)).started(nodes).then([
             Op::Wait(ms(rng.random_range(0..3000))),
             Op::Start(node),
-            Op::ExpectAgreement("restart known", secs(2)),
+            Op::ExpectAgreement("restart detected", secs(2)),
             Op::Wait(secs(3)),
             Op::Crash(node),
             Op::Wait(ms(rng.random_range(0..5000))),
             Op::StartBehind(node, behind),
-            Op::ExpectAgreement("restart with an earlier clock known", secs(2)),
+            Op::ExpectAgreement("restart detected with an earlier clock", secs(2)),
             Op::Wait(secs(12)),
             Op::ExpectQuiet(secs(5)),
         ])
@@ -367,8 +367,8 @@ fn a_restarted_node_is_back_within_two_seconds_whatever_its_clock_says() {
 }
 
 #[test]
-fn one_of_two_processes_with_the_same_id_is_told_to_end() {
-    let name = "one_of_two_processes_with_the_same_id_is_told_to_end";
+fn one_of_two_processes_with_the_same_id_is_stopped() {
+    let name = "one_of_two_processes_with_the_same_id_is_stopped";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=8);
         let of = rng.random_range(0..nodes);
@@ -381,8 +381,8 @@ fn one_of_two_processes_with_the_same_id_is_told_to_end() {
         }
         scenario.then([
             Op::Wait(ms(wait)),
-            Op::StartTwin { on: nodes, of },
-            Op::ExpectAgreement("one of two ends", secs(5)),
+            Op::StartDuplicate { on: nodes, of },
+            Op::ExpectAgreement("duplicate process stops", secs(5)),
             Op::ExpectReplaced(1),
             Op::Wait(secs(12)),
             Op::ExpectQuiet(secs(5)),
@@ -401,7 +401,7 @@ fn a_partition_of_any_shape_heals_within_ten_seconds() {
         let cut = if rng.random_bool(0.4) {
             Op::OneWay(groups[0].clone(), groups[1].clone())
         } else {
-            Op::Split(groups)
+            Op::Partition(groups)
         };
         Scenario::new(nodes, seeds).started(nodes).then([
             Op::Watch,
@@ -419,18 +419,18 @@ fn a_partition_of_any_shape_heals_within_ten_seconds() {
 }
 
 #[test]
-fn when_a_partition_heals_no_node_takes_one_of_its_own_side_for_dead() {
-    let name = "when_a_partition_heals_no_node_takes_one_of_its_own_side_for_dead";
+fn healing_a_partition_marks_no_healthy_node_as_down() {
+    let name = "healing_a_partition_marks_no_healthy_node_as_down";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=8);
         let groups = groups(rng, nodes, 2);
         Scenario::new(nodes, 3).started(nodes).then([
-            Op::Split(groups),
-            // By then each side has taken the other one for dead.
+            Op::Partition(groups),
+            // By then, each side has marked the other as down.
             Op::Wait(ms(rng.random_range(12_000..20_000))),
             Op::Watch,
             Op::Heal,
-            Op::ExpectAgreement("heal of two sides", secs(10)),
+            Op::ExpectAgreement("two sides heal", secs(10)),
             Op::Wait(secs(10)),
             Op::ExpectNoFalseDown,
         ])
@@ -438,28 +438,28 @@ fn when_a_partition_heals_no_node_takes_one_of_its_own_side_for_dead() {
 }
 
 #[test]
-fn a_node_that_was_cut_off_learns_of_the_next_crash_within_five_seconds() {
-    let name = "a_node_that_was_cut_off_learns_of_the_next_crash_within_five_seconds";
+fn a_node_that_was_cut_off_detects_the_next_crash_within_five_seconds() {
+    let name = "a_node_that_was_cut_off_detects_the_next_crash_within_five_seconds";
     simulate(name, 100, |rng| {
         Scenario::new(24, 3).started(24).then([
-            Op::Split(vec![vec![0], (1..24).collect()]),
+            Op::Partition(vec![vec![0], (1..24).collect()]),
             Op::Wait(secs(15)),
             Op::Heal,
             Op::Wait(secs(3)),
             Op::Crash(rng.random_range(1..24)),
-            Op::ExpectAgreement("crash after a heal known", secs(5)),
+            Op::ExpectAgreement("crash detected after healing", secs(5)),
         ])
     });
 }
 
 #[test]
-fn a_partition_of_fifty_heals_within_ten_seconds() {
-    let name = "a_partition_of_fifty_heals_within_ten_seconds";
+fn a_partition_of_fifty_nodes_heals_within_ten_seconds() {
+    let name = "a_partition_of_fifty_nodes_heals_within_ten_seconds";
     simulate(name, 30, |rng| {
         let groups = groups(rng, 50, 2);
         Scenario::new(50, 3).started(50).then([
             Op::Watch,
-            Op::Split(groups),
+            Op::Partition(groups),
             Op::Wait(secs(20)),
             Op::Heal,
             Op::ExpectAgreement("heal, 50 nodes", secs(10)),
@@ -469,8 +469,8 @@ fn a_partition_of_fifty_heals_within_ten_seconds() {
 }
 
 #[test]
-fn no_healthy_node_is_reported_as_down_in_a_minute_of_loss() {
-    let name = "no_healthy_node_is_reported_as_down_in_a_minute_of_loss";
+fn no_healthy_node_is_reported_as_down_in_a_minute_of_packet_loss() {
+    let name = "no_healthy_node_is_reported_as_down_in_a_minute_of_packet_loss";
     simulate(name, 1000, |rng| {
         let nodes = rng.random_range(3..=8);
         Scenario::new(nodes, 3).started(nodes).then([
@@ -483,8 +483,8 @@ fn no_healthy_node_is_reported_as_down_in_a_minute_of_loss() {
 }
 
 #[test]
-fn none_of_a_hundred_healthy_nodes_is_reported_as_down_in_a_minute_of_loss() {
-    let name = "none_of_a_hundred_healthy_nodes_is_reported_as_down_in_a_minute_of_loss";
+fn none_of_a_hundred_healthy_nodes_is_reported_as_down_in_a_minute_of_packet_loss() {
+    let name = "none_of_a_hundred_healthy_nodes_is_reported_as_down_in_a_minute_of_packet_loss";
     simulate(name, 20, |rng| {
         Scenario::new(100, 5).started(100).then([
             Op::Watch,
@@ -526,11 +526,11 @@ fn nodes_agree_after_any_sequence_of_faults() {
         let mut scenario = Scenario::new(nodes, seeds).then((0..nodes).map(Op::Start));
         let mut up = vec![true; nodes];
         for _ in 0..rng.random_range(5..25) {
-            scenario = scenario.then(mishap(rng, &mut up));
+            scenario = scenario.then(random_fault(rng, &mut up));
             let wait = *[0, 300, 3000, 10_000].choose(rng).unwrap();
             scenario = scenario.then([Op::Wait(ms(wait))]);
         }
-        // A node that has never met another one can be found only through a running seed.
+        // A node that has never contacted a peer can only be discovered through a running seed.
         let dead_seeds = (0..seeds).filter(|seed| !up[*seed]);
         scenario.then(dead_seeds.map(Op::Start)).then([
             Op::Heal,
@@ -542,16 +542,17 @@ fn nodes_agree_after_any_sequence_of_faults() {
     });
 }
 
-fn mishap(rng: &mut StdRng, up: &mut [bool]) -> Vec<Op> {
+/// Returns the steps of one random fault. `up` tracks which nodes are running.
+fn random_fault(rng: &mut StdRng, up: &mut [bool]) -> Vec<Op> {
     let node = rng.random_range(0..up.len());
     let kind = rng.random_range(0..10);
-    let runs = up[node];
+    let is_up = up[node];
     match kind {
-        0 if runs => {
+        0 if is_up => {
             up[node] = false;
             vec![Op::Crash(node)]
         }
-        1 if runs => {
+        1 if is_up => {
             up[node] = false;
             vec![Op::Leave(node)]
         }
@@ -563,10 +564,10 @@ fn mishap(rng: &mut StdRng, up: &mut [bool]) -> Vec<Op> {
             up[node] = true;
             vec![Op::StartBehind(node, ms(rng.random_range(1..1_000_000)))]
         }
-        4 if runs => vec![Op::Drain(node)],
-        5 | 6 if runs => {
+        4 if is_up => vec![Op::Drain(node)],
+        5 | 6 if is_up => {
             let pause = ms(rng.random_range(100..6000));
-            vec![Op::Stop(node), Op::Wait(pause), Op::Continue(node)]
+            vec![Op::Pause(node), Op::Wait(pause), Op::Resume(node)]
         }
         7 => vec![Op::Loss(rng.random_range(0..=20))],
         8 => {
@@ -575,7 +576,7 @@ fn mishap(rng: &mut StdRng, up: &mut [bool]) -> Vec<Op> {
         }
         9 => {
             let count = rng.random_range(2..=3);
-            vec![Op::Split(groups(rng, up.len(), count))]
+            vec![Op::Partition(groups(rng, up.len(), count))]
         }
         _ => vec![Op::Heal],
     }

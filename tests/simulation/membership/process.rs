@@ -1,4 +1,4 @@
-//! One node: a membership with what drives it.
+//! A simulated node process, which wraps the real [`Membership`] state machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use ringpost_cluster::membership::{Identity, Membership, Output};
 use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_protocol::wire::GossipCodec;
 
-/// One node from its start to its end.
+/// One run of a node, from startup to exit.
 pub struct Process {
     pub membership: Membership<GossipCodec>,
-    /// When it was started: its own time begins here.
+    /// The simulated time at which the process started.
     pub started: Duration,
-    /// The next timer that is on its way.
+    /// The deadline of the timer event that is currently scheduled.
     pub timer: Option<Duration>,
     pub view: Arc<View>,
-    /// It has left, or was told that another has taken its place.
-    pub over: bool,
+    /// Whether the process has left the cluster or been replaced.
+    pub has_exited: bool,
     pub draining: bool,
-    /// Whether its view is right, and for which state of the world that was found out.
+    /// Caches whether the view is correct, along with the world version that this was computed for.
     pub agrees: Option<(u64, bool)>,
 }
 
-/// Who it is: the node's id, and the machine it runs on.
-pub struct Birth {
+/// The parameters for starting a [`Process`].
+pub struct ProcessParams {
     pub id: NodeId,
     pub machine: usize,
     pub generation: u64,
@@ -34,13 +34,13 @@ pub struct Birth {
 }
 
 impl Process {
-    pub fn new(started: Duration, birth: &Birth) -> Self {
+    pub fn new(started: Duration, params: &ProcessParams) -> Self {
         let identity = Identity::new(Member {
-            id: birth.id.clone(),
-            generation: Generation(birth.generation),
+            id: params.id.clone(),
+            generation: Generation(params.generation),
             revision: 0,
-            peer: peer(birth.machine).into(),
-            url: format!("ws://m{}:7001", birth.machine).into(),
+            peer: peer(params.machine).into(),
+            url: format!("ws://m{}:7001", params.machine).into(),
             weight: 1,
             zone: None,
             replicas: 2,
@@ -52,30 +52,31 @@ impl Process {
             state: MemberState::Alive,
         });
         let config = GossipConfig::default();
-        let seeds = birth.seeds.clone();
-        let membership = Membership::new(identity, "sim", seeds, config, GossipCodec, birth.random);
+        let seeds = params.seeds.clone();
+        let membership =
+            Membership::new(identity, "sim", seeds, config, GossipCodec, params.random);
         Self {
             view: membership.view(),
             membership,
             started,
             timer: None,
-            over: false,
+            has_exited: false,
             draining: false,
             agrees: None,
         }
     }
 
-    /// Its own time.
-    pub fn own_time(&self, now: Duration) -> Duration {
+    /// Converts simulated time to the time since this process started.
+    pub fn local_time(&self, now: Duration) -> Duration {
         now.saturating_sub(self.started)
     }
 
-    /// When it wants to be woken.
+    /// Returns the simulated time of the next timeout.
     pub fn deadline(&self) -> Option<Duration> {
         Some(self.started + self.membership.next_deadline()?)
     }
 
-    /// All that it wants done.
+    /// Drains the state machine's pending outputs.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::iter::from_fn(|| self.membership.poll_output()).collect()
     }
@@ -88,14 +89,14 @@ impl Process {
         self.membership.identity().revision
     }
 
-    /// What it thinks of a node of that name and that start.
-    pub fn sees(&self, id: &NodeId, generation: Generation) -> Option<MemberState> {
+    /// Returns the state that this process's view has for the given generation of node `id`.
+    pub fn state_of(&self, id: &NodeId, generation: Generation) -> Option<MemberState> {
         let member = self.view.member(id)?;
         (member.generation == generation).then_some(member.state)
     }
 }
 
-/// The address of a machine.
+/// Returns a machine's peer address.
 pub fn peer(machine: usize) -> String {
     format!("m{machine}:7101")
 }

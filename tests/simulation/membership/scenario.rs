@@ -1,4 +1,4 @@
-//! What happens to a cluster, as data, and what is expected of it.
+//! Scenarios: scripts of faults and expectations, and the runner that executes them.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -10,59 +10,61 @@ use ringpost::id::{Generation, NodeId};
 
 use super::world::{World, id_of};
 
-/// One step. Steps follow each other; a node is named by the number of its machine.
+/// One step in a scenario. Nodes are identified by the index of their machine.
 #[derive(Debug, Clone)]
 pub enum Op {
-    /// A node is started; if its machine runs one, that is killed first.
+    /// Starts a node, first killing any process on its machine.
     Start(usize),
-    /// The same, and the clock shows less than at its last start.
+    /// Like `Start`, but with the wall clock set back by the given duration.
     StartBehind(usize, Duration),
-    /// A second process is started on that machine under another's name.
-    StartTwin { on: usize, of: usize },
-    /// Killed without a word.
+    /// Starts a process on machine `on` with the node ID of machine `of`.
+    StartDuplicate { on: usize, of: usize },
+    /// Kills a node without notifying its peers.
     Crash(usize),
-    /// Leaves the cluster.
+    /// Makes a node leave the cluster.
     Leave(usize),
-    /// Leaves the ring.
+    /// Makes a node leave the ring.
     Drain(usize),
-    /// Does nothing from now on …
-    Stop(usize),
-    /// … until now.
-    Continue(usize),
-    /// For this time, each of these nodes runs and stands still in turns, for random milliseconds in these ranges.
+    /// Pauses a node, like SIGSTOP.
+    Pause(usize),
+    /// Resumes a paused node, like SIGCONT.
+    Resume(usize),
+    /// For `time`, each of `nodes` alternates between running and being paused, for random
+    /// intervals in the given ranges.
     Stutter {
         nodes: Vec<usize>,
-        runs_ms: RangeInclusive<u64>,
-        stands_ms: RangeInclusive<u64>,
+        run_ms: RangeInclusive<u64>,
+        pause_ms: RangeInclusive<u64>,
         time: Duration,
     },
-    /// All running nodes leave exactly these off the ring, and no other node calls itself unsteady.
-    ExpectAside(Vec<usize>),
-    /// So much of all that is sent is lost, in percent.
+    /// Expects every running node to exclude exactly these nodes from the ring, and no other node
+    /// to report itself as unstable.
+    ExpectExcluded(Vec<usize>),
+    /// Sets the packet loss, in percent.
     Loss(u32),
-    /// Nothing passes between these groups.
-    Split(Vec<Vec<usize>>),
-    /// Nothing passes from the first to the second.
+    /// Blocks all traffic between the groups.
+    Partition(Vec<Vec<usize>>),
+    /// Blocks traffic from the first group to the second.
     OneWay(Vec<usize>, Vec<usize>),
-    /// Everything passes again.
+    /// Unblocks all traffic.
     Heal,
-    /// Time passes.
+    /// Advances simulated time.
     Wait(Duration),
-    /// From now on false alarms, rejoins and generations are watched.
+    /// Sets the baseline for the expectations about false alarms, rejoins and generations.
     Watch,
-    /// No running node has been down anywhere, and none had to rejoin, since [`Op::Watch`].
+    /// Expects that since [`Op::Watch`], no running node was marked as down or had to rejoin.
     ExpectNoFalseAlarm,
-    /// No running node has become down anywhere since [`Op::Watch`]. Nodes may have rejoined.
+    /// Expects that since [`Op::Watch`], no running node was marked as down. Rejoins are allowed.
     ExpectNoFalseDown,
-    /// No generation has changed since [`Op::Watch`].
+    /// Expects that no generation has changed since [`Op::Watch`].
     ExpectSameGenerations,
-    /// All see all, and nothing else, so soon after the step before, and from then on to the end of
-    /// that time. The name is for the table of the longest times.
+    /// Runs for the given duration, and expects every view to contain exactly the running nodes at
+    /// the end. The label identifies the step in the report of convergence times.
     ExpectAgreement(&'static str, Duration),
-    /// All fingerprints are equal, nobody has anything to tell anybody during that time, and nobody suspects anybody
-    /// at its end.
+    /// Expects all digests to match, no exchange to carry records for the given duration, and no
+    /// node to be suspected at the end.
     ExpectQuiet(Duration),
-    /// So many processes have been told that another took their place.
+    /// Expects this many processes to have been replaced by a duplicate.
     ExpectReplaced(u32),
 }
 
@@ -71,17 +73,17 @@ impl fmt::Display for Op {
         match self {
             Self::Start(node) => write!(f, "start {node}"),
             Self::StartBehind(node, by) => write!(f, "start {node}, its clock {by:?} behind"),
-            Self::StartTwin { on, of } => write!(f, "start a twin of {of} on {on}"),
+            Self::StartDuplicate { on, of } => write!(f, "start a duplicate of {of} on {on}"),
             Self::Crash(node) => write!(f, "crash {node}"),
             Self::Leave(node) => write!(f, "{node} leaves"),
             Self::Drain(node) => write!(f, "{node} drains"),
-            Self::Stop(node) => write!(f, "stop {node}"),
-            Self::Continue(node) => write!(f, "continue {node}"),
+            Self::Pause(node) => write!(f, "pause {node}"),
+            Self::Resume(node) => write!(f, "resume {node}"),
             Self::Stutter { .. } => write!(f, "{self:?}"),
-            Self::ExpectAside(nodes) => write!(f, "expect that {nodes:?} stand aside"),
-            Self::Loss(percent) => write!(f, "lose {percent} %"),
-            Self::Split(groups) => write!(f, "split into {groups:?}"),
-            Self::OneWay(from, to) => write!(f, "block the way from {from:?} to {to:?}"),
+            Self::ExpectExcluded(nodes) => write!(f, "expect {nodes:?} to be excluded"),
+            Self::Loss(percent) => write!(f, "lose {percent}% of packets"),
+            Self::Partition(groups) => write!(f, "partition into {groups:?}"),
+            Self::OneWay(from, to) => write!(f, "block traffic from {from:?} to {to:?}"),
             Self::Heal => write!(f, "heal"),
             Self::Wait(time) => write!(f, "wait {time:?}"),
             Self::Watch => write!(f, "watch"),
@@ -97,11 +99,11 @@ impl fmt::Display for Op {
     }
 }
 
-/// A cluster and what happens to it.
+/// A cluster size and a sequence of steps.
 #[derive(Debug, Clone)]
 pub struct Scenario {
     pub machines: usize,
-    /// The first so many machines are everybody's seeds.
+    /// The first `seeds` machines are the seeds of every node.
     pub seeds: usize,
     pub ops: Vec<Op>,
 }
@@ -121,25 +123,28 @@ impl Scenario {
         self
     }
 
-    /// The first so many nodes are started at once, and given the time to settle.
+    /// Starts the first `nodes` nodes simultaneously, and waits for them to converge.
     #[must_use]
     pub fn started(self, nodes: usize) -> Self {
         let settle = Duration::from_secs(5);
         self.then((0..nodes).map(Op::Start))
-            .then([Op::ExpectAgreement("all see all", settle)])
+            .then([Op::ExpectAgreement("initial convergence", settle)])
     }
 }
 
-/// Tests of fewer than this many runs in a thousand are too slow for an everyday run …
-const RARE: u64 = 10;
-/// … which is one of fewer runs than this.
-const EVERYDAY_RUNS: u64 = 100;
+/// Tests with a `share` below this are too slow for a default run.
+const SLOW_TEST_SHARE: u64 = 10;
+/// Those tests are skipped unless `RINGPOST_SIM_RUNS` is at least this.
+const SLOW_TEST_RUNS_MIN: u64 = 100;
 
-/// Runs a scenario with several seeds: `share` of every thousand that `RINGPOST_SIM_RUNS` asks for
-/// (2), and at least one. `RINGPOST_SIM_SEED` runs that seed alone.
+/// Runs a scenario with several seeds.
+///
+/// The number of seeds is `share` thousandths of `RINGPOST_SIM_RUNS` (default 2), rounded up. If
+/// `RINGPOST_SIM_SEED` is set, only that seed runs.
 ///
 /// # Panics
-/// When an expectation is not met: says which, and how to see it again.
+///
+/// Panics if an expectation fails. The message includes the steps and a command to reproduce it.
 pub fn simulate(test: &str, share: u64, scenario: impl Fn(&mut StdRng) -> Scenario) {
     let number = |name| {
         let value: Option<String> = std::env::var(name).ok();
@@ -148,8 +153,8 @@ pub fn simulate(test: &str, share: u64, scenario: impl Fn(&mut StdRng) -> Scenar
     let runs = number("RINGPOST_SIM_RUNS").unwrap_or(2);
     let seeds = match number("RINGPOST_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None if share < RARE && runs < EVERYDAY_RUNS => {
-            println!("skipped: {test} runs with RINGPOST_SIM_RUNS={EVERYDAY_RUNS} or more");
+        None if share < SLOW_TEST_SHARE && runs < SLOW_TEST_RUNS_MIN => {
+            println!("skipped: {test} runs with RINGPOST_SIM_RUNS={SLOW_TEST_RUNS_MIN} or more");
             return;
         }
         None => 1..1 + (runs * share).div_ceil(1000),
@@ -161,10 +166,10 @@ pub fn simulate(test: &str, share: u64, scenario: impl Fn(&mut StdRng) -> Scenar
         let scenario = scenario(&mut rng);
         let mut run = Run::new(&scenario, seed);
         for (at, op) in scenario.ops.iter().enumerate() {
-            if let Err(wrong) = run.take(op) {
+            if let Err(error) = run.execute(op) {
                 let ops: Vec<String> = scenario.ops[..=at].iter().map(Op::to_string).collect();
                 panic!(
-                    "{wrong}\n  with {} machines, {} seeds: {}\n  at {:?} of seed {seed}; again: \
+                    "{error}\n  with {} machines, {} seeds: {}\n  at {:?} of seed {seed}; reproduce with: \
                      RINGPOST_SIM_SEED={seed} cargo test --test membership_simulation {test} \
                      -- --exact --nocapture",
                     scenario.machines,
@@ -202,29 +207,29 @@ impl Run {
         }
     }
 
-    fn take(&mut self, op: &Op) -> Result<(), String> {
+    fn execute(&mut self, op: &Op) -> Result<(), String> {
         let world = &mut self.world;
         match op {
             Op::Start(node) => world.start(*node, *node, Duration::ZERO),
             Op::StartBehind(node, by) => world.start(*node, *node, *by),
-            Op::StartTwin { on, of } => world.start(*on, *of, Duration::ZERO),
+            Op::StartDuplicate { on, of } => world.start(*on, *of, Duration::ZERO),
             Op::Crash(node) => world.crash(*node),
             Op::Leave(node) => world.leave(*node),
             Op::Drain(node) => world.drain(*node),
-            Op::Stop(node) => world.pause(*node),
-            Op::Continue(node) => world.resume(*node),
+            Op::Pause(node) => world.pause(*node),
+            Op::Resume(node) => world.resume(*node),
             Op::Stutter {
                 nodes,
-                runs_ms,
-                stands_ms,
+                run_ms,
+                pause_ms,
                 time,
-            } => world.stutter(nodes, runs_ms, stands_ms, *time),
-            Op::ExpectAside(nodes) => return self.aside(nodes),
+            } => world.stutter(nodes, run_ms, pause_ms, *time),
+            Op::ExpectExcluded(nodes) => return self.expect_excluded(nodes),
             Op::Loss(percent) => world.loss = f64::from(*percent) / 100.0,
-            Op::Split(groups) => split(world, groups),
+            Op::Partition(groups) => split(world, groups),
             Op::OneWay(from, to) => {
-                let ways = from.iter().flat_map(|a| to.iter().map(|b| (*a, *b)));
-                world.blocked.extend(ways);
+                let routes = from.iter().flat_map(|a| to.iter().map(|b| (*a, *b)));
+                world.blocked.extend(routes);
             }
             Op::Heal => world.blocked.clear(),
             Op::Wait(time) => world.run_until(world.now + *time),
@@ -249,7 +254,7 @@ impl Run {
         Ok(())
     }
 
-    fn aside(&self, nodes: &[usize]) -> Result<(), String> {
+    fn expect_excluded(&self, nodes: &[usize]) -> Result<(), String> {
         for (_, process) in self.world.running() {
             let view = &process.view;
             for member in &view.members {
@@ -294,7 +299,7 @@ impl Run {
         Ok(())
     }
 
-    /// Runs to the end of the time, so that what comes apart again is seen, too.
+    /// Runs for the full duration even after the views converge, to catch views that diverge again.
     fn agreement(&mut self, name: &'static str, within: Duration) -> Result<(), String> {
         let world = &mut self.world;
         let start = world.now;
@@ -312,12 +317,13 @@ impl Run {
         }
         world.run_until(deadline);
         self.times.push((name, settled));
-        verdict.map_err(|wrong| format!("{name}: after {within:?} {wrong}"))
+        verdict.map_err(|error| format!("{name}: after {within:?} {error}"))
     }
 
     fn quiet(&mut self, time: Duration) -> Result<(), String> {
         let world = &mut self.world;
-        // A node that has flapped changes its identity once more, when it has been steady for at most four minutes.
+        // A node that was flapping changes its identity once more when its cooldown ends, after at
+        // most four minutes.
         let is_unstable = |world: &World| {
             let mut running = world.running();
             running.any(|(_, process)| process.membership.identity().unstable.is_some())
@@ -325,25 +331,25 @@ impl Run {
         let deadline = world.now + Duration::from_secs(300);
         while is_unstable(world) {
             if world.now > deadline {
-                return Err("a node stays unsteady".to_owned());
+                return Err("a node is still unstable".to_owned());
             }
             world.run_until(world.now + Duration::from_secs(1));
             if !is_unstable(world) {
                 world.run_until(world.now + Duration::from_secs(5));
             }
         }
-        let different = world.fingerprints();
+        let different = world.distinct_digests();
         if different != 1 {
-            return Err(format!("{different} different fingerprints"));
+            return Err(format!("{different} different digests"));
         }
-        let before = world.full_answers;
+        let before = world.full_responses;
         world.run_until(world.now + time);
         if let Some(suspicion) = world.suspicion() {
             return Err(suspicion);
         }
-        match world.full_answers - before {
+        match world.full_responses - before {
             0 => Ok(()),
-            some => Err(format!("{some} answers had something to tell")),
+            count => Err(format!("{count} exchange responses carried records")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The simulated world: machines, the network between them, and a queue of what will happen.
+//! The simulated world: machines, the network between them, and the event queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -14,39 +14,41 @@ use ringpost::id::{Generation, NodeId};
 use ringpost_cluster::membership::{Exchange, Input, Output, Target};
 use ringpost_cluster::ring::view::{MemberState, View};
 
-use super::process::{Birth, Process, peer};
+use super::process::{Process, ProcessParams, peer};
 
-/// The simulated epoch, in milliseconds: generations count from it.
+/// The wall clock time at the start of the simulation, in milliseconds. Generations are based on
+/// it.
 const BOOT_MS: u64 = 1_000_000_000;
-/// An answer that takes longer than this finds nobody waiting.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Exchange responses that take longer than this are discarded.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Something on its way to one process.
+/// An event to be delivered to a process.
 enum Event {
     Packet(Bytes),
-    Asked {
-        from: Place,
+    Request {
+        from: Destination,
         exchange: Exchange,
         sent: Duration,
     },
-    Answered {
-        answer: Exchange,
+    Response {
+        response: Exchange,
         sent: Duration,
     },
     Timer,
 }
 
-/// A machine, and which of the processes that ran on it one after the other; `None`: whichever runs.
+/// The destination of an event: a machine, and a specific process on it. If `run` is `None`, the
+/// event goes to whichever process is running.
 #[derive(Clone, Copy)]
-struct Place {
+struct Destination {
     machine: usize,
-    life: Option<u32>,
+    run: Option<u32>,
 }
 
 struct Entry {
     at: Duration,
     number: u64,
-    to: Place,
+    to: Destination,
     event: Event,
 }
 
@@ -70,12 +72,12 @@ impl Ord for Entry {
 #[derive(Default)]
 struct Machine {
     process: Option<Process>,
-    life: u32,
-    /// Set while the process is stopped; what comes in waits here.
-    paused: Option<Vec<(Place, Event)>>,
+    run: u32,
+    /// Buffers incoming events while the process is paused.
+    paused: Option<Vec<(Destination, Event)>>,
 }
 
-/// A view said that a node is down which was running.
+/// A false alarm: a view marked a running node as down.
 pub struct FalseDown {
     at: Duration,
     by: usize,
@@ -90,86 +92,88 @@ impl fmt::Display for FalseDown {
 
 pub struct World {
     pub now: Duration,
-    /// Part of all packets, questions and answers that is lost, 0 to 1.
+    /// The probability that a packet, request or response is lost, from 0 to 1.
     pub loss: f64,
-    /// Ways, from one machine to another, on which nothing passes.
+    /// The `(from, to)` machine pairs whose traffic is dropped.
     pub blocked: BTreeSet<(usize, usize)>,
     pub false_downs: Vec<FalseDown>,
-    /// Answers to exchanges that carried members.
-    pub full_answers: u64,
-    /// Processes that were told that another has taken their place.
+    /// The number of exchange responses that carried member records.
+    pub full_responses: u64,
+    /// The number of processes that were replaced by a duplicate.
     pub replaced: u32,
     seeds: Vec<usize>,
     machines: Vec<Machine>,
     by_address: BTreeMap<String, usize>,
     queue: BinaryHeap<Reverse<Entry>>,
     next_number: u64,
-    /// Counts the changes of who runs and how: verdicts on views are good for one state.
-    state: u64,
+    /// Increases whenever a process starts, stops or changes its identity, which invalidates
+    /// [`Process::agrees`].
+    version: u64,
     changed: bool,
     rng: StdRng,
 }
 
 impl World {
-    /// Machines without processes; the first `seeds` are everybody's seeds.
+    /// Creates idle machines, of which the first `seeds` are the seeds of every node.
     pub fn new(machines: usize, seeds: usize, random: u64) -> Self {
         Self {
             now: Duration::ZERO,
             loss: 0.0,
             blocked: BTreeSet::new(),
             false_downs: Vec::new(),
-            full_answers: 0,
+            full_responses: 0,
             replaced: 0,
             seeds: (0..seeds).collect(),
             machines: (0..machines).map(|_| Machine::default()).collect(),
             by_address: (0..machines).map(|m| (peer(m), m)).collect(),
             queue: BinaryHeap::new(),
             next_number: 0,
-            state: 1,
+            version: 1,
             changed: true,
             rng: StdRng::seed_from_u64(random),
         }
     }
 
-    // ---- what is done to it ---------------------------------------------------------------------
+    // ---- Actions ----
 
-    /// Starts a process, under its machine's own name or another's; `behind` puts its clock back.
-    pub fn start(&mut self, machine: usize, named: usize, behind: Duration) {
+    /// Starts a process on `machine` with the node ID of machine `id_from`, and with its wall clock
+    /// set back by `behind`.
+    pub fn start(&mut self, machine: usize, id_from: usize, behind: Duration) {
         let ms = |time: Duration| u64::try_from(time.as_millis()).expect("a short simulation");
         let generation = BOOT_MS + ms(self.now) - ms(behind);
-        let birth = Birth {
-            id: id_of(named),
+        let params = ProcessParams {
+            id: id_of(id_from),
             machine,
             generation,
             seeds: self.seeds.iter().map(|&seed| peer(seed)).collect(),
             random: self.rng.random(),
         };
         let slot = &mut self.machines[machine];
-        slot.life += 1;
+        slot.run += 1;
         slot.paused = None;
-        slot.process = Some(Process::new(self.now, &birth));
-        self.change();
-        self.settle(machine);
+        slot.process = Some(Process::new(self.now, &params));
+        self.mark_changed();
+        self.flush(machine);
     }
 
     pub fn crash(&mut self, machine: usize) {
         self.machines[machine].process = None;
         self.machines[machine].paused = None;
-        self.change();
+        self.mark_changed();
     }
 
-    /// Asks a process to leave; it ends once its farewells are sent.
+    /// Makes a process leave the cluster. It exits after sending its final messages.
     pub fn leave(&mut self, machine: usize) {
         let now = self.now;
         let Some(process) = &mut self.machines[machine].process else {
             return;
         };
-        process.over = true;
+        process.has_exited = true;
         process
             .membership
-            .handle(process.own_time(now), Input::Leave);
-        self.change();
-        self.settle(machine);
+            .handle(process.local_time(now), Input::Leave);
+        self.mark_changed();
+        self.flush(machine);
     }
 
     pub fn drain(&mut self, machine: usize) {
@@ -178,31 +182,31 @@ impl World {
             return;
         };
         process.draining = true;
-        let own_now = process.own_time(now);
+        let local_now = process.local_time(now);
         process.membership.handle(
-            own_now,
+            local_now,
             Input::Drain {
                 is_leaving: false,
                 restarts: false,
             },
         );
-        self.change();
-        self.settle(machine);
+        self.mark_changed();
+        self.flush(machine);
     }
 
     pub fn pause(&mut self, machine: usize) {
         self.machines[machine].paused.get_or_insert_default();
     }
 
-    /// Lets a process go on. It finds all that it missed at once, its timers and its packets, and
-    /// nobody says which first.
+    /// Resumes a paused process. All of its missed timers and packets arrive together, in no
+    /// particular order relative to each other.
     pub fn resume(&mut self, machine: usize) {
         let mut missed = Duration::ZERO;
         for (to, event) in self.machines[machine].paused.take().unwrap_or_default() {
             let delay = if matches!(event, Event::Timer) {
                 self.jitter(0, 5)
             } else {
-                // What came over one connection is read in its order.
+                // Preserve the order of network events, as a connection would.
                 missed += self.jitter(0, 1) / 4;
                 missed
             };
@@ -210,27 +214,28 @@ impl World {
         }
     }
 
-    /// Lets time pass while each of these machines runs and stands still in turns. All of them run in the end.
+    /// Advances time while each of `machines` alternates between running and being paused. All of
+    /// them are running at the end.
     pub fn stutter(
         &mut self,
         machines: &[usize],
-        runs_ms: &RangeInclusive<u64>,
-        stands_ms: &RangeInclusive<u64>,
+        run_ms: &RangeInclusive<u64>,
+        pause_ms: &RangeInclusive<u64>,
         time: Duration,
     ) {
         let end = self.now + time;
         let mut turns = BTreeSet::new();
         for machine in machines {
-            turns.insert((self.now + self.jitter(0, *stands_ms.end()), *machine));
+            turns.insert((self.now + self.jitter(0, *pause_ms.end()), *machine));
         }
         while let Some((at, machine)) = turns.pop_first().filter(|(at, _)| *at < end) {
             self.run_until(at);
             let next_ms = if self.machines[machine].paused.is_some() {
                 self.resume(machine);
-                runs_ms
+                run_ms
             } else {
                 self.pause(machine);
-                stands_ms
+                pause_ms
             };
             turns.insert((at + self.jitter(*next_ms.start(), *next_ms.end()), machine));
         }
@@ -240,23 +245,23 @@ impl World {
         }
     }
 
-    /// Lets the world go on until then.
+    /// Processes all events up to `until`.
     pub fn run_until(&mut self, until: Duration) {
         while self.step(until) {}
         self.now = until;
     }
 
-    /// Whether any view or any process changed since this was asked last.
+    /// Returns true if any view or process has changed since the last call.
     pub fn has_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
 
-    fn change(&mut self) {
-        self.state += 1;
+    fn mark_changed(&mut self) {
+        self.version += 1;
         self.changed = true;
     }
 
-    /// Handles the next event, if there is one until then.
+    /// Processes the next event. Returns false if there is none up to `until`.
     pub fn step(&mut self, until: Duration) -> bool {
         if self.queue.peek().is_none_or(|next| next.0.at > until) {
             return false;
@@ -265,48 +270,48 @@ impl World {
             return false;
         };
         self.now = at;
-        self.arrive(to, event);
+        self.deliver(to, event);
         true
     }
 
-    // ---- what is seen of it ---------------------------------------------------------------------
+    // ---- Observations ----
 
-    /// The machines whose processes run and want to be members.
+    /// Returns the processes that are running and have not left, with their machine indexes.
     pub fn running(&self) -> impl Iterator<Item = (usize, &Process)> {
         self.machines.iter().enumerate().filter_map(|(at, slot)| {
             let process = slot.process.as_ref()?;
-            (!process.over).then_some((at, process))
+            (!process.has_exited).then_some((at, process))
         })
     }
 
-    /// Whether every running process sees exactly the running processes; else the first that
-    /// does not.
+    /// Checks that every view contains exactly the running processes. The error describes the first
+    /// view that does not.
     pub fn all_agree(&mut self) -> Result<(), String> {
         for at in 0..self.machines.len() {
             let Some(process) = &self.machines[at].process else {
                 continue;
             };
-            if process.over {
+            if process.has_exited {
                 continue;
             }
             let agrees = match process.agrees {
-                Some((state, agrees)) if state == self.state => agrees,
-                _ => self.wrong_with(&process.view).is_none(),
+                Some((version, agrees)) if version == self.version => agrees,
+                _ => self.find_mismatch(&process.view).is_none(),
             };
-            let state = self.state;
+            let version = self.version;
             if let Some(process) = &mut self.machines[at].process {
-                process.agrees = Some((state, agrees));
+                process.agrees = Some((version, agrees));
             }
             let process = self.machines[at].process.as_ref();
             if let (false, Some(Process { view, .. })) = (agrees, process) {
-                let wrong = self.wrong_with(view).unwrap_or_default();
-                return Err(format!("m{at} ({}) {wrong}", view.me));
+                let mismatch = self.find_mismatch(view).unwrap_or_default();
+                return Err(format!("m{at} ({}) {mismatch}", view.me));
             }
         }
         Ok(())
     }
 
-    fn wrong_with(&self, view: &View) -> Option<String> {
+    fn find_mismatch(&self, view: &View) -> Option<String> {
         let mut truth: BTreeMap<&NodeId, (Generation, bool)> = self
             .running()
             .map(|(_, process)| {
@@ -316,9 +321,9 @@ impl World {
             .collect();
         for member in view.members.iter().filter(|m| m.state != MemberState::Down) {
             match truth.remove(&member.id) {
-                None => return Some(format!("sees {}, which does not run", member.id)),
-                Some(there) if there != (member.generation, member.draining) => {
-                    return Some(format!("has old news of {}", member.id));
+                None => return Some(format!("sees {}, which is not running", member.id)),
+                Some(actual) if actual != (member.generation, member.draining) => {
+                    return Some(format!("has a stale record of {}", member.id));
                 }
                 Some(_) => {}
             }
@@ -326,33 +331,36 @@ impl World {
         truth.keys().next().map(|id| format!("does not see {id}"))
     }
 
-    /// How many different fingerprints of all knowledge there are.
-    pub fn fingerprints(&self) -> usize {
+    /// Returns the number of distinct membership digests.
+    pub fn distinct_digests(&self) -> usize {
         let all: BTreeSet<u64> = self.running().map(|(_, p)| p.membership.digest()).collect();
         all.len()
     }
 
-    /// A running node that another one suspects, if there is any.
+    /// Describes a suspicion held by a running node, if there is one.
     pub fn suspicion(&self) -> Option<String> {
         self.running().find_map(|(_, process)| {
-            let mut members = process.view.members.iter();
-            let suspect = members.find(|member| member.state == MemberState::Suspect)?;
+            let suspect = process
+                .view
+                .members
+                .iter()
+                .find(|member| member.state == MemberState::Suspect)?;
             Some(format!("{} suspects {}", process.view.me, suspect.id))
         })
     }
 
-    /// The revision of every running node.
+    /// Returns the ID, generation and revision of every running node.
     pub fn revisions(&self) -> Vec<(NodeId, Generation, u32)> {
         self.running()
             .map(|(_, p)| (p.view.me.clone(), p.generation(), p.revision()))
             .collect()
     }
 
-    // ---- how it works ---------------------------------------------------------------------------
+    // ---- Event processing ----
 
-    fn arrive(&mut self, to: Place, event: Event) {
+    fn deliver(&mut self, to: Destination, event: Event) {
         let slot = &mut self.machines[to.machine];
-        if slot.process.is_none() || to.life.is_some_and(|life| life != slot.life) {
+        if slot.process.is_none() || to.run.is_some_and(|run| run != slot.run) {
             return;
         }
         if let Some(missed) = &mut slot.paused {
@@ -363,75 +371,77 @@ impl World {
         let Some(process) = &mut slot.process else {
             return;
         };
-        let own_now = process.own_time(now);
+        let local_now = process.local_time(now);
         match event {
-            Event::Packet(packet) => process.membership.handle(own_now, Input::Packet(packet)),
-            Event::Asked {
+            Event::Packet(packet) => process.membership.handle(local_now, Input::Packet(packet)),
+            Event::Request {
                 from,
                 exchange,
                 sent,
             } => {
-                let answer = process.membership.exchange_asked(own_now, exchange);
-                if process.over {
-                    // Its server is closed.
+                let response = process.membership.exchange_asked(local_now, exchange);
+                if process.has_exited {
+                    // Its server has shut down, so no response is sent.
                     return;
                 }
-                self.full_answers += u64::from(!answer.members.is_empty());
-                let answered = Event::Answered { answer, sent };
-                self.transmit(to.machine, from, answered);
+                if !response.members.is_empty() {
+                    self.full_responses += 1;
+                }
+                let reply = Event::Response { response, sent };
+                self.transmit(to.machine, from, reply);
             }
-            Event::Answered { answer, sent } => {
-                if now.abs_diff(sent) <= ANSWER_TIMEOUT {
-                    let input = Input::ExchangeAnswered(answer);
-                    process.membership.handle(own_now, input);
+            Event::Response { response, sent } => {
+                if now.abs_diff(sent) <= RESPONSE_TIMEOUT {
+                    let input = Input::ExchangeAnswered(response);
+                    process.membership.handle(local_now, input);
                 }
             }
             Event::Timer => {
                 process.timer = None;
                 if process.deadline().is_some_and(|deadline| deadline <= now) {
-                    process.membership.on_timeout(own_now);
+                    process.membership.on_timeout(local_now);
                 }
             }
         }
-        self.settle(to.machine);
+        self.flush(to.machine);
     }
 
-    /// Carries out what a process wants done, and sets its timer.
-    fn settle(&mut self, machine: usize) {
+    /// Executes a process's outputs and schedules its next timer.
+    fn flush(&mut self, machine: usize) {
         let Some(process) = &mut self.machines[machine].process else {
             return;
         };
         for output in process.outputs() {
-            self.carry_out(machine, output);
+            self.execute(machine, output);
         }
-        let life = self.machines[machine].life;
+        let run = self.machines[machine].run;
         let Some(process) = &mut self.machines[machine].process else {
             return;
         };
-        let Some(deadline) = process.deadline().filter(|_| !process.over) else {
+        let Some(deadline) = process.deadline().filter(|_| !process.has_exited) else {
             return;
         };
         if process.timer.is_none_or(|timer| deadline < timer) {
             process.timer = Some(deadline);
-            // As late as a scheduler may be.
+            // Simulate scheduler latency.
             let delay = deadline.saturating_sub(self.now) + self.jitter(0, 2);
-            let to = Place {
+            let to = Destination {
                 machine,
-                life: Some(life),
+                run: Some(run),
             };
             self.push(delay, to, Event::Timer);
         }
     }
 
-    fn carry_out(&mut self, machine: usize, output: Output) {
+    fn execute(&mut self, machine: usize, output: Output) {
         match output {
             Output::Send(to, packet) => self.send(machine, &to, Event::Packet(packet)),
             Output::Exchange(target, exchange) => {
-                let from = Place {
+                let from = Destination {
                     machine,
-                    life: Some(self.machines[machine].life),
+                    run: Some(self.machines[machine].run),
                 };
-                let asked = Event::Asked {
+                let request = Event::Request {
                     from,
                     exchange,
                     sent: self.now,
@@ -440,30 +450,32 @@ impl World {
                     Target::Seed(seed) => peer(self.seeds[seed]).into(),
                     Target::Peer(address) => address,
                 };
-                self.send(machine, &address, asked);
+                self.send(machine, &address, request);
             }
-            Output::ViewChanged(view) => self.see(machine, view),
+            Output::ViewChanged(view) => self.update_view(machine, view),
             Output::Replaced { .. } => {
                 if let Some(process) = &mut self.machines[machine].process {
-                    let first = !std::mem::replace(&mut process.over, true);
-                    self.replaced += u32::from(first);
-                    self.change();
+                    if !process.has_exited {
+                        process.has_exited = true;
+                        self.replaced += 1;
+                    }
+                    self.mark_changed();
                 }
             }
         }
     }
 
-    fn see(&mut self, machine: usize, view: Arc<View>) {
+    fn update_view(&mut self, machine: usize, view: Arc<View>) {
         for member in view.members.iter().filter(|m| m.state == MemberState::Down) {
             let Some(observer) = &self.machines[machine].process else {
                 return;
             };
-            let known = observer.sees(&member.id, member.generation) == Some(MemberState::Down);
-            let runs = |(_, process): (usize, &Process)| {
+            let known = observer.state_of(&member.id, member.generation) == Some(MemberState::Down);
+            let is_same_process = |(_, process): (usize, &Process)| {
                 process.membership.identity().id == member.id
                     && process.generation() == member.generation
             };
-            if !known && self.running().any(runs) {
+            if !known && self.running().any(is_same_process) {
                 self.false_downs.push(FalseDown {
                     at: self.now,
                     by: machine,
@@ -480,7 +492,7 @@ impl World {
         process.view = view;
         process.agrees = None;
         if own_changed {
-            self.change();
+            self.mark_changed();
         }
     }
 
@@ -488,20 +500,20 @@ impl World {
         let Some(machine) = self.by_address.get(address) else {
             return;
         };
-        let to = Place {
+        let to = Destination {
             machine: *machine,
-            life: None,
+            run: None,
         };
         self.transmit(from, to, event);
     }
 
-    fn transmit(&mut self, from: usize, to: Place, event: Event) {
+    fn transmit(&mut self, from: usize, to: Destination, event: Event) {
         let lost = self.rng.random_bool(self.loss);
         if from != to.machine && (lost || self.blocked.contains(&(from, to.machine))) {
             return;
         }
         let mut delay = Duration::from_micros(self.rng.random_range(200..5_000));
-        // One in a hundred waits behind something.
+        // One message in a hundred is delayed by queueing.
         if self.rng.random_bool(0.01) {
             delay += self.jitter(0, 50);
         }
@@ -512,7 +524,7 @@ impl World {
         Duration::from_micros(self.rng.random_range(from_ms * 1000..=to_ms * 1000))
     }
 
-    fn push(&mut self, delay: Duration, to: Place, event: Event) {
+    fn push(&mut self, delay: Duration, to: Destination, event: Event) {
         let entry = Entry {
             at: self.now + delay,
             number: self.next_number,
@@ -524,7 +536,7 @@ impl World {
     }
 }
 
-/// The name of a machine's node.
+/// Returns the default node ID for a machine.
 pub fn id_of(machine: usize) -> NodeId {
-    NodeId::new(&format!("n{machine:03}")).expect("a good name")
+    NodeId::new(&format!("n{machine:03}")).expect("a valid node ID")
 }
