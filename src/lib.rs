@@ -1,7 +1,14 @@
-//! Ringpost: a WebSocket cluster on a consistent hash ring, with no broker.
+//! A consistent-hash-ring WebSocket cluster with no broker.
 //!
-//! Every node is equal. Nodes detect each other by gossip and build the same ring over user ids. The ring sends each
-//! client to the node that owns its user, and each message to the node that can deliver it.
+//! All nodes in a Ringpost cluster are equal. They discover each other through gossip, and hash
+//! every user and room onto the same ring. A node redirects each client to the node that owns its
+//! user, and forwards each message to the node that owns its recipient.
+//!
+//! This crate lets you embed a node in your own application, or connect to a cluster as a client.
+//!
+//! # Examples
+//!
+//! Start a single-node cluster, and then shut it down gracefully:
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -16,10 +23,10 @@
 //!
 //! # Features
 //!
-//! - `client`: the module `client`, with which a program connects to a cluster as a user.
-//! - `server`: `Node` and all else that runs a node in a program.
-//! - `cli`, on by default: both of them, and the command `ringpost`.
-//! - `postgres`, on by default: `server`, and the outbox in PostgreSQL.
+//! - `client` enables the `client` module, which connects to a cluster as a user.
+//! - `server` enables `Node`, `Config` and the handler API for embedding a node.
+//! - `cli` (default) builds the `ringpost` binary. It implies `client` and `server`.
+//! - `postgres` (default) enables the PostgreSQL archive and outbox. It implies `server`.
 
 #[doc(inline)]
 pub use ringpost_base::{error, error::RunError, id};
@@ -38,7 +45,7 @@ pub use {
     ringpost_server::{Node, Ready, StartError},
 };
 
-/// The gRPC API with which backends send: the generated types of `proto/ringpost/v1/api.proto` and a client.
+/// The gRPC API for backends: a client and types generated from `proto/ringpost/v1/api.proto`.
 ///
 /// ```no_run
 /// use ringpost::api::{SendRequest, Target, api_client::ApiClient, target::To};
@@ -49,7 +56,7 @@ pub use {
 ///     from: "shop".into(),
 ///     to: Some(Target { to: Some(To::User("bob".into())) }),
 ///     id: "order-1".into(),
-///     body: r#"{"text":"it is on its way"}"#.into(),
+///     body: r#"{"text":"Your order has shipped"}"#.into(),
 ///     ..SendRequest::default()
 /// };
 /// let receipt = api.send(message).await?.into_inner();
@@ -62,7 +69,7 @@ pub mod api {
     pub use ringpost_protocol::api::grpc::*;
 }
 
-/// Compiles the Rust code in the document.
+/// Compiles the examples in the Rust library guide as doctests.
 #[cfg(all(doctest, feature = "client", feature = "server"))]
 #[doc = include_str!("../docs/guides/rust-library.md")]
-struct LibraryDocument;
+struct LibraryGuide;

@@ -1,9 +1,9 @@
-# Tests of the alerts: `promtool test rules alerts_test.yml`.
+# Unit tests for alerts.yml. Run them with `promtool test rules alerts_test.yml`.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 
 tests:
-  - name: A split into equal parts is seen, although all count the same.
+  - name: Detects an even network partition, although all nodes report the same count.
     interval: 15s
     input_series:
       - { series: 'ringpost_members_alive{job="ringpost",instance="n1"}', values: "4x20 2x40" }
@@ -21,11 +21,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: ringpost }
             exp_annotations:
-              summary: The nodes of ringpost do not agree about which nodes are alive
-              description: The network is split, or some nodes reach each other in one direction only.
+              summary: Nodes in ringpost disagree about which nodes are alive
+              description: The network is partitioned, or some links work in only one direction.
               runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
-  - name: One node that sees less than the others is seen, and a suspect member is no split.
+  - name: Detects a node that sees fewer members, and ignores suspect members.
     interval: 15s
     input_series:
       - { series: 'ringpost_members_alive{job="a",instance="n1"}', values: "2x60" }
@@ -42,11 +42,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: a }
             exp_annotations:
-              summary: The nodes of a do not agree about which nodes are alive
-              description: The network is split, or some nodes reach each other in one direction only.
+              summary: Nodes in a disagree about which nodes are alive
+              description: The network is partitioned, or some links work in only one direction.
               runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
-  - name: Members that are suspected for seconds, again and again, are seen; one that dies is not.
+  - name: Fires for repeated suspicions, but not for a single crash.
     interval: 15s
     input_series:
       - { series: 'ringpost_suspicions_total{job="flaps",instance="n1"}', values: "0x10 0+0.25x50" }
@@ -58,11 +58,11 @@ tests:
           - exp_labels: { severity: warning, job: flaps }
             exp_annotations:
               summary: Some nodes keep missing their health probes
-              description: A node is overloaded or paused, or the network loses packets.
+              description: A node is overloaded or paused, or the network is dropping packets.
               runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
       - { eval_time: 4m, alertname: RingpostMembersSuspect }
 
-  - name: Keys that cannot be read again are told of for as long as that is so.
+  - name: Keeps firing for as long as a key file is invalid.
     interval: 15s
     input_series:
       - { series: 'ringpost_key_files_unusable{job="ringpost",instance="n1"}', values: "0x10 1x200 0x10" }
@@ -73,12 +73,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ringpost, instance: n1 }
             exp_annotations:
-              summary: n1 cannot use changed keys or certificates
-              description: The node still uses the old ones, which may expire soon.
+              summary: n1 cannot reload keys or certificates
+              description: The node is still using the previous ones, which may expire soon.
               runbook_url: docs/reference/alerts.md#alert-ringpostkeyreloadfailed
       - { eval_time: 55m, alertname: RingpostKeyReloadFailed }
 
-  - name: A provider that is away is a warning after a while, and critical at once for a node without its keys.
+  - name: A provider outage is a delayed warning, and critical for a node without cached keys.
     interval: 15s
     input_series:
       - { series: 'ringpost_key_urls_failing{job="ringpost",instance="n1"}', values: "1x40 0x10" }
@@ -91,21 +91,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: ringpost, instance: n1 }
             exp_annotations:
-              summary: n1 has no keys of an identity provider
-              description: No user of that provider can connect to this node.
+              summary: n1 has no keys for an identity provider
+              description: Users of that provider cannot connect to this node.
               runbook_url: docs/reference/alerts.md#alert-ringpostnokeys
       - eval_time: 8m
         alertname: RingpostKeyFetchFailing
         exp_alerts:
           - exp_labels: { severity: warning, job: ringpost, instance: n1 }
             exp_annotations:
-              summary: n1 cannot fetch the keys of an identity provider
-              description: The node still uses the last keys that it got, and refuses tokens that are signed with a newer key.
+              summary: n1 cannot fetch keys from an identity provider
+              description: The node is using cached keys, and rejects tokens signed with newer ones.
               runbook_url: docs/reference/alerts.md#alert-ringpostkeyfetchfailing
       - { eval_time: 11m, alertname: RingpostKeyFetchFailing }
       - { eval_time: 11m, alertname: RingpostNoKeys }
 
-  - name: Webhook events that wait are told of before they are dropped, after ten minutes.
+  - name: Fires for stuck webhook events before they are dropped.
     interval: 15s
     input_series:
       - { series: 'ringpost_webhook_queued{job="ringpost",instance="n1"}', values: "0x20 5x40" }
@@ -117,11 +117,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ringpost, instance: n1 }
             exp_annotations:
-              summary: "The webhook accepts no events from n1: its queue has 5"
-              description: Events are dropped when they have waited too long, or when too many wait.
+              summary: The webhook receiver is not accepting events from n1 (5 queued)
+              description: Events will be dropped if they wait too long or the queue overflows.
               runbook_url: docs/reference/alerts.md#alert-ringpostwebhooksstuck
 
-  - name: A single error of the disk is seen at once.
+  - name: Fires immediately on a single disk error.
     interval: 15s
     input_series:
       - { series: 'ringpost_disk_errors_total{job="ringpost",instance="n1"}', values: "0x20 1x80" }
@@ -133,11 +133,13 @@ tests:
           - exp_labels: { severity: critical, job: ringpost, instance: n1 }
             exp_annotations:
               summary: n1 cannot use its data directory
-              description: The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes.
+              description: >-
+                The disk is full, failing or corrupted. Messages may not survive a restart of all
+                nodes.
               runbook_url: docs/reference/alerts.md#alert-ringpostdiskerrors
       - { eval_time: 20m, alertname: RingpostDiskErrors }
 
-  - name: A receiver or a database that falls behind or fails is told of, and a short lag is not.
+  - name: Fires when a receiver or database lags or fails, but not for a short lag.
     interval: 15s
     input_series:
       - { series: 'ringpost_feed_lag_seconds{job="ringpost",instance="n1"}', values: "30x20 90x40" }
@@ -162,7 +164,7 @@ tests:
           - { labels: '{alertname="RingpostOutboxLags"}', value: 1 }
           - { labels: '{alertname="RingpostOutboxFailed"}', value: 1 }
 
-  - name: Slow deliveries are described in words, with their path and their time.
+  - name: The slow delivery summary includes the path and the latency.
     interval: 15s
     input_series:
       - { series: 'ringpost_delivery_seconds_bucket{job="ringpost",instance="n1",path="hop",le="1"}', values: "0+50x80" }
@@ -173,8 +175,9 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ringpost, path: hop }
             exp_annotations:
-              summary: "Messages between nodes are slow: 1 in 100 takes over 1s"
-              description: Nodes or the network between them are overloaded, or a replica is slow.
+              summary: "Messages between nodes are slow: p99 latency is over 1s"
+              description: >-
+                The nodes or the network between them are overloaded, or a replica is slow.
               runbook_url: docs/reference/alerts.md#alert-ringpostdeliveryslow
 
   - name: An accepted loss fires immediately, and other incidents only if they persist.
@@ -202,5 +205,5 @@ tests:
         eval_time: 6m
         exp_samples: []
     alert_rule_test:
-      # A conflict with a node that then joins lasts 30 s.
+      # A conflict with a node that later joins clears after 30 s.
       - { eval_time: 30s, alertname: RingpostClusterConflict, exp_alerts: [] }

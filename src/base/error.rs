@@ -1,4 +1,7 @@
-//! How things end: error codes and close codes for clients, the states of messages, outcomes of requests between nodes, and the end of a node.
+//! Error and status types.
+//!
+//! [`ErrorCode`], [`Rejection`], [`MessageState`] and [`CloseCode`] are part of the client
+//! protocol. [`RunError`] tells an embedding application why its node stopped.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,64 +9,66 @@ use std::time::Duration;
 
 use crate::id::{Generation, NodeId};
 
-/// Why a client's request failed. `error.code` has the name in `snake_case`.
+/// The reason that a client's request failed. On the wire, this is `error.code` in `snake_case`.
 ///
-/// With the feature `server`, `ErrorCode::value_variants()` lists all.
+/// With the `server` feature, `ErrorCode::value_variants()` lists all codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "server", derive(clap::ValueEnum))]
 pub enum ErrorCode {
-    /// Invalid JSON, or a missing or wrong field.
+    /// The request is not valid JSON, or a field is missing or invalid.
     BadRequest,
     /// The server does not support the request.
     Unsupported,
-    /// The recipient has no session. Definite: the message was not delivered.
+    /// The recipient has no session. The message was not delivered.
     Offline,
-    /// The node that could deliver or store the message is unreachable. Definite: nothing was delivered or stored.
+    /// The responsible node is unreachable. The message was neither delivered nor stored.
     Unreachable,
-    /// No answer before the deadline. The message may or may not have been delivered.
+    /// The request timed out. The message may or may not have been delivered.
     Unknown,
-    /// The recipient's inbox, or the memory for inboxes on its node, is full. Definite: the message was not stored.
+    /// The recipient's inbox is full, or its node's memory budget is exhausted. The message was not
+    /// stored.
     InboxFull,
-    /// The sender has used this id for another recipient. Definite: the message was not stored.
+    /// The sender already used this message ID for a different recipient. The message was not
+    /// stored.
     IdReused,
-    /// The body is larger than the server's limit.
+    /// The body exceeds the server's size limit.
     TooLarge,
-    /// Too many messages per second.
+    /// The sender exceeded a rate limit.
     RateLimited,
-    /// The user lacks the right.
+    /// The user lacks the required permission.
     NotAllowed,
-    /// The message that a change is about is not stored, or is deleted.
+    /// The message to be changed does not exist or was deleted.
     NotFound,
-    /// An append or a cancel is about a message that is not open.
+    /// The message to be appended to or canceled is not open.
     Closed,
 }
 
 impl ErrorCode {
-    /// The number of codes.
+    /// The number of variants. `Closed` must remain the last one.
     pub(crate) const COUNT: usize = Self::Closed as usize + 1;
 
-    /// The code on the wire.
+    /// Returns the code as it appears on the wire.
     pub const fn as_str(self) -> &'static str {
-        self.row().0
+        self.properties().0
     }
 
-    /// Returns true if the same request may succeed later.
+    /// Returns `true` if retrying the same request may succeed.
     pub const fn retry(self) -> bool {
-        self.row().2
+        self.properties().2
     }
 
-    /// The message for clients if there is no more specific one.
+    /// Returns the default error message, for use when there is no more specific one.
     pub const fn message(self) -> &'static str {
-        self.row().3
+        self.properties().3
     }
 
-    /// The HTTP status in the API for backends.
+    /// Returns the status that the HTTP API responds with.
     pub const fn status(self) -> u16 {
-        self.row().1
+        self.properties().1
     }
 
-    /// Name, HTTP status, retry and message of each code.
-    const fn row(self) -> (&'static str, u16, bool, &'static str) {
+    /// Returns the wire name, HTTP status, retryability and default message.
+    const fn properties(self) -> (&'static str, u16, bool, &'static str) {
         match self {
             Self::BadRequest => ("bad_request", 400, false, "the request is not well formed"),
             Self::Unsupported => ("unsupported", 501, false, UNSUPPORTED),
@@ -83,8 +88,9 @@ impl ErrorCode {
 
 const UNSUPPORTED: &str = "this server does not support that";
 const ID_REUSED: &str = "this id was used for another recipient";
-const UNREACHABLE: &str = "the user's node, or enough nodes to keep it, could not be reached; nothing was delivered or kept";
-const UNKNOWN: &str = "no answer in time; it may or may not have been delivered";
+const UNREACHABLE: &str =
+    "the user's node or its replicas could not be reached; nothing was delivered or stored";
+const UNKNOWN: &str = "no response in time; it may or may not have been delivered";
 
 impl fmt::Display for ErrorCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -92,23 +98,23 @@ impl fmt::Display for ErrorCode {
     }
 }
 
-/// The state of a message that changes.
+/// The state of a message that is being streamed or has been modified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageState {
-    /// Its body is a string or a list of parts, and takes appends.
+    /// The message accepts appends. Its body is a string or a list of parts.
     Open,
-    /// It was open, and was stopped before its end.
+    /// The message was open, and was canceled before it was complete.
     Cancelled,
-    /// Its sender has replaced the body.
+    /// The sender replaced the body.
     Edited,
-    /// Its sender has deleted it. The body is `null`.
+    /// The sender deleted the message. The body is `null`.
     Deleted,
-    /// It was open, and got no append within its timeout or may have lost one.
+    /// The message was open, and either received no append within its timeout or may have lost one.
     TimedOut,
 }
 
 impl MessageState {
-    /// All states, in the order of their declaration.
+    /// All states, in declaration order.
     pub const ALL: [Self; 5] = [
         Self::Open,
         Self::Cancelled,
@@ -117,7 +123,7 @@ impl MessageState {
         Self::TimedOut,
     ];
 
-    /// Returns the name that clients and backends see.
+    /// Returns the state as it appears on the wire.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",
@@ -129,21 +135,22 @@ impl MessageState {
     }
 }
 
-/// The refusal of a request, for its client.
+/// An error response to a client's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// The code, which also tells whether to retry ([`ErrorCode::retry`]).
+    /// The error code, which also determines [whether to retry](ErrorCode::retry).
     pub code: ErrorCode,
-    /// Description for people.
+    /// A human-readable description.
     pub message: Cow<'static, str>,
-    /// The node is overloaded and has done nothing. The client should repeat the request after this time.
+    /// How long the client should wait before retrying. If set, the node is overloaded and the
+    /// request had no effect.
     pub retry_after: Option<Duration>,
-    /// With [`ErrorCode::Closed`]: the state of the message, unless it is complete.
+    /// For [`ErrorCode::Closed`], the state of the message, or `None` if it completed normally.
     pub state: Option<MessageState>,
 }
 
 impl Rejection {
-    /// Creates a refusal.
+    /// Creates a rejection with a custom message.
     pub fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
             code,
@@ -153,10 +160,11 @@ impl Rejection {
         }
     }
 
-    /// Tells the client when to repeat the request: `retry_after_ms`, and in HTTP also `Retry-After`.
+    /// Tells the client how long to wait before retrying, via `retry_after_ms` and, over HTTP, the
+    /// `Retry-After` header.
     ///
-    /// Ringpost's own clients then hold back all their requests for this time, and repeat the refused one by themselves.
-    /// So it is only for a request that has had no effect.
+    /// The official clients pause all of their requests for that long, and then automatically retry
+    /// the rejected one. Use this only if the request had no effect.
     #[must_use]
     pub fn with_retry_after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(wait);
@@ -170,60 +178,64 @@ impl From<ErrorCode> for Rejection {
     }
 }
 
-/// The outcome of a request inside the cluster. Clients see it as a receipt or an [`ErrorCode`].
+/// The outcome of a request within the cluster. Clients see it as a receipt or an [`ErrorCode`].
 ///
-/// Every variant except `Done`, `Repeated` and `Unknown` means that nothing was done, although a removal may be done in part.
+/// Every variant other than `Done`, `Repeated` and `Unknown` guarantees that the request had no
+/// effect. The exception is a removal, which may have been partially applied.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The request was carried out. An envelope has reached at least one session.
+    /// The request succeeded. For an envelope, this means that it reached at least one session.
     Done,
     /// The recipient has no session.
     Offline,
-    /// The node that could do it cannot be reached.
+    /// The responsible node is unreachable.
     Unreachable,
-    /// The request may or may not have been carried out.
+    /// The request may or may not have been applied.
     Unknown,
-    /// Another node owns the user, as far as the receiver knows.
+    /// According to the receiver, another node owns the user.
     NotOwner,
-    /// The receiver cannot do it yet. A retry after a short time makes sense.
+    /// The receiver is not ready yet. Retry after a short delay.
     Busy,
-    /// The previous message has not arrived.
+    /// The preceding message has not arrived.
     OutOfOrder,
-    /// The user's inbox has as many unread messages as its limits allow.
+    /// The recipient's inbox has reached its limit of unread messages.
     InboxFull,
-    /// The sender has filled its share of the user's inbox.
+    /// The sender has used up its quota in the recipient's inbox.
     OverInboxShare,
-    /// The owner's node has no memory left for stored messages.
+    /// The owner has no memory left for stored messages.
     NodeFull,
-    /// The sender has filled its share of that memory.
+    /// The sender has used up its quota of the owner's memory.
     OverNodeShare,
-    /// The room got too many messages within the time in which repeats are recognised.
+    /// The room has received too many messages within the deduplication window.
     RateLimited,
-    /// The user has the maximum number of sessions.
+    /// The user already has the maximum number of sessions.
     TooMany,
-    /// The message was accepted before.
+    /// The message is a duplicate of one that was already accepted.
     Repeated,
-    /// The target of a change is not stored, or is deleted.
+    /// The message to be changed does not exist or was deleted.
     NotFound,
-    /// The target of an append or a cancel is not open. It has this state, or is complete.
+    /// The message to be appended to or canceled is not open. Contains its state, or `None` if it
+    /// completed normally.
     Closed(Option<MessageState>),
-    /// An append has parts for a string, or text for a list whose last part has none.
+    /// An append does not match the body's type: it adds parts to a string, or text to a list whose
+    /// last part has no text.
     WrongForm,
-    /// A change would make its target larger than a message may be.
+    /// The change would make the message exceed the size limit.
     TooLarge,
-    /// A change of the sender's membership has ended its right to send.
+    /// The sender's membership changed and no longer permits sending.
     NotAllowed,
-    /// A backend's patch is about a room without members, or about a user who is no member.
+    /// A backend's patch refers to a room without members, or to a user who is not a member.
     NoMember,
-    /// A patch would make its data larger than that may be.
+    /// The patched data would exceed its size limit.
     DataTooLarge,
-    /// A message has as many reactions as it may have: of one user, with different names, or in all.
+    /// The message has reached a reaction limit: per user, on distinct names, or in total.
     TooManyReactions,
 }
 
 impl Outcome {
-    /// Returns true if a repeat would be refused, too: a change does not fit its target, or the sender has no right.
+    /// Returns `true` if a retry would fail the same way, because the change does not apply to its
+    /// target or the sender lacks permission.
     pub fn is_lasting_rejection(self) -> bool {
         matches!(
             self,
@@ -239,96 +251,102 @@ impl Outcome {
     }
 }
 
-/// The WebSocket close codes that a node sends. Clients reconnect (with jitter) after codes below
-/// 4500, and do not after the others.
+/// A WebSocket close code sent by a node.
 ///
-/// With the feature `server`, `CloseCode::value_variants()` lists all.
+/// Clients should reconnect, with jitter, only after codes below 4500.
+///
+/// With the `server` feature, `CloseCode::value_variants()` lists all codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "server", derive(clap::ValueEnum))]
 #[repr(u16)]
 pub enum CloseCode {
-    /// Normal end.
+    /// The connection closed normally.
     Normal = 1000,
     /// The node is going away.
     GoingAway = 1001,
-    /// RFC 6455: protocol violation.
+    /// The client violated the WebSocket protocol (RFC 6455).
     Protocol = 1002,
-    /// RFC 6455: a text message with invalid UTF-8.
+    /// A text message contained invalid UTF-8.
     InvalidUtf8 = 1007,
-    /// RFC 6455: a message over the size limit.
+    /// A message exceeded the size limit.
     TooBig = 1009,
-    /// The handler of the session failed.
+    /// The session's handler failed.
     Internal = 1011,
-    /// The node restarts and knows no other node for the client.
+    /// The node is restarting, and has no other node to redirect the client to.
     Restart = 1012,
-    /// Overloaded, or the user's owner cannot be reached: try again later.
+    /// The node is overloaded, or the user's owner is unreachable.
     TryLater = 1013,
-    /// Redirected. The `redirect` message before the close names the node.
+    /// The client was redirected. The preceding `redirect` message specifies the new node.
     Redirect = 4307,
-    /// The claims that the backend gave at the login have expired. A new connection asks it again.
+    /// The claims from the login callback have expired. Reconnecting triggers a new login.
     LoginExpired = 4401,
-    /// The client sent nothing within the heartbeat time.
+    /// The client did not respond to a heartbeat in time.
     HeartbeatMissed = 4408,
-    /// The client reads too slowly.
+    /// The client is reading too slowly.
     TooSlow = 4413,
     /// The client keeps exceeding its rate limit.
     RateLimited = 4429,
-    /// Ten invalid messages in a row.
+    /// The client sent ten invalid messages in a row.
     NotTheProtocol = 4500,
     /// The client is not authenticated.
     Unauthorized = 4501,
     /// The origin or the user is not allowed.
     NotAllowed = 4503,
-    /// The user has the maximum number of sessions.
+    /// The user already has the maximum number of sessions.
     TooManySessions = 4509,
-    /// A backend has disconnected the user.
+    /// A backend disconnected the user.
     Disconnected = 4510,
-    /// A newer session of the user has replaced this one.
+    /// A newer session of the same user replaced this one.
     Replaced = 4511,
 }
 
 impl CloseCode {
-    /// The number on the wire.
+    /// Returns the numeric code.
     pub const fn number(self) -> u16 {
         self as u16
     }
 }
 
-/// Returns whether a close frame may have this code: one of the IANA registry except those for local use (1005, 1006,
-/// 1015) and the undefined 1004, or one of the ranges for libraries and applications.
+/// Returns `true` if `code` may appear in a close frame.
+///
+/// Valid codes are those in the IANA registry, except for the reserved 1004 and the local-only
+/// 1005, 1006 and 1015, plus the ranges for libraries and applications.
 #[doc(hidden)]
 pub const fn close_code_is_valid(code: u16) -> bool {
     matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
 }
 
-/// Returns true if a client should reconnect after this code. Only the codes from 4500 on are
-/// final: a proxy can send any standard code on its own.
+/// Returns `true` if a client should reconnect after being closed with `code`.
+///
+/// Only codes of 4500 and above are final, because any standard code could have come from a proxy.
 pub const fn close_means_reconnect(code: u16) -> bool {
     code < 4500
 }
 
-/// Why a running node has ended by itself.
+/// The reason that a running node stopped on its own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
-    /// A process with this node's id has started later.
+    /// A newer process started with the same node ID.
     #[error(
-        "another process took over the node id {id}: it is at {peer} and was started later, so this one ends"
+        "another process took over the node id {id}: it is at {peer} and was started later, \
+         so this one is exiting"
     )]
     Replaced {
-        /// The shared id.
+        /// The duplicated node ID.
         id: NodeId,
         /// The other process's generation.
         by: Generation,
-        /// The other process's `host:port` for nodes.
+        /// The other process's peer address, as `host:port`.
         peer: String,
     },
-    /// A bug in Ringpost has caused a panic in a task that the node needs, or under a lock. The node has stopped as in a
-    /// crash, and its sockets are closed. A new node can be started in its place.
-    #[error("the node has failed by a panic in its task \"{task}\": {message}")]
+    /// A bug in Ringpost caused a panic in a critical task or while a lock was held. The node
+    /// stopped as if it had crashed, and closed its sockets. It is safe to start a new node in its
+    /// place.
+    #[error("the node failed after a panic in task \"{task}\": {message}")]
     Panicked {
-        /// The task that could not go on.
+        /// The name of the task that failed.
         task: &'static str,
-        /// The message of the panic.
+        /// The panic message.
         message: String,
     },
 }

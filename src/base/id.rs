@@ -1,7 +1,8 @@
-//! Names: nodes, zones, users, rooms, sessions and generations, each a type of its own.
+//! Strongly typed identifiers for nodes, zones, users, rooms and sessions.
 //!
-//! Names are cheap to clone and are compared byte by byte. Names of users and rooms need no allocation up to 23 bytes.
-//! Logs use `Quoted`, so that a name cannot forge log lines.
+//! String IDs are validated on construction, cheap to clone, and compared bytewise. User IDs and
+//! room names of up to 23 bytes are stored inline. Clients choose them, so wrap them in `Quoted`
+//! when logging to prevent log injection.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -9,19 +10,19 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-/// Longest node id, in bytes.
+/// The maximum length of a node ID, in bytes.
 pub const NODE_ID_BYTES_MAX: usize = 64;
 
-/// Begins the id of each anonymous client. No user may have such an id.
+/// The prefix of every anonymous client's ID. Regular user IDs cannot start with it.
 pub const ANONYMOUS_PREFIX: &str = "~anon-";
-/// The sender of what backends publish by Centrifugo's server API. No user may have this id.
+/// The reserved sender ID for messages published through the Centrifugo server API.
 pub const BACKEND_USER: &str = "$backend";
-/// Length of the account at the start of an anonymous client's id, in bytes: the prefix and six digits of base 64.
+/// The length of the account portion of an anonymous ID: the prefix plus six base64 digits.
 const ACCOUNT_BYTES: usize = ANONYMOUS_PREFIX.len() + 6;
 
-/// Error for an invalid id.
+/// The error returned for an invalid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the texts say it")]
+#[expect(missing_docs, reason = "the error messages are self-explanatory")]
 pub enum InvalidId {
     #[error("it is empty")]
     Empty,
@@ -31,16 +32,20 @@ pub enum InvalidId {
     Character(char),
 }
 
-/// The name of a node, unique in its cluster: 1 to 64 of `A-Z a-z 0-9 . _ -`. It alone determines the node's place on the
-/// ring, so a node that restarts under its id gets the same users back.
+/// The unique name of a node in its cluster: 1-64 characters from `A-Z a-z 0-9 . _ -`.
+///
+/// A node's position on the ring depends only on its ID, so a node that restarts with the same ID
+/// owns the same users again.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(Arc<str>);
 
 impl NodeId {
-    /// Checks and wraps a name.
+    /// Creates a node ID.
     ///
     /// # Errors
-    /// [`InvalidId`] if the name is empty, over 64 bytes, or has any other character.
+    ///
+    /// Returns [`InvalidId`] if `name` is empty, is longer than 64 bytes, or contains a disallowed
+    /// character.
     pub fn new(name: &str) -> Result<Self, InvalidId> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         check(name, NODE_ID_BYTES_MAX, allowed)?;
@@ -48,40 +53,45 @@ impl NodeId {
     }
 }
 
-/// The name of a zone: a group of nodes that may fail together. It has the rules of node ids.
+/// The name of a zone, which is a group of nodes that can fail together. Follows the same rules as
+/// [`NodeId`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ZoneName(Arc<str>);
 
 impl ZoneName {
-    /// Checks and wraps a name.
+    /// Creates a zone name.
     ///
     /// # Errors
+    ///
     /// See [`NodeId::new`].
     pub fn new(zone: &str) -> Result<Self, InvalidId> {
         NodeId::new(zone).map(|name| Self(name.0))
     }
 }
 
-/// A user, the key of the ring: 1 to 256 bytes of UTF-8 without control characters, compared byte by byte.
+/// The ID of a user, and its key on the ring: 1-256 bytes of UTF-8 without control characters.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserId(SmolStr);
 
 impl UserId {
-    /// Checks and wraps a user id.
+    /// Creates a user ID.
     ///
     /// # Errors
-    /// [`InvalidId`] if the id is empty, over 256 bytes, or has a control character.
+    ///
+    /// Returns [`InvalidId`] if `user` is empty, is longer than 256 bytes, or contains a control
+    /// character.
     pub fn new(user: &str) -> Result<Self, InvalidId> {
         Self::check(user)?;
         Ok(Self(user.into()))
     }
 
-    /// Returns the id of an anonymous client: the prefix, 36 bits of `account`, and `random`. It has 23 bytes.
+    /// Creates an anonymous client's ID from [`ANONYMOUS_PREFIX`], the low 36 bits of `account`,
+    /// and `random`. The result is 23 bytes long, so it is stored inline.
     pub fn anonymous(account: u64, random: u64) -> Self {
         const DIGITS: &[u8; 64] =
             b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz-_";
         let digits = |number: u64, count: usize| {
-            (0..count).map(move |at| char::from(DIGITS[(number >> (6 * at) & 63) as usize]))
+            (0..count).map(move |index| char::from(DIGITS[(number >> (6 * index) & 63) as usize]))
         };
         let account = digits(account, ACCOUNT_BYTES - ANONYMOUS_PREFIX.len());
         Self(
@@ -93,23 +103,25 @@ impl UserId {
         )
     }
 
-    /// Returns whether this is the id of an anonymous client (`--anonymous`). It begins with [`ANONYMOUS_PREFIX`].
+    /// Returns `true` if this ID belongs to an anonymous client (see `--anonymous`).
     pub fn is_anonymous(&self) -> bool {
         self.0.starts_with(ANONYMOUS_PREFIX)
     }
 
-    /// Returns [`BACKEND_USER`].
+    /// Returns the ID [`BACKEND_USER`].
     #[doc(hidden)]
     pub fn backend() -> Self {
         Self(BACKEND_USER.into())
     }
 
-    /// Returns whether no client may claim this id: it is that of an anonymous client, or [`BACKEND_USER`].
+    /// Returns `true` if clients cannot claim this ID, because it is anonymous or is
+    /// [`BACKEND_USER`].
     pub fn is_reserved(&self) -> bool {
         self.is_anonymous() || self.0 == BACKEND_USER
     }
 
-    /// Returns the user whose limits apply; see [`account_of`].
+    /// Returns the account that this user's usage is charged to. See [`account_of`].
+    #[must_use]
     pub fn account(&self) -> Self {
         if self.is_anonymous() {
             Self(account_of(&self.0).into())
@@ -118,47 +130,54 @@ impl UserId {
         }
     }
 
-    /// Checks a user id as [`Self::new`] does, without an allocation.
+    /// Validates a user ID like [`Self::new`], but without allocating.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::new`].
     pub fn check(user: &str) -> Result<(), InvalidId> {
         check(user, 256, |c| !c.is_control())
     }
 }
 
-/// Returns the name under which a user counts in the limits for each user. That is the id itself,
-/// or for an anonymous client the part of the id that all clients of its address share. Because
-/// the account is part of the id, any node can derive it from the sender of a stored message.
+/// Returns the account that `user` is charged to for per-user limits.
+///
+/// A regular user is its own account. An anonymous client's account is the ID prefix that all
+/// clients from its IP address share. Because the account is embedded in the ID, any node can
+/// derive it from the sender of a stored message.
 pub fn account_of(user: &str) -> &str {
-    let account = user.get(..ACCOUNT_BYTES);
-    account
+    user.get(..ACCOUNT_BYTES)
         .filter(|account| account.starts_with(ANONYMOUS_PREFIX))
         .unwrap_or(user)
 }
 
-/// The name of a room, with the rules of user ids.
+/// The name of a room. Follows the same rules as [`UserId`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RoomName(SmolStr);
 
 impl RoomName {
-    /// Checks and wraps a name.
+    /// Creates a room name.
     ///
     /// # Errors
+    ///
     /// See [`UserId::new`].
     pub fn new(room: &str) -> Result<Self, InvalidId> {
         UserId::new(room).map(|name| Self(name.0))
     }
 }
 
-/// Identifies a stream.
+/// Identifies a stream of stored messages.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKey {
-    /// The inbox of a user.
+    /// A user's inbox.
     Inbox(UserId),
     /// A room.
     Room(RoomName),
 }
 
 impl StreamKey {
-    /// The key on the ring: the name of the user or the room. A user and a room with the same name share a place.
+    /// Returns the user ID or room name, which is the stream's key on the ring. A user and a room
+    /// with the same name therefore hash to the same partition.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Inbox(user) => user.as_str(),
@@ -166,13 +185,13 @@ impl StreamKey {
         }
     }
 
-    /// Returns the name that webhooks and tables have for the stream: `room:NAME` or `inbox:USER`.
+    /// Returns the name used in webhooks and database tables: `room:NAME` or `inbox:USER`.
     pub fn full_name(&self) -> String {
         let kind = if self.is_room() { "room:" } else { "inbox:" };
         [kind, self.as_str()].concat()
     }
 
-    /// Returns true for a room.
+    /// Returns `true` if the stream is a room.
     pub fn is_room(&self) -> bool {
         matches!(self, Self::Room(_))
     }
@@ -184,7 +203,9 @@ impl From<&UserId> for StreamKey {
     }
 }
 
-/// Displays untrusted text in a log: quoted, escaped and cut. The output has at most ten bytes for each character, plus two dozen.
+/// Formats untrusted text for logging by quoting, escaping and truncating it.
+///
+/// The output is at most 10 bytes per displayed character, plus 24.
 #[derive(Debug, Clone, Copy)]
 #[doc(hidden)]
 pub struct Quoted<'a> {
@@ -193,12 +214,12 @@ pub struct Quoted<'a> {
 }
 
 impl<'a> Quoted<'a> {
-    /// Shows a name, or enough of it to recognise it.
+    /// Displays up to 64 characters of `text`, which is enough to recognize a name.
     pub fn new(text: &'a str) -> Self {
         Self::up_to(64, text)
     }
 
-    /// Shows at most this many characters of a text.
+    /// Displays up to `chars_max` characters of `text`.
     pub fn up_to(chars_max: usize, text: &'a str) -> Self {
         Self { text, chars_max }
     }
@@ -208,7 +229,12 @@ impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.text.char_indices().nth(self.chars_max) {
             None => write!(f, "{:?}", self.text),
-            Some((at, _)) => write!(f, "{:?}... ({} bytes)", &self.text[..at], self.text.len()),
+            Some((index, _)) => write!(
+                f,
+                "{:?}... ({} bytes)",
+                &self.text[..index],
+                self.text.len()
+            ),
         }
     }
 }
@@ -220,34 +246,41 @@ fn check(text: &str, bytes_max: usize, allowed: impl Fn(char) -> bool) -> Result
     if text.len() > bytes_max {
         return Err(InvalidId::TooLong(bytes_max));
     }
-    let wrong = text.chars().find(|&c| !allowed(c));
-    wrong.map_or(Ok(()), |c| Err(InvalidId::Character(c)))
+    match text.chars().find(|&c| !allowed(c)) {
+        Some(c) => Err(InvalidId::Character(c)),
+        None => Ok(()),
+    }
 }
 
-/// Identifies a client connection, unique among all connections of its node since the node's start. Together with the
-/// node's generation it is unique in the cluster, for ever.
+/// Identifies a client connection within a node process. Combined with the node's generation, it is
+/// unique across the cluster and is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
-/// The boot time of a node in milliseconds since the Unix epoch, below 2^53. It grows with every start of the same id.
+/// Distinguishes successive processes that use the same node ID.
+///
+/// A generation is the process's start time in milliseconds since the Unix epoch, and increases
+/// with every restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// Generations are below this limit, so that they stay exact in JSON and JavaScript.
+    /// The exclusive upper bound, which keeps generations exactly representable in JSON and
+    /// JavaScript.
     pub const END: u64 = 1 << 53;
 
-    /// Returns the next generation, unless this is the last.
+    /// Returns the next generation, or `None` if it would reach [`Self::END`].
     pub fn next(self) -> Option<Self> {
         let next = self.0.checked_add(1)?;
         (next < Self::END).then_some(Self(next))
     }
 }
 
-macro_rules! names {
+/// Implements `as_str`, `Borrow<str>`, `Display` and `Debug` for string newtypes.
+macro_rules! impl_string_id {
     ($($name:ident),*) => {$(
         impl $name {
-            /// The name as text.
+            /// Returns the identifier as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -269,7 +302,7 @@ macro_rules! names {
         }
     )*};
 }
-names!(NodeId, ZoneName, UserId, RoomName);
+impl_string_id!(NodeId, ZoneName, UserId, RoomName);
 
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -298,26 +331,26 @@ mod tests {
     }
 
     #[test]
-    fn the_last_generation_has_no_next_one() {
+    fn the_last_generation_has_no_successor() {
         assert_eq!(Generation(7).next(), Some(Generation(8)));
         assert_eq!(Generation(Generation::END - 1).next(), None);
         assert_eq!(Generation(u64::MAX).next(), None);
     }
 
     #[test]
-    fn shown_text_is_escaped_and_truncated() {
-        let shown = |text: &str| Quoted::new(text).to_string();
-        assert_eq!(shown("Zo\u{eb} 🦀"), "\"Zo\u{eb} 🦀\"");
-        assert_eq!(shown("a\n\u{1b}[31m\""), r#""a\n\u{1b}[31m\"""#);
-        assert_eq!(shown("\u{202e}\u{2028}"), r#""\u{202e}\u{2028}""#);
-        let cut = format!("\"{}\"... (256 bytes)", "x".repeat(64));
-        assert_eq!(shown(&"x".repeat(256)), cut);
-        assert_eq!(shown(&"x".repeat(64)), format!("\"{}\"", "x".repeat(64)));
-        assert!(shown(&"\u{10ffff}".repeat(64)).len() < 64 * 10 + 24);
+    fn quoted_text_is_escaped_and_truncated() {
+        let quoted = |text: &str| Quoted::new(text).to_string();
+        assert_eq!(quoted("Zo\u{eb} 🦀"), "\"Zo\u{eb} 🦀\"");
+        assert_eq!(quoted("a\n\u{1b}[31m\""), r#""a\n\u{1b}[31m\"""#);
+        assert_eq!(quoted("\u{202e}\u{2028}"), r#""\u{202e}\u{2028}""#);
+        let truncated = format!("\"{}\"... (256 bytes)", "x".repeat(64));
+        assert_eq!(quoted(&"x".repeat(256)), truncated);
+        assert_eq!(quoted(&"x".repeat(64)), format!("\"{}\"", "x".repeat(64)));
+        assert!(quoted(&"\u{10ffff}".repeat(64)).len() < 64 * 10 + 24);
     }
 
     #[test]
-    fn node_ids_fit_into_a_host_name_or_a_log_line() {
+    fn node_ids_are_short_and_ascii() {
         assert!(NodeId::new("ringpost-0.eu_west").is_ok());
         assert_eq!(NodeId::new("n 1"), Err(InvalidId::Character(' ')));
         assert_eq!(NodeId::new(&"n".repeat(65)), Err(InvalidId::TooLong(64)));

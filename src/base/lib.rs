@@ -1,6 +1,25 @@
-//! IDs, errors, configuration, metrics and utilities.
+//! Foundational types shared by every other Ringpost crate.
+//!
+//! This crate is the bottom of the workspace's dependency graph, and contains no cluster logic.
+//! Applications should depend on `ringpost`, which re-exports the public parts.
+//!
+//! - [`id`] defines validated identifiers for nodes, zones, users, rooms and sessions.
+//! - [`error`] defines the error codes and close codes that clients see, and the outcomes of
+//!   requests between nodes.
+//! - `config` declares and validates every node setting. The command-line flags and the
+//!   configuration reference are derived from it.
+//! - `metrics` declares every Prometheus metric and alert.
+//! - `tls` and `upgrade` contain the TLS and WebSocket handshake helpers that the server shares
+//!   with the Rust client.
+//! - `util` contains general-purpose data structures and helpers.
+//!
+//! # Features
+//!
+//! - `server` enables `config` and `metrics`, which the Rust client does not need.
+//! - `postgres` lets the PostgreSQL settings pass validation. It implies `server`.
 
-// Time and random seeds are arguments in this crate; see clippy.toml.
+// This crate must not read the clock or generate random numbers; callers pass both in. See
+// clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 #[cfg(feature = "server")]

@@ -1,4 +1,5 @@
-//! TLS connections to servers, and the type of connections with and without TLS.
+//! TLS helpers shared by the server and the Rust client: root certificates, PEM parsing, and
+//! human-readable explanations of handshake failures.
 
 use std::fmt;
 use std::io::{self, IoSlice, Write as _};
@@ -15,10 +16,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
-/// A connection: plain TCP (`Left`), or TLS over TCP (`Right`).
+/// A TCP connection, either plaintext (`Left`) or TLS (`Right`).
 pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Writes several buffers at once. Small ones are joined first, because `send` takes less time than `writev`.
+/// Performs a vectored write. Small writes are first copied into one buffer, because `send` is
+/// cheaper than `writev`.
 pub fn poll_write_parts(
     socket: &mut (impl AsyncWrite + Unpin),
     cx: &mut Context<'_>,
@@ -35,32 +37,34 @@ pub fn poll_write_parts(
     Pin::new(socket).poll_write(cx, &joined[..size])
 }
 
-/// The texts for the advice after a failed TLS handshake: the flag that sets root
-/// certificates (`ca`), and the URL schemes without TLS (`plain`).
+/// Caller-specific hints to include when explaining a failed TLS handshake.
 pub struct Advice {
+    /// The flag that sets the root certificates, such as `--ca`.
     pub ca: &'static str,
+    /// The URL schemes to suggest if the server does not use TLS.
     pub plain: &'static str,
 }
 
-/// The root certificates that a client trusts.
+/// The root certificates that a TLS client trusts.
 #[derive(Clone, Default)]
 pub struct RootCertificates(Option<Arc<ClientConfig>>);
 
-/// Error for a text without valid root certificates.
+/// The error returned when PEM data contains no valid root certificates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid root certificates: {0}")]
 pub struct InvalidCertificates(String);
 
 impl RootCertificates {
-    /// The system's root certificates, read at the first connection.
+    /// Trusts the system's root certificates, which are loaded on first use.
     pub fn system() -> Self {
         Self(None)
     }
 
-    /// Root certificates in PEM, in place of the system's.
+    /// Trusts only the root certificates in `pem`.
     ///
     /// # Errors
-    /// [`InvalidCertificates`] if there is no certificate or an invalid one.
+    ///
+    /// Returns [`InvalidCertificates`] if `pem` contains no certificates, or an invalid one.
     pub fn from_pem(pem: &[u8]) -> Result<Self, InvalidCertificates> {
         let invalid = |error: &dyn fmt::Display| InvalidCertificates(error.to_string());
         let mut roots = RootCertStore::empty();
@@ -71,7 +75,8 @@ impl RootCertificates {
         Ok(Self(Some(config)))
     }
 
-    /// Returns the client's TLS configuration. Reads the system's certificates if no others were given.
+    /// Returns a TLS client configuration that trusts these roots, loading the system's if
+    /// necessary.
     pub fn config(&self) -> Result<Arc<ClientConfig>, SystemRootsError> {
         match &self.0 {
             Some(config) => Ok(Arc::clone(config)),
@@ -80,51 +85,54 @@ impl RootCertificates {
     }
 }
 
-/// Returns the certificates in a PEM file, at least one. Errors quote nothing of it: it may hold a private key.
+/// Parses one or more certificates from PEM. Errors never quote the input, which may also contain a
+/// private key.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let all = all.ok().filter(|all| !all.is_empty());
-    all.ok_or("it has no certificate in PEM format")
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err("it has no certificate in PEM format"),
+    }
 }
 
-/// Returns the first private key in a PEM file. Errors quote nothing of the file.
+/// Parses the first private key from PEM. Errors never quote the input.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| "it has no private key in PEM format")
 }
 
-/// Why the system's root certificates cannot be used.
+/// An error loading the system's root certificates.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum SystemRootsError {
-    /// None was found. Has the text of the first failure.
+    /// No certificates were found. Contains the first error encountered while searching.
     #[error("the system's root certificates: {0}")]
     Missing(String),
     #[error(transparent)]
     Tls(#[from] rustls::Error),
 }
 
-/// The system's root certificates. On some systems they are a hundred files.
+/// The configuration for the system's root certificates. It is cached because loading it can
+/// involve reading a hundred files.
 static SYSTEM: LazyLock<Result<Arc<ClientConfig>, SystemRootsError>> = LazyLock::new(|| {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     let (added, _) = roots.add_parsable_certificates(found.certs);
     if added == 0 {
-        let why = found.errors.first().map(ToString::to_string);
-        let why = why.unwrap_or_else(|| "there are none".to_owned());
-        return Err(SystemRootsError::Missing(why));
+        let cause = found.errors.first().map(ToString::to_string);
+        let cause = cause.unwrap_or_else(|| "there are none".to_owned());
+        return Err(SystemRootsError::Missing(cause));
     }
     Ok(trusting(roots)?)
 });
 
-/// Explains a failed handshake, with advice for frequent mistakes.
+/// Explains why a TLS handshake failed, with advice for common mistakes.
 pub fn reason(error: &io::Error, advice: &Advice) -> String {
     let Advice { ca, plain } = advice;
     let inner = error.get_ref();
     match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        // A server without TLS answers in plain text, which is not a TLS record.
+        // A server without TLS responds in plaintext, which does not parse as a TLS record.
         Some(rustls::Error::InvalidMessage(_)) => {
             format!("there is no TLS on this port; use {plain}")
         }
-        Some(rustls::Error::InvalidCertificate(why)) => certificate_reason(why, ca),
+        Some(rustls::Error::InvalidCertificate(cause)) => certificate_reason(cause, ca),
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
             format!("it ended the TLS handshake; if there is no TLS on this port, use {plain}")
         }
@@ -132,12 +140,13 @@ pub fn reason(error: &io::Error, advice: &Advice) -> String {
     }
 }
 
-/// Explains why a server's certificate is refused. `ca` is the flag for root certificates.
+/// Explains why a server's certificate was rejected. `ca` is the flag that sets the root
+/// certificates.
 pub fn certificate_reason(error: &CertificateError, ca: &str) -> String {
     match error {
-        // A bad signature usually comes from another CA with the same name.
+        // A bad signature usually means a different CA with the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
-            "its certificate is not signed by a trusted CA; {ca} names the root certificate to trust"
+            "its certificate is not signed by a trusted CA; set {ca} to its root certificate"
         ),
         CertificateError::NotValidForNameContext {
             expected,
@@ -155,18 +164,20 @@ pub fn certificate_reason(error: &CertificateError, ca: &str) -> String {
             };
             format!("its certificate expired {ago} ago; renew it")
         }
-        CertificateError::Other(OtherError(why))
-            if why.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) =>
+        CertificateError::Other(OtherError(cause))
+            if cause.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) =>
         {
-            "its certificate is that of a CA; it needs one with basicConstraints=CA:FALSE"
+            "its certificate is a CA certificate; it needs one with basicConstraints=CA:FALSE"
                 .to_owned()
         }
         _ => format!("its certificate is not accepted ({error})"),
     }
 }
 
-/// The names in a certificate, without rustls' notation, `DnsName("a.example")`. The server chose them, so only a limited
-/// number of visible characters may go into logs.
+/// Formats a certificate's names without the `DnsName("a.example")` wrapping that rustls adds.
+///
+/// The names are controlled by the server and end up in logs, so the result is truncated and
+/// limited to printable ASCII.
 fn names(presented: &[String]) -> String {
     const CHARS_MAX: usize = 100;
     if presented.is_empty() {
@@ -179,7 +190,7 @@ fn names(presented: &[String]) -> String {
 }
 
 impl PartialEq for RootCertificates {
-    /// Compares identity, not contents.
+    /// Compares by identity, not by contents.
     fn eq(&self, other: &Self) -> bool {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
     }
@@ -194,7 +205,7 @@ impl fmt::Debug for RootCertificates {
     }
 }
 
-/// Returns the configuration of an HTTP/1.1 client that trusts these certificates.
+/// Builds an HTTP/1.1 client configuration that trusts `roots`.
 pub fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
     let config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
@@ -218,7 +229,7 @@ mod tests {
     };
 
     #[test]
-    fn a_common_handshake_error_comes_with_advice() {
+    fn explains_common_handshake_errors() {
         let ca = OtherError(Arc::new(webpki::Error::CaUsedAsEndEntity));
         let at = |days: u64| UnixTime::since_unix_epoch(Duration::from_secs(days * 86_400));
         for (error, advice) in [
@@ -226,8 +237,8 @@ mod tests {
                 Error::InvalidMessage(InvalidMessage::InvalidContentType),
                 "use ws:// or http://",
             ),
-            (CertificateError::UnknownIssuer.into(), "--ca names"),
-            (CertificateError::BadSignature.into(), "--ca names"),
+            (CertificateError::UnknownIssuer.into(), "set --ca"),
+            (CertificateError::BadSignature.into(), "set --ca"),
             (CertificateError::Other(ca).into(), "CA:FALSE"),
             (
                 CertificateError::NotValidForNameContext {
@@ -257,8 +268,8 @@ mod tests {
                 "not valid yet",
             ),
         ] {
-            let said = reason(&io::Error::new(io::ErrorKind::InvalidData, error), &ADVICE);
-            assert!(said.contains(advice), "{said}");
+            let explanation = reason(&io::Error::new(io::ErrorKind::InvalidData, error), &ADVICE);
+            assert!(explanation.contains(advice), "{explanation}");
         }
         let ended = reason(&io::ErrorKind::UnexpectedEof.into(), &ADVICE);
         assert!(ended.contains("use ws:// or http://"), "{ended}");

@@ -1,19 +1,21 @@
-//! What both ends of a handshake must agree on. The Rust client shares it with the node.
+//! WebSocket handshake constants and helpers, shared by the server and the Rust client.
 
 use hyper::Request;
 use hyper::header::{HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION};
 
-/// The subprotocol of JSON text messages, and the default.
+/// The default subprotocol, which uses JSON text messages.
 pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
-/// Marks an HTTP response as a node's own final rejection, and contains the equivalent close code.
-/// The status alone proves nothing, because a gateway may send any status.
+/// The response header that marks a handshake rejection as final. Its value is the equivalent close
+/// code.
+///
+/// Clients cannot rely on the HTTP status alone, because it may have come from a gateway.
 pub const CLOSE_CODE_HEADER: &str = "ringpost-close-code";
 
-/// Returns the `Sec-WebSocket-Accept` for a key (RFC 6455, 4.2.2). fastwebsockets
-/// computes it only as part of an upgrade, so this makes a dummy request.
+/// Computes the `Sec-WebSocket-Accept` value for `key` (RFC 6455, section 4.2.2).
 ///
-/// The library's future for the upgraded socket is not used: it has a read buffer of 8 KiB, also while it is idle.
+/// fastwebsockets only computes it as part of an upgrade, so this builds a dummy request. We avoid
+/// the library's real upgrade path because it keeps an 8 KiB read buffer even for idle connections.
 pub fn accept(key: &str) -> HeaderValue {
     let request = Request::builder()
         .header(SEC_WEBSOCKET_VERSION, "13")

@@ -1,34 +1,41 @@
-//! Checks addresses that are text: `host:port` and URLs. Errors say what is wrong and what would do.
+//! Validation and normalization of `host:port` addresses and URLs.
+//!
+//! A *client URL* is the `ws://` or `wss://` base URL that a node advertises to clients. Nothing in
+//! this module resolves host names.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use hyper::Uri;
 use hyper::http::uri::Authority;
 
-/// Why an address is refused. The message says what would do.
+/// An invalid address or URL. The message explains how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[doc(hidden)]
 pub enum AddressError {
     #[error("{0}; it must be host:port, such as 10.0.0.1:7101, [::1]:7101 or n1.example:7101")]
     NotHostAndPort(&'static str),
     #[error(
-        "{reason}; it must have a host, as {scheme}://n1.example:7001 and {scheme}s://n1.example"
+        "{reason}; it must have a host, as in {scheme}://n1.example:7001 or {scheme}s://n1.example"
     )]
     NotUrl {
         reason: String,
         scheme: &'static str,
     },
-    #[error("it may not have a query")]
+    #[error("it must not have a query")]
     HasQuery,
-    #[error("it may not end in a slash, since /ws is appended to it")]
+    #[error("it must not end in a slash, since /ws is appended to it")]
     EndsInSlash,
     #[error(
-        "it must be https://, or http:// on loopback: anybody on the way could replace the keys"
+        "it must be https://, or http:// on loopback; otherwise keys could be replaced in transit"
     )]
     NotHttps,
 }
 
-/// Returns the host of a `host:port` that other machines can dial, without the brackets of an IPv6 address.
+/// Validates a `host:port` for other machines to dial, and returns the host without IPv6 brackets.
+///
+/// # Errors
+///
+/// Returns an error if the host or port is missing or invalid.
 pub fn dialable(text: &str) -> Result<&str, AddressError> {
     let reason = match host_and_port(text) {
         Ok((host, Some(_))) => return Ok(host),
@@ -38,7 +45,7 @@ pub fn dialable(text: &str) -> Result<&str, AddressError> {
     Err(AddressError::NotHostAndPort(reason))
 }
 
-/// Recognises hosts that are surely this machine: loopback addresses and `localhost`. Names are not resolved.
+/// Returns `true` if `host` is a loopback address or `localhost`.
 pub(super) fn is_loopback(host: &str) -> bool {
     match host.parse::<IpAddr>() {
         Ok(ip) => ip.to_canonical().is_loopback(),
@@ -46,7 +53,12 @@ pub(super) fn is_loopback(host: &str) -> bool {
     }
 }
 
-/// Checks the URL that clients are sent to: `ws` or `wss`, a host, perhaps a port and a path that `/ws` is appended to.
+/// Validates a client URL: `ws` or `wss`, a host, and an optional port and path. It must be
+/// possible to append `/ws` to it.
+///
+/// # Errors
+///
+/// Returns an error if the URL is malformed, has a query, or ends in a slash.
 pub fn client_url(text: &str) -> Result<(), AddressError> {
     if text.contains('?') {
         return Err(AddressError::HasQuery);
@@ -57,14 +69,14 @@ pub fn client_url(text: &str) -> Result<(), AddressError> {
     url(text, "ws")
 }
 
-/// Checks a URL with this scheme, or with an `s` behind it for TLS. The error says what would do.
+/// Validates a URL whose scheme must be `scheme` or its TLS variant, such as `http` or `https`.
 pub(super) fn url(text: &str, scheme: &'static str) -> Result<(), AddressError> {
     let rest = text.strip_prefix(scheme).unwrap_or_default();
     let reason = match text.parse::<Uri>() {
         _ if !rest.starts_with("://") && !rest.starts_with("s://") => {
             format!("the scheme must be {scheme} or {scheme}s")
         }
-        _ if text.contains('#') => "it may not have a fragment".to_owned(),
+        _ if text.contains('#') => "it must not have a fragment".to_owned(),
         Err(error) => format!("it is not a URL ({error})"),
         Ok(url) => match host_and_port(url.authority().map_or("", Authority::as_str)) {
             Ok(_) => return Ok(()),
@@ -74,29 +86,35 @@ pub(super) fn url(text: &str, scheme: &'static str) -> Result<(), AddressError> 
     Err(AddressError::NotUrl { reason, scheme })
 }
 
-/// Checks a URL from which keys are fetched, and returns its host.
+/// Validates a URL that token keys are fetched from, and returns its host.
+///
+/// # Errors
+///
+/// Returns an error if the URL is malformed, or uses plain HTTP with a non-loopback host.
 pub fn key_url(text: &str) -> Result<&str, AddressError> {
     url(text, "http")?;
     let (scheme, authority, _) = split(without_query(text));
     let host = host_and_port(authority).map_or("", |(host, _)| host);
-    (scheme == "https" || is_loopback(host))
-        .then_some(host)
-        .ok_or(AddressError::NotHttps)
+    if scheme == "https" || is_loopback(host) {
+        Ok(host)
+    } else {
+        Err(AddressError::NotHttps)
+    }
 }
 
-/// Returns a URL without its query, which may have a secret.
+/// Strips the query string, which may contain a secret.
 pub fn without_query(url: &str) -> &str {
     url.split_once('?').map_or(url, |(url, _)| url)
 }
 
-/// Splits a URL for clients into its scheme, `host[:port]`, and a path that does not end in a slash.
+/// Splits a URL into its scheme, authority (`host[:port]`) and path, without a trailing slash.
 fn split(client_url: &str) -> (&str, &str, &str) {
     let (scheme, rest) = client_url.split_once("://").unwrap_or(("ws", client_url));
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     (scheme, authority, path.trim_end_matches('/'))
 }
 
-/// Returns the `host:port/path` of a URL for clients, the same for all spellings of one URL.
+/// Normalizes a client URL to `host:port/path`, so that equivalent spellings compare equal.
 pub fn place_of(client_url: &str) -> String {
     let (scheme, authority, path) = split(client_url);
     let (host, port) = host_and_port(authority).unwrap_or((authority, None));
@@ -108,34 +126,37 @@ pub fn place_of(client_url: &str) -> String {
     format!("{host}:{port}{path}")
 }
 
-/// The path of a URL for clients, such as `/n1`; empty if it has none.
+/// Returns the path of a client URL, such as `/n1`, or an empty string if it has none.
 pub fn path_of(client_url: &str) -> &str {
     split(client_url).2
 }
 
-/// Returns the `host[:port]` of a URL.
+/// Returns the `host[:port]` part of a URL.
 pub fn authority_of(url: &str) -> &str {
     split(without_query(url)).1
 }
 
-/// Says if the host of a URL is surely this machine.
+/// Returns `true` if the URL's host is a loopback address or `localhost`.
 pub fn is_local_url(url: &str) -> bool {
     host_and_port(authority_of(url)).is_ok_and(|(host, _)| is_loopback(host))
 }
 
-/// Says if a client with this `Host` has used this URL. Never true for URLs with a path: nodes may share their host.
+/// Returns `true` if a request with the given `Host` header was addressed to `client_url`.
+///
+/// This is always `false` for a URL with a path, because several nodes may share its host.
 pub fn is_reached_by(client_url: &str, host: &str) -> bool {
     let (scheme, ..) = split(client_url);
     place_of(client_url) == place_of(&format!("{scheme}://{host}"))
 }
 
-/// Splits `host` or `host:port`, which others must be able to reach. The host loses the brackets of an IPv6 address.
+/// Parses `host` or `host:port`, and strips IPv6 brackets from the host. Rejects wildcard addresses
+/// and port 0, which cannot be dialed.
 fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), &'static str> {
     if authority.contains('@') {
-        return Err("it may not have a user or a password");
+        return Err("it must not have a user or a password");
     }
     let (host, port) = match authority.rsplit_once(':') {
-        // Behind the last colon there may be the end of an IPv6 address.
+        // In a bracketed IPv6 address without a port, the last colon is part of the address.
         Some((host, port)) if !port.ends_with(']') => {
             let number = port.parse::<u16>().ok();
             let number = number.filter(|number| *number > 0 && !port.starts_with('+'));
@@ -143,22 +164,22 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), &'static str> {
         }
         _ => (authority, None),
     };
-    let inner = host
+    let bracketed = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'));
-    let of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
-    let is_host = match inner {
+    let is_name_char = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_valid_host = match bracketed {
         Some(ip) => ip.parse::<Ipv6Addr>().is_ok(),
-        None => host.chars().all(of_name),
+        None => host.chars().all(is_name_char),
     };
-    let host = inner.unwrap_or(host);
+    let host = bracketed.unwrap_or(host);
     let ip = host.parse::<IpAddr>();
     if host.is_empty() {
         Err("the host is missing")
-    } else if !is_host {
+    } else if !is_valid_host {
         Err("the host is not a name or an address")
     } else if ip.is_ok_and(|ip| ip.to_canonical().is_unspecified()) {
-        Err("nobody can reach a wildcard address")
+        Err("a wildcard address cannot be dialed")
     } else {
         Ok((host, port))
     }
@@ -169,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_address_needs_a_host_and_a_port_that_others_can_reach() {
+    fn peer_address_needs_a_dialable_host_and_port() {
         for (text, host) in [
             ("127.0.0.1:7101", "127.0.0.1"),
             ("[::1]:7101", "::1"),
@@ -201,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_url_has_a_ws_scheme_a_host_and_no_query() {
+    fn client_url_needs_a_ws_scheme_a_host_and_no_query() {
         for text in [
             "ws://a",
             "wss://a.example:1/n1",
@@ -210,7 +231,7 @@ mod tests {
         ] {
             assert_eq!(client_url(text), Ok(()), "{text}");
         }
-        for (text, words) in [
+        for (text, expected) in [
             ("http://a", "scheme"),
             ("a:7001", "scheme"),
             ("ws://", "must have a host"),
@@ -227,12 +248,12 @@ mod tests {
             ("ws://a/b c", "not a URL"),
         ] {
             let reason = client_url(text).unwrap_err().to_string();
-            assert!(reason.contains(words), "{text}: {reason}");
+            assert!(reason.contains(expected), "{text}: {reason}");
         }
     }
 
     #[test]
-    fn a_webhook_url_has_a_scheme_and_a_host_and_no_credentials() {
+    fn webhook_url_needs_a_scheme_a_host_and_no_credentials() {
         for url in [
             "https://hooks.example/",
             "https://10.0.0.1:8443/a?b=c",
@@ -242,7 +263,7 @@ mod tests {
         ] {
             assert_eq!(super::url(url, "http"), Ok(()));
         }
-        for (url, words) in [
+        for (url, expected) in [
             ("https://", "not a URL"),
             ("hooks.example", "scheme must be http"),
             ("ws://hooks.example", "scheme must be http"),
@@ -254,12 +275,12 @@ mod tests {
             ("http://0.0.0.0:80/", "wildcard"),
         ] {
             let reason = super::url(url, "http").expect_err(url).to_string();
-            assert!(reason.contains(words), "{url}: {reason}");
+            assert!(reason.contains(expected), "{url}: {reason}");
         }
     }
 
     #[test]
-    fn different_spellings_of_a_url_lead_to_the_same_place() {
+    fn equivalent_urls_normalize_identically() {
         for same in [
             &[
                 "wss://chat.example",
@@ -285,15 +306,15 @@ mod tests {
             "wss://chat.example/N1",
             "wss://n1.chat.example",
         ];
-        for (at, url) in different.iter().enumerate() {
-            for other in &different[at + 1..] {
+        for (index, url) in different.iter().enumerate() {
+            for other in &different[index + 1..] {
                 assert_ne!(place_of(url), place_of(other), "{url} {other}");
             }
         }
     }
 
     #[test]
-    fn the_host_header_shows_which_url_a_client_has_used() {
+    fn host_header_identifies_the_url_a_client_used() {
         for (url, host, same) in [
             ("wss://chat.example", "Chat.example", true),
             ("wss://chat.example", "chat.example:443", true),
@@ -307,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_addresses_and_localhost_count_as_this_machine() {
+    fn recognizes_loopback_hosts() {
         for host in [
             "127.0.0.1",
             "127.9.9.9",

@@ -1,13 +1,16 @@
-//! The URLs among `--jwt-keys`, and whose tokens their keys would let in.
+//! Validation of the URLs in `--jwt-keys`, which accepts a mix of URLs and file paths.
 
 use std::path::{Path, PathBuf};
 
 use super::address::{key_url, without_query};
 use super::{ConfigError, UserTrust};
 
-/// Domains whose keys sign the tokens of all their customers, with one issuer or none that this node could derive.
-/// Firebase's issuer, `securetoken.google.com/PROJECT`, is not among them: its URL names the project.
-const SHARED: [&str; 7] = [
+/// Identity providers that sign all of their customers' tokens with the same keys, and whose URLs
+/// do not imply a per-customer issuer. Only the audience can tell these tokens apart.
+///
+/// Firebase's issuer, `securetoken.google.com/PROJECT`, is not listed because its URL identifies
+/// the project.
+const SHARED_KEY_DOMAINS: [&str; 7] = [
     "googleapis.com",
     "accounts.google.com",
     "login.microsoftonline.com",
@@ -18,37 +21,41 @@ const SHARED: [&str; 7] = [
 ];
 
 impl UserTrust {
-    /// Returns the URLs among `--jwt-keys`.
+    /// Returns the `--jwt-keys` entries that are URLs.
     pub fn key_urls(&self) -> impl Iterator<Item = &str> {
         self.jwt_keys.iter().filter_map(|entry| as_url(entry))
     }
 
-    /// Returns the files among `--jwt-keys`.
+    /// Returns the `--jwt-keys` entries that are file paths.
     pub fn key_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.jwt_keys.iter().filter(|entry| as_url(entry).is_none())
     }
 
-    /// Refuses URLs that are invalid or without TLS, and those with which anybody could log in.
+    /// Rejects key URLs that are malformed, lack TLS, or would accept other customers' tokens.
     pub(super) fn check_key_urls(&self) -> Result<(), ConfigError> {
-        self.key_urls().try_for_each(|url| {
-            let rejection = |reason: String| ConfigError::new("jwt-keys", shown(url), reason);
+        for url in self.key_urls() {
+            let rejection = |reason: String| ConfigError::new("jwt-keys", redacted(url), reason);
             let host = key_url(url).map_err(|error| rejection(error.to_string()))?;
             let host = format!(".{}", host.trim_end_matches('.').to_ascii_lowercase());
-            let is_shared = SHARED.iter().any(|domain| host.ends_with(&format!(".{domain}")));
+            let is_shared = SHARED_KEY_DOMAINS
+                .iter()
+                .any(|domain| host.ends_with(&format!(".{domain}")));
             if is_shared && self.audiences.is_empty() {
-                let reason = "these keys sign the tokens of all customers of this provider, so anybody could log in: \
-                              give --jwt-audience with the id of your project or application";
+                let reason = "this provider signs all of its customers' tokens with these keys, so \
+                              anyone could log in; set --jwt-audience to your project or \
+                              application ID";
                 return Err(rejection(reason.to_owned()));
             }
-            Ok(())
-        })
+        }
+        Ok(())
     }
 
-    /// Returns a sentence if the tokens of a provider's other applications are accepted.
+    /// Returns a warning if the node would accept tokens that a provider issued to other
+    /// applications.
     pub fn audience_warning(&self) -> Option<&'static str> {
         (self.key_urls().count() > 0 && self.audiences.is_empty()).then_some(
-            "--jwt-keys has a URL, and there is no --jwt-audience: a token that this provider has issued for any other \
-             application logs in here, too",
+            "--jwt-keys has a URL, but there is no --jwt-audience: tokens that this provider \
+             issued to other applications will also be accepted",
         )
     }
 }
@@ -57,8 +64,9 @@ fn as_url(entry: &Path) -> Option<&str> {
     entry.to_str().filter(|entry| entry.contains("://"))
 }
 
-/// Returns a URL that may be invalid, without a password or a query.
-fn shown(url: &str) -> String {
+/// Strips credentials and the query string from a possibly malformed URL, so that it is safe to
+/// log.
+fn redacted(url: &str) -> String {
     let url = without_query(url);
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let authority = rest.split('/').next().unwrap_or_default();
@@ -87,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_over_tls_or_from_this_machine() {
+    fn key_urls_need_tls_or_loopback() {
         for url in [
             "https://id.example/a?b",
             "http://localhost:1",
@@ -107,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_all_customers_of_a_provider_share_need_an_audience() {
+    fn shared_provider_keys_need_an_audience() {
         for url in [FIREBASE, "https://Accounts.Google.com."] {
             assert!(
                 check(url, &[])

@@ -1,7 +1,14 @@
-//! The settings of a node, each declared once: documentation, type and default.
+//! Node configuration.
 //!
-//! clap reads the declaration: `ringpost serve` gets a flag and an environment variable for each field of [`Config`],
-//! and so does any program that flattens it before its own positional arguments.
+//! Every setting is declared once, as a field of [`Config`] or of a struct nested in it. clap
+//! derives a flag and an environment variable from each field, and the field's doc comment becomes
+//! both its `--help` text and its entry in the configuration reference.
+//!
+//! An application that embeds a node can either start from [`Config::new`], or flatten `Config`
+//! into its own clap parser, ahead of any positional arguments, to accept the same flags as
+//! `ringpost serve`.
+
+#![expect(clippy::doc_markdown, reason = "the doc comments are also help text")]
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -9,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use clap::builder::{BoolishValueParser, StyledStr};
+use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _, ValueEnum};
 use ipnet::IpNet;
 
@@ -30,306 +37,381 @@ pub use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
 
-/// The warning for `--anonymous` without a rule that says `public`.
-pub const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
-    rooms with subscription tokens; name such a rule in the file of --access";
+/// The warning to log if `--anonymous` is set but no access rule grants anything to `public`.
+pub const NOTHING_PUBLIC: &str = "no rule grants anything to \"public\", so --anonymous clients \
+    can only join rooms with subscription tokens; add such a rule to the --access file";
 
-// Topics of the help.
-const USERS: &str = "How users log in";
-const PEERS: &str = "Trust between nodes";
-const PERMISSIONS: &str = "Rights of backends and clients";
+// Help headings that are shared by several fields.
+const USERS: &str = "Client authentication";
+const PEERS: &str = "Peer authentication";
+const ACCESS: &str = "Access control";
 const TLS: &str = "TLS";
 const PROXIES: &str = "Browsers and proxies";
-const MOVES: &str = "Redirects and restarts";
+const REDIRECTS: &str = "Redirects and draining";
+const STORAGE: &str = "Replication and storage";
 
-/// The configuration of one node. [`Config::new`] fills in the defaults; [`Config::check`] refuses what cannot work.
+/// The configuration of a node.
 ///
-/// The documentation of a field is also the help of its flag.
-// A heading holds for all fields up to the next one. clap takes a `Vec` for a flag that may be repeated, but not if it
-// is written as `std::vec::Vec`. In the same way a parser may return a `std::option::Option`.
+/// Create one with [`Config::new`], which fills in the defaults, and validate it with
+/// [`Config::check`]. Each field corresponds to a flag of `ringpost serve`.
+// The first paragraph of a field's doc comment must end with "Default: VALUE". After changing one,
+// run `just generate` to update the configuration reference.
+//
+// A `next_help_heading` applies to all fields up to the next one. `std::vec::Vec` and
+// `std::option::Option` are spelled out where the value parser returns the whole collection or
+// option, because clap gives the short names a special meaning.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "The node and its addresses", mut_args(settings()))]
+#[command(next_help_heading = "Node", mut_args(configure_flags()))]
 pub struct Config {
-    /// This node's name, unique in the cluster: 1 to 64 of A-Z a-z 0-9 . _ -
+    /// Unique name of this node in the cluster: 1-64 characters from `A-Z a-z 0-9 . _ -`
     ///
-    /// Required. The name decides which users the node owns, so keep it over restarts.
+    /// Required. The ID determines which users the node owns, so keep it stable across restarts.
     #[arg(value_name = "NAME", value_parser = node_id, required = false)]
     pub id: NodeId,
 
-    /// The cluster's name, the same on every node. Default: ringpost
+    /// Name of the cluster. Default: ringpost
     ///
-    /// Nodes of another cluster are refused.
+    /// Must be the same on every node. Peers with a different cluster name are rejected.
     #[arg(value_name = "NAME", default_value = "ringpost")]
     pub cluster: String,
 
-    /// Where clients connect. Port 0 takes a free one. Default: 127.0.0.1:7001
+    /// Address to listen on for clients. Default: 127.0.0.1:7001
+    ///
+    /// With port 0, the node picks a free port and advertises it.
     #[arg(value_name = "IP:PORT", value_parser = socket_address, default_value = "127.0.0.1:7001")]
     pub listen: SocketAddr,
 
-    /// Where other nodes connect (gRPC). Port 0 takes a free one. Default: 127.0.0.1:7101
+    /// Address to listen on for other nodes (gRPC). Default: 127.0.0.1:7101
+    ///
+    /// With port 0, the node picks a free port and advertises it.
     #[arg(value_name = "IP:PORT", value_parser = socket_address, default_value = "127.0.0.1:7101")]
     pub peer_listen: SocketAddr,
 
-    /// Where operators and backends connect (HTTP, gRPC). Port 0 takes a free one. Default: 127.0.0.1:7201
+    /// Address to listen on for backends and operators (HTTP and gRPC). Default: 127.0.0.1:7201
+    ///
+    /// With port 0, the node picks a free port.
     #[arg(value_name = "IP:PORT", value_parser = socket_address, default_value = "127.0.0.1:7201")]
     pub admin_listen: SocketAddr,
 
-    /// Peer addresses of some nodes of the cluster, separated by commas. Default: none, a cluster of one
+    /// Comma-separated peer addresses to contact when joining the cluster.
+    /// Default: none (single-node cluster)
     ///
-    /// Give every node the same list, its own address included. A host name may resolve to many addresses. Unreachable
-    /// seeds are tried again for ever, so nodes may start in any order.
+    /// Use the same list on every node, including the node's own address. A node with no seeds and
+    /// no data starts a new cluster. If the nodes have data directories, the first bootstrap waits
+    /// for all seeds.
+    ///
+    /// A host name may resolve to several addresses. Unreachable seeds are retried indefinitely, so
+    /// nodes can start in any order.
     #[arg(value_name = "HOST:PORT,...", value_parser = list::<String>, default_value = "")]
     pub seeds: std::vec::Vec<String>,
 
-    /// How many nodes, this one included, the first bootstrap of a cluster waits for. Default: 1
+    /// Number of nodes, including this one, that the first bootstrap waits for (1-1024). Default: 1
     ///
-    /// Set it to the node count if the seeds are a DNS name, which lists only the nodes that exist
-    /// so far. It has no effect once the cluster exists.
+    /// Set this to the node count if `--seeds` is a DNS name that only resolves to the nodes
+    /// started so far. It has no effect once the cluster exists.
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub min_members: u16,
 
-    /// The URL clients are sent to, `ws://host:port` or `wss://host`. Default: the address of `--listen`
+    /// URL that clients are redirected to, such as `ws://host:port` or `wss://host`.
+    /// Default: the `--listen` address, with `ws://` (or `wss://` if TLS is enabled)
     ///
-    /// Required if `--listen` is a wildcard (`0.0.0.0` or `[::]`), if clients reach this node by another name, or if a
-    /// proxy in front of it has TLS; not with `--redirect never`. Redirects append `/ws`. If it has a path, this node
-    /// also answers below it.
+    /// Required if `--listen` is a wildcard address (`0.0.0.0` or `[::]`), or if clients reach the
+    /// node through a proxy or under another name, unless you set `--redirect never`. Several nodes
+    /// may advertise the same URL.
+    ///
+    /// Redirects append `/ws` to the URL. If it has a path, as in `wss://ws.example.com/n1`, the
+    /// node also serves requests under that path, so a proxy does not need to strip it.
     #[arg(value_name = "URL")]
     pub advertise_url: Option<String>,
 
-    /// The address that other nodes connect to. Default: the address of `--peer-listen`
+    /// Address that other nodes use to reach this node. Default: the `--peer-listen` address
     ///
-    /// Required if `--peer-listen` is a wildcard.
+    /// Required if `--peer-listen` is a wildcard address.
     #[arg(value_name = "HOST:PORT")]
     pub advertise_peer: Option<String>,
 
-    /// This node's share of the users, relative to other nodes, 1 to 64. Default: 1
+    /// This node's share of users and rooms, relative to other nodes (1-64). Default: 1
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub weight: u16,
 
-    /// The zone of this node, such as a rack or an availability zone: up to 64 of A-Z a-z 0-9 . _ -, or empty for none. Default: none
+    /// Failure domain of this node, such as a rack or an availability zone. Default: none
     ///
-    /// The copies of a message go to different zones, so that it survives the failure of a whole zone. Give every node a
-    /// zone, and every zone the same weight. Kubernetes gives an empty name for a label that a pod does not have.
+    /// Replicas are placed in different zones, so that messages survive the loss of an entire zone.
+    /// Assign a zone to every node, and give every zone the same total weight.
+    ///
+    /// A name has up to 64 characters from `A-Z a-z 0-9 . _ -`. An empty name, which Kubernetes
+    /// passes for a missing pod label, means no zone.
     #[arg(value_name = "NAME", value_parser = zone, default_value = "")]
     pub zone: std::option::Option<ZoneName>,
 
-    /// Threads that serve clients and the links to other nodes, 1 to 1024. Default: half of the processors
+    /// Number of threads that serve clients and peer links (1-1024).
+    /// Default: half the number of CPUs
     ///
-    /// More threads serve more messages a second, and each message takes more processor time. In a program with a
-    /// handler, the program's own threads serve the clients.
+    /// More threads increase throughput, at the cost of more CPU time per message. If an
+    /// application embeds the node with a handler, clients are served on the application's threads
+    /// instead.
     #[arg(value_name = "N", value_parser = number::<u16>)]
     pub threads: Option<u16>,
 
-    /// Compress messages to clients that support it (permessage-deflate): off or auto. Default: off
+    /// Whether to compress messages to clients (permessage-deflate): `off` or `auto`. Default: off
     ///
-    /// Messages of 1 KiB or more then take about half the bytes, and 15 to 30 µs of processor time for each KiB. A message
-    /// to a room is compressed once for all its members on a node.
+    /// `auto` compresses for clients that support it, which includes browsers. Messages of 1 KiB or
+    /// more shrink by about half, and cost 15-30 µs of CPU time per KiB. A room message is
+    /// compressed once for all of its recipients on a node.
     #[arg(value_name = "WHEN", value_enum, default_value_t)]
     pub compression: Compression,
 
-    /// Believe anybody who says `?user=NAME`; for development. Default: false
+    /// Trust the `?user=NAME` query parameter without authentication. For development only.
+    /// Default: false
     ///
-    /// Without it one of `--jwt-keys`, `--jwt-secret-file`, `--login-headers` and `--anonymous` is required.
-    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false", help_heading = USERS,
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    /// Cannot be combined with token keys or `--login-headers`. Without this flag, you must set at
+    /// least one of `--jwt-keys`, `--jwt-secret-file`, `--login-headers` or `--anonymous`.
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
+          help_heading = USERS, action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true")]
     pub insecure_users: bool,
 
-    /// How users prove who they are.
+    /// Client authentication.
     #[command(flatten, next_help_heading = USERS)]
     pub users: UserTrust,
 
-    /// How nodes prove that they belong to the cluster.
+    /// Authentication between nodes.
     #[command(flatten, next_help_heading = PEERS)]
     pub peers: PeerTrust,
 
-    /// A file with keys for the API of backends, one in each line. Default: none
+    /// Path to a file of API keys for the admin port, one per line. Default: none
     ///
-    /// A key has at least 16 characters. After a space, `read-only` or `metrics` limits its rights. A call then needs
-    /// "Authorization: Bearer KEY". Required unless `--admin-listen` is a loopback address. Read again when it changes.
-    #[arg(id = "api_keys_file", value_name = "FILE", help_heading = PERMISSIONS)]
+    /// Required unless `--admin-listen` is a loopback address. Callers authenticate with
+    /// `Authorization: Bearer KEY`. Each key must be at least 16 characters long, and can be
+    /// followed by a space and `read-only` or `metrics` to restrict its permissions. The file is
+    /// reloaded when it changes.
+    #[arg(id = "api_keys_file", value_name = "FILE", help_heading = ACCESS)]
     pub api_keys: Option<PathBuf>,
 
-    /// Rules for clients.
-    #[command(flatten, next_help_heading = PERMISSIONS)]
+    /// Access control for clients.
+    #[command(flatten, next_help_heading = ACCESS)]
     pub access: AccessConfig,
 
-    /// The certificate for clients (TLS), PEM. Default: none, TLS off
+    /// Path to the TLS certificate for the client port (PEM). Default: none (TLS disabled)
     ///
-    /// Read again when it changes. Set `--advertise-url` to `wss://NAME:PORT` as in the certificate.
+    /// Set `--advertise-url` to `wss://NAME:PORT`, with a name that the certificate covers. The
+    /// file is reloaded when it changes.
     #[arg(value_name = "FILE", help_heading = TLS)]
     pub tls_cert: Option<PathBuf>,
 
-    /// Its private key, PEM. Default: none
+    /// Path to the private key for `--tls-cert` (PEM). Default: none
     #[arg(value_name = "FILE", help_heading = TLS)]
     pub tls_key: Option<PathBuf>,
 
-    /// The certificate for operators and backends (TLS on `--admin-listen`), PEM. Default: none, TLS off
+    /// Path to the TLS certificate for the admin port (PEM). Default: none (TLS disabled)
     ///
-    /// Read again when it changes. `/healthz` and `/readyz` also answer plain HTTP.
+    /// `/healthz` and `/readyz` remain available over plain HTTP. The file is reloaded when it
+    /// changes.
     #[arg(value_name = "FILE", help_heading = TLS)]
     pub admin_tls_cert: Option<PathBuf>,
 
-    /// Its private key, PEM. Default: none
+    /// Path to the private key for `--admin-tls-cert` (PEM). Default: none
     #[arg(value_name = "FILE", help_heading = TLS)]
     pub admin_tls_key: Option<PathBuf>,
 
-    /// Root certificates for the `https://` URLs that this node calls, PEM. Default: the system's
+    /// Path to the root certificates for outgoing HTTPS requests (PEM).
+    /// Default: the system's root certificates
     ///
-    /// Used for `--webhook-url`, `--access-url` and `--jwt-keys`. Read again when it changes.
+    /// Applies to `--webhook-url`, `--access-url` and `--jwt-keys`. The file is reloaded when it
+    /// changes.
     #[arg(value_name = "FILE", help_heading = TLS)]
     pub https_ca: Option<PathBuf>,
 
-    /// Allow nodes and backends without authentication on any address. Default: false
+    /// Allow unauthenticated peers and backends on non-loopback addresses. Default: false
     ///
-    /// Anybody who reaches the peer address can then join the cluster and read messages. Use it only on a network that
-    /// has nothing but the cluster on it.
+    /// Anyone who can reach the peer port can then join the cluster and read messages. Use this
+    /// only on a network that is dedicated to the cluster.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = PEERS)]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", help_heading = PEERS)]
     pub insecure_peers: bool,
 
-    /// Origins whose pages may connect, separated by commas. Default: the hosts of the nodes
+    /// Comma-separated origins that browsers may connect from. Default: the nodes' own hosts
     ///
-    /// `scheme://host[:port]`, compared exactly, or `https://*.example.com` for all names below example.com. Any other
-    /// Origin gets 403. Without a list, the page's host must be that of the Host header or of a node's advertised URL;
-    /// the port does not matter. Programs send no Origin and are not restricted.
-    #[arg(value_name = "ORIGIN,...", value_parser = list::<String>, default_value = "", help_heading = PROXIES)]
+    /// Each entry is either an exact `scheme://host[:port]`, or a wildcard such as
+    /// `https://*.example.com`, which matches all subdomains. Other origins are rejected with 403.
+    ///
+    /// If the list is empty, the origin's host must match the `Host` header or a node's advertised
+    /// URL, on any port. Clients other than browsers send no `Origin` header and are not
+    /// restricted.
+    #[arg(value_name = "ORIGIN,...", value_parser = list::<String>, default_value = "",
+          help_heading = PROXIES)]
     pub allowed_origins: std::vec::Vec<String>,
 
-    /// Networks of proxies that say who their clients are, separated by commas. Default: none
+    /// Comma-separated addresses or networks of proxies that may report client addresses.
+    /// Default: none
     ///
-    /// The proxies use X-Forwarded-For or the PROXY protocol, versions 1 and 2. Limits, logs and handlers then see the
-    /// client's address. Others are not believed. The proxies themselves have no limits for each address.
-    #[arg(value_name = "NET,...", value_parser = networks, default_value = "", help_heading = PROXIES)]
+    /// For example, `10.0.0.5,10.1.0.0/24`. A trusted proxy reports the address with
+    /// `X-Forwarded-For` or the PROXY protocol (version 1 or 2), and limits, logs and handlers then
+    /// use it. The proxies themselves are exempt from per-address limits.
+    #[arg(value_name = "NET,...", value_parser = networks, default_value = "",
+          help_heading = PROXIES)]
     pub trusted_proxies: std::vec::Vec<IpNet>,
 
-    /// Send clients to the node that owns their user: auto or never. Default: auto
+    /// Whether to redirect clients to the node that owns their user: `auto` or `never`.
+    /// Default: auto
     ///
-    /// With never, this node serves every client that reaches it, as nodes behind one load balancer have to. Nodes that
-    /// have the same `--advertise-url` do that with auto, too.
-    #[arg(value_name = "WHEN", value_enum, default_value_t, help_heading = MOVES)]
+    /// With `never`, the node serves every client that reaches it, which is what nodes behind a
+    /// single load balancer need. Nodes that share an `--advertise-url` behave the same way with
+    /// `auto`.
+    #[arg(value_name = "WHEN", value_enum, default_value_t, help_heading = REDIRECTS)]
     pub redirect: Redirect,
 
-    /// The form of Location in a 307: scheme-relative or absolute. Default: scheme-relative
+    /// Format of the `Location` header in a 307 redirect: `scheme-relative` or `absolute`.
+    /// Default: scheme-relative
     ///
-    /// `//host:port/...` works for clients that expect `ws://` and for those that expect `http://`. Some clients need
-    /// an absolute URL, `ws://host:port/...`
-    #[arg(value_name = "FORM", value_enum, default_value_t, help_heading = MOVES)]
+    /// A scheme-relative URL (`//host:port/...`) works whether the client expects `ws://` or
+    /// `http://`. Some clients require an absolute URL (`ws://host:port/...`).
+    #[arg(value_name = "FORM", value_enum, default_value_t, help_heading = REDIRECTS)]
     pub redirect_location: RedirectLocation,
 
-    /// How long a node that stops may take to hand over its clients and messages. Default: 30s
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "30s", help_heading = MOVES)]
+    /// Maximum time to hand off clients and partitions during a graceful shutdown. Default: 30s
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "30s",
+          help_heading = REDIRECTS)]
     pub drain_timeout: Duration,
 
-    /// How many sessions a second are told to move to another node. Default: 100
+    /// Maximum number of sessions per second to redirect to other nodes. Default: 100
     ///
-    /// Sessions move because the ring has changed, because they have been connected for two seconds to a node that does
-    /// not own their user, or because the node stops.
-    #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 100, help_heading = MOVES)]
+    /// A session is redirected when the ring changes, when it has been connected for two seconds to
+    /// a node that does not own its user, or when the node drains. A drain exceeds this rate if
+    /// necessary to finish within `--drain-timeout`.
+    #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 100,
+          help_heading = REDIRECTS)]
     pub rebalance_rate: u32,
 
-    /// On how many nodes each message is stored, 1 to 5. Default: 2
+    /// Number of nodes that store each message (1-5). Default: 2
     ///
-    /// An accepted message survives the crash of all of them but one. Each message waits until all of them that are
-    /// alive have stored it. While the settings of nodes differ, the highest one counts.
-    #[arg(value_name = "N", value_parser = number::<u8>, default_value_t = 2, help_heading = "Stored messages")]
+    /// A message is accepted once all of its live replicas have stored it, and survives the crash
+    /// of all but one of them. While nodes are configured with different values, the highest one
+    /// applies.
+    #[arg(value_name = "N", value_parser = number::<u8>, default_value_t = 2,
+          help_heading = STORAGE)]
     pub replicas: u8,
 
-    /// Refuse messages that fewer nodes than this can store: auto, or 1 to `--replicas`. Default: auto
+    /// Minimum number of replicas required to accept a message: `auto`, or 1 to `--replicas`.
+    /// Default: auto
     ///
-    /// auto is 2 in a cluster that has had three or more nodes, without those that left by a drain or have been absent
-    /// for `--max-absence`; else 1; never more than `--replicas`. A node that reaches too few others is not ready, and
-    /// its senders get unreachable. With 1 the last node still accepts messages, and receipts say copies 1.
-    #[arg(value_name = "N", value_parser = min_copies, default_value = "auto", help_heading = "Stored messages")]
+    /// `auto` means 2 in a cluster of three or more nodes and 1 otherwise, but never more than
+    /// `--replicas`. A node that is down counts toward the cluster size until it is removed. Use
+    /// the same value on every node.
+    ///
+    /// A node that cannot reach enough peers is not ready, and sends through it fail with
+    /// `unreachable`. With a value of 1, an owner accepts messages even if no follower is
+    /// available, and receipts report `"copies":1`.
+    #[arg(value_name = "N", value_parser = min_copies, default_value = "auto",
+          help_heading = STORAGE)]
     pub min_copies: MinCopies,
 
-    /// How long a node may be absent and still count as a part of the cluster, 1s to 365d. Default: 30d
+    /// How long a node can be down before it is removed from the cluster (1s-365d).
+    /// Default: 30d, or 5m for a node without a data directory
     ///
-    /// Marks of removal are kept for this long, so that a node that comes back does not bring back what was removed.
-    /// Time in which the whole cluster was stopped does not count. Without this setting, the partition map drops a node
-    /// that has no data directory after 5m.
-    #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = "Stored messages")]
+    /// Time during which the cluster has no quorum does not count. Automatic removal never discards
+    /// a partition's last replica on disk.
+    ///
+    /// Tombstones are kept for the same period, so that a returning node cannot resurrect removed
+    /// data.
+    #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = STORAGE)]
     pub max_absence: Option<Duration>,
 
-    /// How long the others wait for an absent node before they copy its data. Default: 1m, or 10s if it has no data directory
+    /// How long to wait for an absent node before re-replicating its data (at most 1d).
+    /// Default: 1m, or 10s for a node without a data directory
     ///
-    /// At most 1d. New messages get all their copies at once. Older ones have one copy fewer on live nodes for this time,
-    /// so make it a little longer than a restart takes. The data of a node that is known to be gone is copied at once.
-    #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = "Stored messages")]
+    /// New messages are fully replicated right away, but older ones are one live replica short
+    /// during this time, so set it slightly longer than a restart takes. There is no delay if the
+    /// node is known to be gone. Use the same value on every node.
+    #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = STORAGE)]
     pub repair_after: Option<Duration>,
 
-    /// Bytes a second with which this node fetches copies, at least 65536. Default: 67108864
+    /// Maximum rate at which this node fetches replica data, in bytes per second (at least 65536).
+    /// Default: 67108864
     #[arg(value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024 * 1024,
-          help_heading = "Stored messages")]
+          help_heading = STORAGE)]
     pub repair_rate: usize,
 
-    /// A directory where this node also keeps its messages. Default: none, messages are in memory only
+    /// Directory in which to persist messages. Default: none (memory only)
     ///
-    /// Then they survive a restart of all nodes. Each node needs a directory of its own, and keeps it. A node that has
-    /// just started waits for `--min-members` before it serves messages, since others may have newer ones.
-    #[arg(value_name = "DIR", help_heading = "Stored messages")]
+    /// Persisted messages survive a restart of the entire cluster. Each node needs its own
+    /// directory, and must keep it across restarts.
+    #[arg(value_name = "DIR", help_heading = STORAGE)]
     pub data_dir: Option<PathBuf>,
 
-    /// When messages are written to `--data-dir`: always, or within a time. Default: 100ms
+    /// When to sync writes to `--data-dir`: `always`, or within an interval of 10ms-60s.
+    /// Default: 100ms
     ///
-    /// With always a message is accepted when it is on the disks of all nodes that its receipt counts. With a time, a
-    /// power failure of all these nodes may lose what they accepted within it.
-    #[arg(value_name = "WHEN", value_parser = sync, default_value = "100ms", help_heading = "Stored messages")]
+    /// With `always`, a message is accepted only after it is on the disk of every replica that its
+    /// receipt counts. With an interval, a power failure on all of those nodes can lose the
+    /// messages accepted during that interval.
+    #[arg(value_name = "WHEN", value_parser = sync, default_value = "100ms",
+          help_heading = STORAGE)]
     pub sync: DiskSync,
 
-    /// Time within which removed and expired messages leave `--data-dir`. Default: 1h
+    /// Maximum time until removed and expired messages are erased from `--data-dir` (10s-30d).
+    /// Default: 1h
     ///
-    /// 10s to 30d. The node rewrites the files that have changed, which also shrinks them. A shorter time costs more
-    /// writing. `POST /v1/compact` does it at once.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1h", help_heading = "Stored messages")]
+    /// Compaction rewrites the files that have changed, which also shrinks them. A shorter interval
+    /// causes more disk writes. To compact immediately, call `POST /v1/compact`.
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1h",
+          help_heading = STORAGE)]
     pub compact_interval: Duration,
 
-    /// Bounds of the messages that are stored for users.
-    #[command(flatten, next_help_heading = "Stored messages")]
+    /// Inbox and memory limits.
+    #[command(flatten, next_help_heading = "Inboxes and memory")]
     pub inbox: InboxConfig,
 
-    /// Bounds of rooms.
+    /// Room limits.
     #[command(flatten, next_help_heading = "Rooms")]
     pub room: RoomConfig,
 
-    /// Allow clients to send to everyone. Backends always may. Default: false
+    /// Allow clients to broadcast to all users. Default: false
+    ///
+    /// Backends can always broadcast.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", help_heading = ACCESS)]
     pub clients_may_broadcast: bool,
 
-    /// Webhooks.
+    /// Webhook delivery.
     #[command(flatten, next_help_heading = "Webhooks")]
     pub webhook: WebhookConfig,
 
-    /// The operator's database.
+    /// The PostgreSQL archive and outbox.
     #[command(flatten, next_help_heading = "PostgreSQL")]
     pub postgres: PostgresConfig,
 
-    /// The failure detector.
+    /// Failure detection.
     #[command(flatten, next_help_heading = "Failure detector")]
     pub gossip: GossipConfig,
 
-    /// Bounds of everything a client or a peer can make grow.
-    #[command(flatten, next_help_heading = "Limits of clients")]
+    /// Limits on connections, sessions and requests.
+    #[command(flatten, next_help_heading = "Client limits")]
     pub limits: Limits,
 }
 
 impl Config {
-    /// [`Config::max_absence`] if it is not set, for a node with a data directory.
+    /// The default for [`Config::max_absence`], for a node with a data directory.
     pub const MAX_ABSENCE: Duration = Duration::from_secs(30 * 24 * 3600);
-    /// Largest [`Config::weight`]: a node of this weight has 64 times the ring points of the smallest.
+    /// The maximum [`Config::weight`]. A node's number of ring points is proportional to its
+    /// weight.
     pub const WEIGHT_MAX: u16 = 64;
-    /// Most [`Config::replicas`]. Every accepted message waits for all of them.
+    /// The maximum for [`Config::replicas`]. Every write waits for all replicas.
     pub const REPLICAS_MAX: u8 = 5;
 
-    /// Returns [`Config::threads`], or else half of the processors.
+    /// Returns [`Config::threads`], defaulting to half the number of CPUs.
     pub fn network_threads(&self) -> usize {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        self.threads.map_or((processors / 2).max(1), usize::from)
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        self.threads.map_or((cpus / 2).max(1), usize::from)
     }
 
-    /// The defaults: a cluster of one on the loopback ports 7001 (clients), 7101 (peers) and 7201 (admin).
+    /// Creates the default configuration: a single-node cluster that listens on the loopback ports
+    /// 7001 (client), 7101 (peer) and 7201 (admin).
     ///
-    /// [`Config::insecure_users`] is off, so this alone does not pass [`Config::check`].
+    /// The result does not pass [`Config::check`] until you configure client authentication or
+    /// enable [`Config::insecure_users`].
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
@@ -338,13 +420,14 @@ impl Config {
     }
 }
 
-/// The declared defaults. Ignores the environment of the process.
+/// The declared defaults, obtained by parsing an empty command line with environment variables
+/// disabled.
 static DEFAULTS: LazyLock<Config> = LazyLock::new(|| {
     let command = Config::augment_args(Command::new("defaults"));
     let command = command.mut_args(|arg| arg.env(None::<&str>));
     let matches = command.try_get_matches_from(["defaults", "--id=n1"]);
     let config = matches.and_then(|matches| Config::from_arg_matches(&matches));
-    config.expect("each default is a value of its setting")
+    config.expect("the declared defaults are valid")
 });
 
 impl Default for UserTrust {
@@ -359,550 +442,729 @@ impl Default for GossipConfig {
     }
 }
 
-/// Names flag and environment variable after the setting, keeps the declared order, and makes the help plain text.
-fn settings() -> impl FnMut(Arg) -> Arg {
-    let plain = |text: &StyledStr| text.to_string().replace('`', "");
+/// Returns a function that derives each setting's flag and environment variable from its ID, and
+/// lists the settings in declaration order.
+fn configure_flags() -> impl FnMut(Arg) -> Arg {
     let mut order = 0;
     move |arg| {
-        // A program may have arguments of its own before the settings.
+        // Leave an embedding application's own flags alone.
         if arg.get_long().is_some() {
             return arg;
         }
         order += 1;
         let name = arg.get_id().to_string();
-        let help = arg.get_help().map(plain).unwrap_or_default();
-        let long_help = arg.get_long_help().map_or_else(|| help.clone(), plain);
         arg.long(name.replace('_', "-"))
             .env(format!("RINGPOST_{}", name.to_uppercase()))
-            .help(help)
-            .long_help(long_help)
             .display_order(order)
             .hide_default_value(true)
             .hide_possible_values(true)
     }
 }
 
-/// How users prove who they are: with tokens (JWT) of your own server.
+/// Client authentication: tokens (JWT), login callbacks and anonymous access.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct UserTrust {
-    /// Public keys that verify users' tokens: files (PEM or JWKS), or URLs of key sets or `OpenID` issuers. Default: none
+    /// Comma-separated public keys that verify tokens: PEM or JWKS files, or URLs of key sets or
+    /// OpenID issuers.
+    /// Default: none
     ///
-    /// For RS256/384/512, PS256/384/512, ES256/384/512 and `EdDSA`. A token can name a key of a JWKS by its kid. Each
-    /// file is read again when it changes. A URL is `https://`, or `http://` on loopback; it is read again from time to
-    /// time, and when a token names an unknown key.
+    /// Supports RS256/384/512, PS256/384/512, ES256/384/512 and EdDSA. A token can select a key
+    /// from a JWKS by `kid`.
+    ///
+    /// Files are reloaded when they change. URLs must use `https://` (or `http://` on loopback),
+    /// and are fetched periodically and whenever a token refers to an unknown key.
     #[arg(value_name = "FILE|URL,...", value_parser = list::<PathBuf>, default_value = "")]
     pub jwt_keys: std::vec::Vec<PathBuf>,
 
-    /// Files with one secret each that verifies users' tokens (HS256/384/512). Default: none
+    /// Comma-separated paths to HMAC secrets that verify tokens (HS256/384/512). Default: none
     ///
-    /// White space at the end is ignored. Each file is read again when it changes.
-    #[arg(id = "jwt_secret_file", value_name = "FILE,...", value_parser = list::<PathBuf>, default_value = "")]
+    /// Each file contains one secret of at least 32 bytes. Trailing whitespace is ignored. Files
+    /// are reloaded when they change.
+    #[arg(id = "jwt_secret_file", value_name = "FILE,...", value_parser = list::<PathBuf>,
+          default_value = "")]
     pub jwt_secrets: std::vec::Vec<PathBuf>,
 
-    /// The audience of a token (aud) must be one of these. Default: anybody
-    #[arg(id = "jwt_audience", value_name = "NAME,...", value_parser = list::<String>, default_value = "")]
+    /// Comma-separated values to accept in a token's `aud` claim. Default: any audience
+    #[arg(id = "jwt_audience", value_name = "NAME,...", value_parser = list::<String>,
+          default_value = "")]
     pub audiences: std::vec::Vec<String>,
 
-    /// The issuer of a token (iss) must be one of these. Default: anybody
-    #[arg(id = "jwt_issuer", value_name = "NAME,...", value_parser = list::<String>, default_value = "")]
+    /// Comma-separated values to accept in a token's `iss` claim. Default: any issuer
+    #[arg(id = "jwt_issuer", value_name = "NAME,...", value_parser = list::<String>,
+          default_value = "")]
     pub issuers: std::vec::Vec<String>,
 
-    /// How much the issuer's clock may differ. At most 5m. Default: 10s
-    #[arg(id = "jwt_leeway", value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
+    /// Allowed clock skew between the token issuer and this node (at most 5m). Default: 10s
+    ///
+    /// A session ends at its token's `exp`. If it started after that time, it ends when the leeway
+    /// runs out.
+    #[arg(id = "jwt_leeway", value_name = "TIME", value_parser = parse_duration,
+          default_value = "10s")]
     pub leeway: Duration,
 
-    /// Headers by which `--access-url` logs in clients without a token, such as cookie. Default: none
+    /// Comma-separated headers, such as `cookie`, that authenticate clients without a token.
+    /// Default: none
     ///
-    /// The backend gets these headers and no others, and answers with the claims of the user. Set `--allowed-origins`, too.
+    /// The node forwards these headers, and no others, to `--access-url`, which responds with the
+    /// user's claims. You should also set `--allowed-origins`.
     #[arg(value_name = "NAME,...", value_parser = list::<String>, default_value = "")]
     pub login_headers: std::vec::Vec<String>,
 
-    /// Like `--login-headers`, but a client may also give these in its `connect` command. Default: none
+    /// Like `--login-headers`, but Centrifugo clients may also send these in their `connect`
+    /// command.
+    /// Default: none
     ///
-    /// For the option `headers` of Centrifugo's libraries. No proxy can remove them there, so name only headers with a
-    /// secret that the backend checks. A header of the request wins.
+    /// This supports the `headers` option of Centrifugo SDKs. A proxy cannot strip headers that are
+    /// sent this way, so list only those that carry a secret that your backend verifies. A real
+    /// HTTP header with the same name takes precedence.
     #[arg(value_name = "NAME,...", value_parser = list::<String>, default_value = "")]
     pub login_client_headers: std::vec::Vec<String>,
 
-    /// Let clients without credentials connect. Default: false
+    /// Allow clients to connect without credentials. Default: false
     ///
-    /// Each gets a random user id, has no inbox, and may do only what a rule of `--access` gives to "public".
+    /// An anonymous client is assigned a random user ID, has no inbox, and can do only what an
+    /// `--access` rule grants to `public`.
+    ///
+    /// Anonymous clients from one address count as a single user, and all of them together are
+    /// limited to a fraction of the node's capacity. Excess sessions are closed with 1013 and
+    /// counted in `ringpost_sessions_over_limit_total`.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true")]
     pub anonymous: bool,
 
-    /// How long before its token expires a client is warned. Default: 1m
-    #[arg(id = "token_warning", value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
+    /// How long before its token expires a client receives `token_expiring`. Default: 1m
+    #[arg(id = "token_warning", value_name = "TIME", value_parser = parse_duration,
+          default_value = "1m")]
     pub expiry_warning: Duration,
 }
 
-/// How nodes prove that they belong to the cluster.
+/// Authentication between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct PeerTrust {
-    /// CA certificates that sign those of the nodes, PEM. Default: none
+    /// Path to the CA certificates that verify other nodes (PEM). Default: none
     ///
-    /// Nodes without a certificate of this CA are refused. The file may have several while you change the CA. It is
-    /// read again when it changes.
+    /// Peers without a certificate from one of these CAs are rejected. List more than one to rotate
+    /// the CA. The file is reloaded when it changes.
     #[arg(id = "peer_ca", value_name = "FILE")]
     pub ca: Option<PathBuf>,
 
-    /// The certificate that this node shows to other nodes, PEM. Default: none
+    /// Path to the certificate that this node presents to other nodes (PEM). Default: none
     ///
-    /// The node's id must be its common name, a DNS name of it, or the first label of one. Read again when it changes.
+    /// The node's ID must match the common name, a DNS name, or the first label of a DNS name. The
+    /// file is reloaded when it changes.
     #[arg(id = "peer_cert", value_name = "FILE")]
     pub cert: Option<PathBuf>,
 
-    /// Its private key, PEM. Default: none
+    /// Path to the private key for `--peer-cert` (PEM). Default: none
     #[arg(id = "peer_key", value_name = "FILE")]
     pub key: Option<PathBuf>,
 
-    /// A file with the secret that all nodes of the cluster share. Default: none
+    /// Path to a shared secret that authenticates nodes, as an alternative to certificates.
+    /// Default: none
     ///
-    /// At least 32 characters in each line. The node uses the first line itself, and accepts all lines from others, so
-    /// that you can change the secret. Read again when it changes.
+    /// The file contains one secret per line, each at least 32 characters long. The node uses the
+    /// first one and accepts all of them from its peers, which lets you rotate the secret without
+    /// downtime. The file is reloaded when it changes.
     #[arg(id = "cluster_secret_file", value_name = "FILE")]
     pub secret: Option<PathBuf>,
 
-    /// Networks that nodes may be in, such as 10.0.0.0/8. Default: all
-    #[arg(id = "peer_networks", value_name = "NET,...", value_parser = networks, default_value = "")]
+    /// Comma-separated networks that node addresses must be in, such as `10.0.0.0/8`.
+    /// Default: any network
+    #[arg(id = "peer_networks", value_name = "NET,...", value_parser = networks,
+          default_value = "")]
     pub networks: std::vec::Vec<IpNet>,
 }
 
-/// Access control. The rules themselves are in a file, which docs/reference/configuration.md describes.
+/// Access control for clients. See `docs/reference/access-rules.md` for the format of the rules.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct AccessConfig {
-    /// A file with rules for what clients may do, TOML. Default: none, users' tokens decide
+    /// Path to a TOML file of access rules and per-room options.
+    /// Default: none (token claims decide)
     ///
-    /// The file also has options of single rooms. Without a rule, the claims rooms and users of a token say what its
-    /// user may join, read and send to. Read again when it changes. The same on every node.
+    /// Where no rule matches, the token's `rooms` and `users` claims determine what a client can
+    /// join, read and send to. Use the same file on every node. It is reloaded when it changes.
     #[arg(id = "access", value_name = "FILE")]
     pub rules: Option<PathBuf>,
 
-    /// The backend that decides where a rule says "backend", `https://host/path` or `http://host:port/path`. Default:
-    /// none
+    /// URL of your backend's callback endpoint: `https://host/path` or `http://host:port/path`.
+    /// Default: none
     ///
-    /// Requests are signed with the secret of `--webhook-secret-file`.
+    /// The node calls it wherever an access rule specifies `backend`, and for logins with
+    /// `--login-headers`. Requests are signed with `--webhook-secret-file`.
     #[arg(id = "access_url", value_name = "URL")]
     pub url: Option<String>,
 
-    /// How long this backend may take to answer; then the client gets unreachable. Default: 2s
-    #[arg(id = "access_timeout", value_name = "TIME", value_parser = parse_duration, default_value = "2s")]
+    /// Timeout for requests to `--access-url`. Default: 2s
+    ///
+    /// On a timeout, the client's request fails with `unreachable`.
+    #[arg(id = "access_timeout", value_name = "TIME", value_parser = parse_duration,
+          default_value = "2s")]
     pub timeout: Duration,
 }
 
-/// Bounds of the messages that are stored for users (qos 1). A full inbox refuses new messages; accepted messages are
-/// dropped only by age. The same on every node, since any node may come to own a user.
+/// Limits on stored (`qos` 1) messages to users, and on the memory for all stored data.
+///
+/// By default, a full inbox rejects new messages, and unacknowledged messages are dropped only when
+/// they expire. Use the same values on every node, because any node can become a user's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct InboxConfig {
-    /// Unacknowledged messages of one user; then senders get `inbox_full`. Default: 1000
+    /// Maximum number of unacknowledged messages per inbox. Default: 1000
     ///
-    /// In addition, the same number of acknowledged messages can be stored, for clients that resume.
-    #[arg(id = "max_inbox_messages", value_name = "N", value_parser = number::<usize>, default_value_t = 1000)]
+    /// Further messages fail with `inbox_full` and are counted in
+    /// `ringpost_messages_inbox_full_total`. An inbox also retains up to the same number of
+    /// acknowledged messages for clients that resume.
+    #[arg(id = "max_inbox_messages", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 1000)]
     pub messages_max: usize,
 
-    /// Bytes of unacknowledged messages of one user; then `inbox_full`. Default: 1048576
+    /// Maximum total size of unacknowledged messages per inbox. Default: 1048576
     ///
-    /// At least `--max-message-bytes`.
-    #[arg(id = "max_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 1024 * 1024)]
+    /// Further messages fail with `inbox_full`. Must be at least `--max-message-bytes`.
+    #[arg(id = "max_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>,
+          default_value_t = 1024 * 1024)]
     pub bytes_max: usize,
 
-    /// How long a message is stored. At most 30d. Default: 24h
-    #[arg(id = "inbox_age", value_name = "TIME", value_parser = parse_duration, default_value = "24h")]
+    /// How long an inbox retains a message (at most 30d). Default: 24h
+    #[arg(id = "inbox_age", value_name = "TIME", value_parser = parse_duration,
+          default_value = "24h")]
     pub age_max: Duration,
 
-    /// How long a repeat of a message or a change is recognised by its id. At most 30d. Default: 10m
+    /// How long IDs are remembered for deduplication (at most 30d). Default: 10m
     ///
-    /// A message is also recognised for as long as it is in memory. At least twice `--request-timeout`, so that it is longer than clients repeat a message.
+    /// Applies to messages, changes, and removals with an `Idempotency-Key`. A message is also
+    /// deduplicated for as long as it remains in memory. Must be at least twice
+    /// `--request-timeout`, so that the window outlasts client retries.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub dedupe_window: Duration,
 
-    /// Messages to one user within `--dedupe-window`; then `inbox_full`. Default: 65536
+    /// Maximum number of messages to one user within `--dedupe-window` (at most 1000000).
+    /// Default: 65536
     ///
-    /// The node remembers their ids for that time, even if a message is dropped before. At most 1000000.
-    #[arg(id = "max_dedupe_ids", value_name = "N", value_parser = number::<usize>, default_value_t = 64 * 1024)]
+    /// Further messages fail with `inbox_full`. An ID is remembered for the entire window, even if
+    /// its message is dropped sooner.
+    #[arg(id = "max_dedupe_ids", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 64 * 1024)]
     pub dedupe_ids_max: usize,
 
-    /// Memory for everything that this node stores, copies included. Default: 1073741824
+    /// Memory budget for all data stored on this node, including replicas. Default: 1073741824
     ///
-    /// Half of what the node may use: under a memory limit, as in a container, `ringpost serve` takes that instead. At least `--max-inbox-bytes`. When it runs short, the oldest acknowledged messages
-    /// and messages of rooms are dropped. When unread messages fill it, senders get `inbox_full`.
+    /// Set this to half of the memory available to the node, and to at least `--max-inbox-bytes`.
+    /// Under a memory limit, as in a container, `ringpost serve` defaults to half of the limit.
+    ///
+    /// When the budget runs low, the node evicts the oldest history, meaning acknowledged messages
+    /// and room messages. Once no history is left, new messages fail with `inbox_full`.
     #[arg(id = "max_node_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 1024 * 1024 * 1024)]
     pub node_bytes_max: usize,
 
-    /// The parts of these bounds that one user may fill.
+    /// Per-user quotas within these limits.
     #[command(flatten)]
     pub shares: Shares,
 }
 
 impl InboxConfig {
-    /// Largest [`Self::bytes_max`].
+    /// The upper bound for [`Self::bytes_max`].
     pub const BYTES_MAX: usize = 16 * 1024 * 1024;
-    /// Largest [`Self::dedupe_ids_max`]: a full transfer of a copy has to carry them all, with 16 bytes each.
+    /// The upper bound for [`Self::dedupe_ids_max`]. A full replica transfer has to include every
+    /// ID, at 16 bytes each.
     pub const DEDUPE_IDS_MAX: usize = 1_000_000;
 }
 
-/// Parts of the bounds of [`InboxConfig`] that messages of one user may fill, in percent, 1 to 100.
+/// Per-user quotas, as percentages (1-100) of the limits in [`InboxConfig`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct Shares {
-    /// Percent of `--max-node-inbox-bytes` that one user's messages may fill. Default: 10
+    /// Percentage of `--max-node-inbox-bytes` that one user's messages can occupy. Default: 10
     ///
-    /// When it runs short, the user's oldest messages that were read are dropped. When unread ones and the last ones of
-    /// conversations fill it, the user gets `inbox_full`. Backends have no such bound.
-    #[arg(id = "max_user_node_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 10)]
+    /// When the quota runs low, that user's oldest history is evicted. Once it is filled by unread
+    /// messages and by the latest messages of conversations, the user's sends fail with
+    /// `inbox_full` and are counted in `ringpost_messages_over_share_total`. Backends have no
+    /// quota.
+    #[arg(id = "max_user_node_share", value_name = "PERCENT", value_parser = number::<u8>,
+          default_value_t = 10)]
     pub user_of_node: u8,
 
-    /// Percent of one inbox or room that one user's messages may fill. Default: 50
+    /// Percentage of one inbox or room that one user's messages can occupy. Default: 50
     ///
-    /// Applies to `--max-inbox-messages`, `--max-inbox-bytes`, `--max-dedupe-ids` and `--max-room-dedupe-ids`. When the
-    /// history of a room or inbox is full, the messages of a user who has more of it go first. 20 messages and 64 KiB are
-    /// always allowed.
-    #[arg(id = "max_user_inbox_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 50)]
+    /// Applies to `--max-inbox-messages`, `--max-inbox-bytes`, `--max-dedupe-ids` and
+    /// `--max-room-dedupe-ids`, but always allows at least 20 messages and 64 KiB. Sends over the
+    /// quota fail with `inbox_full` and are counted in `ringpost_messages_over_share_total`.
+    ///
+    /// When the history of a room or inbox is full, messages from users over the quota are dropped
+    /// first.
+    #[arg(id = "max_user_inbox_share", value_name = "PERCENT", value_parser = number::<u8>,
+          default_value_t = 50)]
     pub user_of_inbox: u8,
 }
 
-/// Bounds of rooms. The same on every node, since any node may come to own a room.
+/// Limits on rooms and conversations. Use the same values on every node, because any node can
+/// become a room's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct RoomConfig {
-    /// Messages of one room that are stored; then the oldest are dropped. Default: 1000
+    /// Maximum number of messages retained per room. Default: 1000
     ///
-    /// Up to 1/64 more stay until they are dropped together.
-    #[arg(id = "max_room_messages", value_name = "N", value_parser = number::<usize>, default_value_t = 1000)]
+    /// The oldest messages are dropped, starting with those of users over `--max-user-inbox-share`.
+    /// A streamed message's age is measured from its completion. Messages are dropped in batches,
+    /// so a room can exceed the limit by 1/64.
+    #[arg(id = "max_room_messages", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 1000)]
     pub messages_max: usize,
 
-    /// Bytes of one room that are stored. Default: 1048576
-    #[arg(id = "max_room_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 1024 * 1024)]
+    /// Maximum total size of the messages retained per room. Default: 1048576
+    ///
+    /// Messages are dropped as for `--max-room-messages`.
+    #[arg(id = "max_room_bytes", value_name = "BYTES", value_parser = number::<usize>,
+          default_value_t = 1024 * 1024)]
     pub bytes_max: usize,
 
-    /// How long messages of rooms are stored. At most 30d. Default: 1h
-    #[arg(id = "room_age", value_name = "TIME", value_parser = parse_duration, default_value = "1h")]
+    /// How long a room retains a message (at most 30d). Default: 1h
+    #[arg(id = "room_age", value_name = "TIME", value_parser = parse_duration,
+          default_value = "1h")]
     pub age_max: Duration,
 
-    /// Messages to one room within `--dedupe-window`; then `rate_limited`. Default: 900000
+    /// Maximum number of messages to one room within `--dedupe-window` (at most 1000000).
+    /// Default: 900000
     ///
-    /// The node remembers their ids for that time, even if a message is dropped before. At most 1000000.
-    #[arg(id = "max_room_dedupe_ids", value_name = "N", value_parser = number::<usize>, default_value_t = 900_000)]
+    /// The default allows 1,500 messages per second for ten minutes. Further messages fail with
+    /// `rate_limited` and are counted in `ringpost_messages_over_room_rate_total`. An ID is
+    /// remembered for the entire window, even if its message is dropped sooner.
+    #[arg(id = "max_room_dedupe_ids", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 900_000)]
     pub dedupe_ids_max: usize,
 
-    /// Rooms that one session may be in. Default: 1000
-    #[arg(id = "max_rooms_per_session", value_name = "N", value_parser = number::<usize>, default_value_t = 1000)]
+    /// Maximum number of rooms that one session can join. Default: 1000
+    ///
+    /// Further joins fail with `not_allowed` (`ringpost_rooms_over_limit_total`), or with
+    /// `too_large` if a single `join` lists too many rooms (`ringpost_requests_too_large_total`). A
+    /// per-user quota also limits the total across a user's sessions.
+    #[arg(id = "max_rooms_per_session", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 1000)]
     pub per_session_max: usize,
 
-    /// Members that one room may have. Default: 100000
-    #[arg(id = "max_room_members", value_name = "N", value_parser = number::<usize>, default_value_t = 100_000)]
+    /// Maximum number of members per room. Default: 100000
+    ///
+    /// Requests to add more members are rejected.
+    #[arg(id = "max_room_members", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 100_000)]
     pub members_max: usize,
 
-    /// Rooms that one user may be a member of. Default: 2000
-    #[arg(id = "max_rooms_per_user", value_name = "N", value_parser = number::<usize>, default_value_t = 2000)]
+    /// Maximum number of rooms that one user can be a member of. Default: 2000
+    ///
+    /// Requests to add the user to more rooms are rejected.
+    #[arg(id = "max_rooms_per_user", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 2000)]
     pub per_user_max: usize,
 
-    /// Rooms of members that the sessions of this node may be in, counted once for each session. Default: 4000000
+    /// Maximum number of (session, conversation) pairs on this node. Default: 4000000
     ///
-    /// Then a session of a member is refused with 1013. Open sessions may get an eighth more. The sessions of one user may have
-    /// `--max-user-node-share` of it.
-    #[arg(id = "max_member_listeners", value_name = "N", value_parser = number::<usize>, default_value_t = 4_000_000)]
+    /// `ringpost_member_listeners` reports the current number. One user can occupy
+    /// `--max-user-node-share` of the limit. Beyond either bound, new sessions of members are
+    /// closed with 1013 and counted in `ringpost_sessions_over_limit_total`.
+    ///
+    /// Existing sessions can exceed the limit by one eighth, after which they are closed with 1013
+    /// when they are added to another room.
+    #[arg(id = "max_member_listeners", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 4_000_000)]
     pub member_listeners_max: usize,
 
-    /// Messages of one room with members that are stored; then the oldest are dropped. Default: 10000
+    /// Maximum number of messages retained per conversation (a room with members). Default: 10000
     ///
-    /// Up to 1/64 more stay until they are dropped together. The last message always stays.
-    #[arg(id = "max_conversation_messages", value_name = "N", value_parser = number::<usize>, default_value_t = 10_000)]
+    /// Messages are dropped as for `--max-room-messages`, but still count as unread. The latest
+    /// message is always retained.
+    #[arg(id = "max_conversation_messages", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 10_000)]
     pub conversation_messages_max: usize,
 
-    /// Bytes of one room with members that are stored. Default: 8388608
-    #[arg(id = "max_conversation_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 8 * 1024 * 1024)]
+    /// Maximum total size of the messages retained per conversation. Default: 8388608
+    #[arg(id = "max_conversation_bytes", value_name = "BYTES", value_parser = number::<usize>,
+          default_value_t = 8 * 1024 * 1024)]
     pub conversation_bytes_max: usize,
 
-    /// How long messages of rooms with members are stored. At most 30d. Default: 30d
-    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration, default_value = "30d")]
+    /// How long a conversation retains a message (at most 30d). Default: 30d
+    ///
+    /// The latest message is always retained.
+    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration,
+          default_value = "30d")]
     pub conversation_age: Duration,
 }
 
 impl RoomConfig {
-    /// In a room of more users, joins and leaves are not announced, because each would go to all of them. A guess.
+    /// The maximum number of users in a room that announces joins and leaves. Each announcement
+    /// fans out to every user, so the cost grows quadratically. The value has not been tuned.
     pub const ANNOUNCED_USERS_MAX: u64 = 1000;
 }
 
-/// Webhooks, and the secret that signs requests to backends.
+/// Webhook delivery, and the secret that signs all requests to the backend.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct WebhookConfig {
-    /// The receiver of webhooks, `https://host/path` or `http://host:port/path`. Default: none, no webhooks
+    /// URL to send webhooks to: `https://host/path` or `http://host:port/path`.
+    /// Default: none (webhooks disabled)
     ///
-    /// Give it to every node. Requests are signed, and sent again until the receiver accepts them. Messages do not wait
-    /// for them.
+    /// Set this on every node. Requests are signed, and retried until the receiver accepts them.
+    /// Webhooks never delay message delivery.
     #[arg(id = "webhook_url", value_name = "URL")]
     pub url: Option<String>,
 
-    /// A file with the secret that signs the requests. Default: none
+    /// Path to the secret that signs webhooks and callbacks. Default: none
     ///
-    /// Needed with `--webhook-url` and `--access-url`. It holds base64, with or without `whsec_` before it, as Standard
-    /// Webhooks says. Make one with `openssl rand -base64 32`.
+    /// Required with `--webhook-url` or `--access-url`. As in the Standard Webhooks specification,
+    /// the secret is base64 with an optional `whsec_` prefix. To generate one, run
+    /// `openssl rand -base64 32`.
     #[arg(id = "webhook_secret_file", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
 
-    /// Events to send. Default: `connected,disconnected,inbox_full,node_down,unread`
+    /// Comma-separated event types to send.
+    /// Default: connected,disconnected,inbox_full,node_down,unread
     ///
-    /// There are also message, changed, reacted, member, read and removed. These and unread come from the feed, and survive
-    /// crashes.
+    /// The other types are `message`, `changed`, `reacted`, `member`, `read` and `removed`. These
+    /// and `unread` come from the replicated event feed, so they survive crashes.
     #[arg(id = "webhook_events", value_name = "EVENT,...", value_parser = list::<WebhookEvent>,
           default_value = "connected,disconnected,inbox_full,node_down,unread")]
     pub events: std::vec::Vec<WebhookEvent>,
 
-    /// Send the event unread if a message is not acknowledged or read for this long. Default: 10s
+    /// How long a message can go unacknowledged or unread before it triggers an `unread` event.
+    /// Default: 10s
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     pub unread_after: Duration,
 
-    /// Percent of `--max-node-inbox-bytes` for events that wait for the webhook or the archive. Default: 25
+    /// Percentage of `--max-node-inbox-bytes` available to events waiting for the webhook or
+    /// archive.
+    /// Default: 25
     ///
-    /// Beyond it the oldest of the sender who has most are given up, except removals, and a gap is reported.
-    #[arg(id = "max_feed_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 25)]
+    /// Beyond this limit, the node drops the oldest events of the sender with the largest backlog
+    /// and reports a gap. Removal events are never dropped.
+    #[arg(id = "max_feed_share", value_name = "PERCENT", value_parser = number::<u8>,
+          default_value_t = 25)]
     pub feed_share: u8,
 
-    /// Bytes of events outside the feed that may wait; then the newest of the busiest sender are dropped. Default: 67108864
+    /// Maximum total size of queued webhook events that are not part of the event feed.
+    /// Default: 67108864
     ///
-    /// At least `--max-message-bytes`. The queue has 16 equal parts, each for a sixteenth of the users.
+    /// Beyond this limit, the node drops the newest events of the sender with the largest backlog.
+    /// The queue is split by user into 16 equal parts. Must be at least `--max-message-bytes`.
     #[arg(id = "webhook_queue_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 64 * 1024 * 1024)]
     pub queue_bytes_max: usize,
 
-    /// How long the receiver may take for one request. Default: 5s
-    #[arg(id = "webhook_timeout", value_name = "TIME", value_parser = parse_duration, default_value = "5s")]
+    /// Timeout for each webhook request. Default: 5s
+    #[arg(id = "webhook_timeout", value_name = "TIME", value_parser = parse_duration,
+          default_value = "5s")]
     pub timeout: Duration,
 
-    /// Drop an event outside the feed that could not be delivered for this long. Default: 10m
-    #[arg(id = "webhook_retry_for", value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
+    /// How long to retry an event that is not part of the event feed before dropping it.
+    /// Default: 10m
+    #[arg(id = "webhook_retry_for", value_name = "TIME", value_parser = parse_duration,
+          default_value = "10m")]
     pub retry_for: Duration,
 }
 
-/// The operator's PostgreSQL database, and what the node uses it for. It needs the Cargo feature `postgres`.
+/// The PostgreSQL connection, and the features that use it. Requires the `postgres` Cargo feature.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct PostgresConfig {
-    /// A file with the URL of a database, `postgres://user:password@host/name?sslmode=require`. Default: none
+    /// Path to a file that contains the database URL. Default: none
     ///
-    /// PostgreSQL 14 or later. Nodes create their tables. A changed file counts for the next connection.
+    /// For example, `postgres://user:password@host/name?sslmode=require`. Requires PostgreSQL 14 or
+    /// later. Nodes create their tables automatically. Changes to the file apply to the next
+    /// connection.
     #[arg(id = "postgres_url_file", value_name = "FILE")]
     pub url_file: Option<PathBuf>,
 
-    /// Root certificates for TLS to the database, PEM. Default: the system's
+    /// Path to the root certificates for TLS to the database (PEM).
+    /// Default: the system's root certificates
     #[arg(id = "postgres_ca", value_name = "FILE")]
     pub ca: Option<PathBuf>,
 
-    /// Keep all messages in the table `ringpost_messages`, where history goes on. Default: false
+    /// Archive all stored messages in the `ringpost_messages` table. Default: false
     ///
-    /// Give it to every node. Messages do not wait for the database.
+    /// History requests fall back to the archive for messages that are no longer in memory. Set
+    /// this on every node. Archiving never delays message delivery.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true")]
     pub archive: bool,
 
-    /// Send the messages that backends insert into the table `ringpost_outbox`. Default: false
+    /// Send the messages that backends insert into the `ringpost_outbox` table. Default: false
     ///
-    /// Give it to every node. One of them sends at a time.
+    /// Set this on every node. Only one node relays the outbox at a time.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true,
+          default_missing_value = "true")]
     pub outbox: bool,
 }
 
-/// Settings of the failure detector. With the defaults a killed node is down everywhere after 2.0 s (the median of 330
-/// simulated crashes; the longest took 2.8 s), and a pause of one second changes nothing.
+/// Failure detector timing.
 ///
-/// The probe period decides how long a death can go unnoticed: with 500 ms one in 330 took over 5 s to be known.
+/// With the defaults, a one-second pause goes unnoticed, and all nodes mark a crashed node as down
+/// after 2.0 s (the median of 330 simulated crashes; the maximum was 2.8 s). The probe period
+/// determines the tail: at 500 ms, one of the 330 crashes took more than 5 s to detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub struct GossipConfig {
-    /// How often a node checks another node, chosen at random. Default: 250ms
+    /// Interval between health probes, each sent to a random peer. Default: 250ms
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "250ms")]
     pub probe_period: Duration,
 
-    /// Without an answer for this long, other nodes check it, too. Default: 150ms
+    /// Time to wait for a probe response before asking other nodes to probe the peer.
+    /// Default: 150ms
     ///
-    /// Shorter than `--probe-period`, and longer than the slowest round trip between nodes.
+    /// Must be shorter than `--probe-period`, and should be longer than the slowest round trip
+    /// between nodes.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "150ms")]
     pub probe_timeout: Duration,
 
-    /// How long a suspect node may stay silent before it is down. Default: 1.5s
+    /// How long a suspect node can stay unresponsive before it is marked as down. Default: 1.5s
     ///
-    /// At least twice `--probe-period`. A shorter pause of a node changes nothing. All nodes know that one is dead
-    /// about two probe periods after this time.
+    /// Must be at least twice `--probe-period`. Shorter pauses have no effect. All nodes learn of a
+    /// failure about two probe periods after this timeout.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1.5s")]
     pub suspicion_timeout: Duration,
 }
 
-/// Bounds of everything a client or a peer can make grow.
+/// Limits on connections, sessions and requests.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct Limits {
-    /// Bytes of one message, with all its fragments. Default: 65536
+    /// Maximum size of a WebSocket message, including all of its fragments. Default: 65536
     ///
-    /// A larger message closes the connection with 1009.
-    #[arg(id = "max_message_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024)]
+    /// A larger message closes the connection with 1009 and is counted in
+    /// `ringpost_protocol_errors_total`. A Centrifugo `connect` command can carry an additional 256
+    /// KiB of stream positions.
+    #[arg(id = "max_message_bytes", value_name = "BYTES", value_parser = number::<usize>,
+          default_value_t = 64 * 1024)]
     pub message_bytes_max: usize,
 
-    /// Bytes to which appends may make a message grow, at most 4194304. Default: 524288
+    /// Maximum size that appends can grow an open message to (at most 4194304). Default: 524288
     ///
-    /// Text counts as UTF-8, however it was escaped. Clients must accept frames of this size, and more for the escapes that JSON requires.
-    #[arg(id = "max_open_message_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 512 * 1024)]
+    /// The text or parts are measured as UTF-8, regardless of how they were escaped. An append
+    /// beyond the limit fails with `too_large` and is counted in `ringpost_changes_refused_total`.
+    /// Clients must accept frames of this size, plus any escapes that JSON requires.
+    #[arg(id = "max_open_message_bytes", value_name = "BYTES", value_parser = number::<usize>,
+          default_value_t = 512 * 1024)]
     pub open_bytes_max: usize,
 
-    /// Bytes queued for a client that does not read; then it is closed with 4413. Default: 1048576
+    /// Maximum number of bytes queued for a slow client, per class of traffic. Default: 1048576
+    ///
+    /// When a queue is full, transient messages and events are dropped, and stored messages wait.
+    /// If the client stops reading, it is closed with 4413 and counted in
+    /// `ringpost_slow_readers_total`.
     #[arg(id = "max_outbound_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 1024 * 1024)]
     pub outbound_bytes_max: usize,
 
-    /// How long a handshake may take. Default: 10s
+    /// Timeout for a client's handshake. Default: 10s
+    ///
+    /// Slower connections are dropped and counted in `ringpost_handshakes_refused_total`. The
+    /// timeout also limits how long a client waits for its `welcome` before it is closed with 1013.
+    /// A connection that has become neither a WebSocket nor an HTTP stream after six times this
+    /// period is closed.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     pub handshake_timeout: Duration,
 
-    /// Bytes of a request's head, 8192 or more; a longer one gets 431. Default: 16384
-    #[arg(id = "max_header_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 16 * 1024)]
+    /// Maximum size of an HTTP request line and headers (at least 8192). Default: 16384
+    ///
+    /// Larger requests are rejected with 431 and counted in `ringpost_handshakes_refused_total`.
+    #[arg(id = "max_header_bytes", value_name = "BYTES", value_parser = number::<usize>,
+          default_value_t = 16 * 1024)]
     pub header_bytes_max: usize,
 
-    /// How often each client gets a ping, ± 10 %. Default: 25s
+    /// Interval between pings to each client, with 10% jitter. Default: 25s
     ///
-    /// Shorter than the idle time-out of every proxy on the way.
+    /// Keep this shorter than the idle timeout of every proxy between clients and the node.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "25s")]
     pub heartbeat_interval: Duration,
 
-    /// How long a client may take to answer a ping; then it is closed with 4408. Default: 10s
+    /// Time to wait for any data from a client after a ping. Default: 10s
+    ///
+    /// A silent client is closed with 4408 and counted in `ringpost_heartbeats_missed_total`.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     pub heartbeat_timeout: Duration,
 
-    /// Then a request without a result fails with unknown or unreachable. Default: 15s
+    /// Timeout for a request within the cluster. Default: 15s
+    ///
+    /// A request that times out fails with `unknown` if it was sent to a peer
+    /// (`ringpost_unknown_total`), and with `unreachable` otherwise (`ringpost_unreachable_total`).
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "15s")]
     pub request_timeout: Duration,
 
-    /// Sessions of one user in the whole cluster. Default: 100
-    #[arg(id = "max_sessions_per_user", value_name = "N", value_parser = number::<usize>, default_value_t = 100)]
+    /// Maximum number of sessions per user, across the cluster. Default: 100
+    ///
+    /// `--at-session-limit` determines what happens to further sessions.
+    #[arg(id = "max_sessions_per_user", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 100)]
     pub sessions_per_user_max: usize,
 
-    /// The reaction to one session more: refuse-newest (4509) or replace-oldest (4511). Default: refuse-newest
+    /// What to do when a user has too many sessions: `refuse-newest` or `replace-oldest`.
+    /// Default: refuse-newest
+    ///
+    /// `refuse-newest` closes the new session with 4509 (`ringpost_sessions_over_limit_total`).
+    /// `replace-oldest` closes the oldest one with 4511 (`ringpost_sessions_replaced_total`).
     #[arg(value_name = "WHAT", value_enum, default_value_t)]
     pub at_session_limit: AtSessionLimit,
 
-    /// Users in one presence request. Default: 256
-    #[arg(id = "max_presence_users", value_name = "N", value_parser = number::<usize>, default_value_t = 256)]
+    /// Maximum number of users per presence request. Default: 256
+    ///
+    /// Larger requests fail with `too_large` and are counted in
+    /// `ringpost_requests_too_large_total`.
+    #[arg(id = "max_presence_users", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 256)]
     pub presence_users_max: usize,
 
-    /// Stored sends of one client without a receipt; then it has to wait. Default: 1024
-    #[arg(id = "max_pending_sends", value_name = "N", value_parser = number::<usize>, default_value_t = 1024)]
+    /// Maximum number of stored messages per session that are awaiting a receipt. Default: 1024
+    ///
+    /// At this number, or at 1 MiB in total, the node stops reading from the session and increments
+    /// `ringpost_sends_paused_total`. A pending request for a page of messages or members counts as
+    /// one 64 KiB message.
+    #[arg(id = "max_pending_sends", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 1024)]
     pub pending_sends_max: usize,
 
-    /// While all messages wait for longer than this, those of the busiest senders are refused; 0s refuses nothing. Default: 400ms
+    /// Message latency above which the node starts shedding load, or `0s` to disable.
+    /// Default: 400ms
     ///
-    /// It should be several times the usual time to a receipt. Raise it if the nodes are far apart, or their disks are slow.
+    /// When all messages to one owner take longer than this, the node rejects new ones, busiest
+    /// senders first, with `rate_limited` and `retry_after_ms`. Shed logins receive 503. Both are
+    /// counted in `ringpost_requests_shed_total`.
+    ///
+    /// The value should be several times your normal receipt latency. Raise it if nodes are far
+    /// apart or have slow disks.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "400ms")]
     pub overload_delay: Duration,
 
-    /// Requests to `/locate` a second, and in one burst; more get 429. Default: 10000
+    /// Maximum number of `/locate` requests per second to this node, and the burst size.
+    /// Default: 10000
+    ///
+    /// Excess requests are rejected with 429 and counted in `ringpost_locates_over_rate_total`.
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 10_000)]
     pub locate_rate: u32,
 
-    /// Messages a second of one client; more are refused with `rate_limited`. Default: 200
+    /// Maximum number of messages per second from one session. Default: 200
     ///
-    /// Acks and pings do not count. A client that sends more than twice the rate is closed with 4429.
-    /// A higher rate also raises each user's CPU budget, which is 10 % of a core by default.
+    /// Acks, pings and control frames do not count. Excess messages fail with `rate_limited` and
+    /// are counted in `ringpost_rate_limited_total`.
+    ///
+    /// A session is closed with 4429 (`ringpost_sessions_over_rate_total`) if it sends at more than
+    /// twice this rate or accumulates 2,048 failed appends. A session with a raw handler is closed
+    /// as soon as it exceeds the rate.
+    ///
+    /// Raising the rate also raises each user's CPU budget, which defaults to 10% of a core.
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 200)]
     pub message_rate: u32,
 
-    /// Messages that one client may send at once, after a pause. Default: 1000
+    /// Number of messages that an idle session can send in a burst. Default: 1000
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 1000)]
     pub message_burst: u32,
 
-    /// Client connections of this node; more get 503. Default: 200000
+    /// Maximum number of client connections to this node, including handshakes. Default: 200000
     ///
-    /// Under a memory limit, as in a container, `ringpost serve` allows 16384 for each GiB of it instead.
-    #[arg(id = "max_connections", value_name = "N", value_parser = number::<usize>, default_value_t = 200_000)]
+    /// Under a memory limit, as in a container, `ringpost serve` defaults to 16384 per GiB.
+    ///
+    /// Excess connections are rejected with 503 and counted in
+    /// `ringpost_connections_over_limit_total`. While more than 1,000 rejections are in progress,
+    /// further connections are closed without a response.
+    #[arg(id = "max_connections", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 200_000)]
     pub connections_max: usize,
 
-    /// Connections of one address; more get 429. Default: 5000
+    /// Maximum number of connections per IPv4 address or IPv6 /64. Default: 5000
     ///
-    /// An IPv6 /64 counts as one address. See `--exempt-networks`.
-    #[arg(id = "max_connections_per_address", value_name = "N", value_parser = number::<usize>, default_value_t = 5000)]
+    /// Excess connections are rejected with 429 (1013 in `frame` mode) and counted in
+    /// `ringpost_connections_over_address_limit_total`. See also `--exempt-networks`.
+    #[arg(id = "max_connections_per_address", value_name = "N", value_parser = number::<usize>,
+          default_value_t = 5000)]
     pub connections_per_address_max: usize,
 
-    /// Handshakes and lookups a second of one address; more get 429. Default: 200
+    /// Maximum number of handshakes and lookups per second from one address. Default: 200
+    ///
+    /// Excess requests are rejected with 429 (1013 in `frame` mode) and counted in
+    /// `ringpost_handshakes_over_rate_total`. With `--tls-cert`, connections beyond twice this rate
+    /// are closed before the TLS handshake.
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 200)]
     pub handshake_rate: u32,
 
-    /// Handshakes that one address may make at once, after a pause. Default: 2000
+    /// Number of handshakes that an idle address can make in a burst. Default: 2000
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 2000)]
     pub handshake_burst: u32,
 
-    /// Networks without limits for each address. Default: `127.0.0.0/8,::1/128`
+    /// Comma-separated networks that are exempt from per-address limits.
+    /// Default: 127.0.0.0/8,::1/128
     ///
-    /// For proxies see `--trusted-proxies`.
+    /// For proxies, use `--trusted-proxies` instead.
     #[arg(value_name = "NET,...", value_parser = networks, default_value = "127.0.0.0/8,::1/128")]
     pub exempt_networks: std::vec::Vec<IpNet>,
 
-    /// Requests with messages that another node has not answered yet; the next ones wait. No setting: only tests change it.
+    /// Maximum number of in-flight message requests per peer. Further requests wait. Only tests
+    /// override this.
     #[doc(hidden)]
     #[arg(skip = PEER_WINDOW)]
     pub peer_window: usize,
 
-    /// Bytes that wait for another node; then senders get `unreachable`. No setting: only tests change it.
+    /// Maximum number of bytes queued per peer. Further sends fail with `unreachable`. Only tests
+    /// override this.
     #[doc(hidden)]
     #[arg(skip = PEER_QUEUE_BYTES_MAX)]
     pub peer_queue_bytes_max: usize,
 }
 
-/// At a round trip of 10 ms, this lets 800,000 requests a second through one link.
+/// Allows 800,000 requests per second on a link with a 10 ms round trip.
 const PEER_WINDOW: usize = 8192;
-/// 16 MiB. The largest message that can be configured must fit, and that is the one which fills an inbox.
+/// 16 MiB. The queue must fit the largest configurable message, which is one that fills an entire
+/// inbox.
 const PEER_QUEUE_BYTES_MAX: usize = InboxConfig::BYTES_MAX;
 
-/// When to compress messages.
+/// Whether to compress messages to clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Compression {
-    /// Never.
+    /// Never compress.
     #[default]
     Off,
-    /// For clients that offer it.
+    /// Compress if the client offers permessage-deflate.
     Auto,
 }
 
-/// When a node sends clients to the owner of their user.
+/// Whether a node redirects clients to the owner of their user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Redirect {
-    /// Always, unless several nodes advertise the owner's URL.
+    /// Redirect, unless several nodes advertise the owner's URL.
     #[default]
     Auto,
-    /// Never: the node serves every client that reaches it, as nodes behind one load balancer have to.
+    /// Serve every client that reaches this node. Use this behind a single load balancer.
     Never,
 }
 
-/// The form of `Location` in a 307.
+/// The format of the `Location` header in a 307 redirect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum RedirectLocation {
-    /// //host:port/..., for clients that expect ws:// and for those that expect http://
+    /// `//host:port/...`, which works whether the client expects `ws://` or `http://`.
     #[default]
     SchemeRelative,
-    /// ws://host:port/...
+    /// `ws://host:port/...`
     Absolute,
 }
 
-/// The reaction to one session more than [`Limits::sessions_per_user_max`].
+/// What to do when a new session would exceed [`Limits::sessions_per_user_max`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum AtSessionLimit {
-    /// Close the new session, with 4509.
+    /// Close the new session with 4509.
     #[default]
     RefuseNewest,
-    /// Close the oldest session, with 4511.
+    /// Close the oldest session with 4511.
     ReplaceOldest,
 }
 
-/// Why a configuration cannot work.
+/// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key} = {value}: {reason}")]
 pub struct ConfigError {
-    /// The setting, by the name of its flag, without dashes in front.
+    /// The name of the setting's flag, without the leading dashes.
     pub key: &'static str,
 
-    /// The refused value.
+    /// The rejected value.
     pub value: String,
 
-    /// The problem, and a value that would do.
+    /// What is wrong with the value, and how to fix it.
     pub reason: String,
 }
 
 impl ConfigError {
-    /// Creates the error for a setting, with the refused value.
+    /// Creates an error for the given setting and value.
     pub fn new(key: &'static str, value: impl Display, reason: impl Into<String>) -> Self {
         let (value, reason) = (value.to_string(), reason.into());
         Self { key, value, reason }

@@ -1,4 +1,4 @@
-//! The secret that signs requests to the backend.
+//! Loads the secret that signs webhooks and callbacks.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -9,7 +9,11 @@ use super::{ConfigError, WebhookConfig};
 impl WebhookConfig {
     const SECRET_BYTES_MAX: u64 = 4096;
 
-    /// Reads the key that signs requests to backends.
+    /// Reads and decodes the signing key from [`Self::secret_file`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file is not configured, unreadable, empty or not base64.
     pub fn secret(&self) -> Result<Vec<u8>, ConfigError> {
         let path = self.secret_file.clone().unwrap_or_default();
         let reason = match read_file(&path, Self::SECRET_BYTES_MAX) {
@@ -24,17 +28,22 @@ impl WebhookConfig {
             Err(error) => error.to_string(),
         };
         let reason = format!(
-            "{reason}; give a file with a secret that the receiver knows, too, such as the output of `openssl rand -base64 32`"
+            "{reason}; provide a file with a secret that the receiver also knows, such as the \
+             output of `openssl rand -base64 32`"
         );
-        let key = "webhook-secret-file";
-        Err(ConfigError::new(key, path.display(), reason))
+        Err(ConfigError::new(
+            "webhook-secret-file",
+            path.display(),
+            reason,
+        ))
     }
 }
 
-/// Decodes a secret as Standard Webhooks writes it: base64, with or without `whsec_` before it. The decoder's error is
-/// dropped, because it quotes the secret.
+/// Decodes a secret in the Standard Webhooks format: base64 with an optional `whsec_` prefix.
+///
+/// The decoder's error is discarded because it would quote part of the secret.
 fn decode(file: &[u8]) -> Option<Vec<u8>> {
-    // OpenSSL breaks a long secret into lines.
+    // OpenSSL wraps long output across lines.
     let text: String = str::from_utf8(file).ok()?.trim().lines().collect();
     let encoded = text.strip_prefix("whsec_").unwrap_or(&text);
     STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()
@@ -48,7 +57,7 @@ mod tests {
     use crate::config::Config;
     use crate::id::NodeId;
 
-    /// Reads a secret from a file with these bytes.
+    /// Writes `bytes` to a temporary file and loads it as the secret.
     fn secret(name: &str, bytes: &[u8]) -> Result<Vec<u8>, ConfigError> {
         let name = format!("ringpost-secret-{name}-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
@@ -65,15 +74,15 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_the_decoded_content_of_its_file() {
+    fn decodes_the_secret_file() {
         for text in ["YSBrZXk=\n", "whsec_YSBrZXk= \r\n", "YSBrZXk", "YSBr\nZXk="] {
             assert_eq!(secret("decoded", text.as_bytes()).unwrap(), b"a key");
         }
     }
 
     #[test]
-    fn a_bad_secret_is_rejected_and_not_shown() {
-        for (secret, words) in [
+    fn rejects_invalid_secrets_without_revealing_them() {
+        for (secret, expected) in [
             (secret("words", b"xx is a word"), "it is not base64"),
             (secret("prefix", b"whsec_"), "it is empty"),
             (secret("blank", b" \n"), "it is empty"),
@@ -83,7 +92,7 @@ mod tests {
         ] {
             let error = secret.unwrap_err().to_string();
             assert!(error.starts_with("webhook-secret-file = "), "{error}");
-            assert!(error.contains(words) && !error.contains("xx"), "{error}");
+            assert!(error.contains(expected) && !error.contains("xx"), "{error}");
         }
     }
 }

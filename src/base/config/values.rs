@@ -1,4 +1,5 @@
-//! The values of settings as text, the same in flags, environment variables and files.
+//! Value types and parsers for settings. Flags, environment variables and the TOML file all share
+//! the same syntax.
 
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
@@ -11,29 +12,30 @@ use ipnet::IpNet;
 
 use crate::id::{InvalidId, NodeId, ZoneName};
 
-/// When changes are written to disk.
+/// When writes are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskSync {
-    /// Before they are confirmed.
+    /// Before they are acknowledged.
     Always,
-    /// Within this time.
+    /// In the background, within the given interval.
     Within(Duration),
 }
 
-/// How many nodes must store a message before it is accepted.
+/// The minimum number of replicas that must store a message before it is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MinCopies {
-    /// Two in a cluster of three or more nodes, else one.
+    /// Two in a cluster of three or more nodes, and one otherwise.
     Auto,
-    /// This number, whatever the size of the cluster.
+    /// A fixed number, regardless of the cluster's size.
     Fixed(u8),
 }
 
 impl MinCopies {
-    /// Returns the number for a cluster of `known` nodes, live or absent, that wants `replicas` copies.
+    /// Returns the effective minimum for a cluster of `known` members (live or absent) with a
+    /// replication factor of `replicas`.
     pub fn in_force(self, known: usize, replicas: usize) -> usize {
         match self {
-            // One of two nodes must be able to go on alone.
+            // In a two-node cluster, there is no spare node to replace a missing replica.
             Self::Auto if known < 3 => 1,
             Self::Auto => replicas.min(2),
             Self::Fixed(copies) => copies.into(),
@@ -41,37 +43,37 @@ impl MinCopies {
     }
 }
 
-/// An event that webhooks report.
+/// A type of webhook event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum WebhookEvent {
-    /// A session was welcomed.
+    /// A session was established.
     Connected,
-    /// A session that was welcomed has ended.
+    /// An established session ended.
     Disconnected,
-    /// A message was refused because its user's inbox was full.
+    /// A message was rejected because the recipient's inbox was full.
     InboxFull,
-    /// A node has died, so its sessions have ended.
+    /// A node failed, which ended all of its sessions.
     NodeDown,
-    /// A user has not read a message in time.
+    /// A user did not read a message in time.
     Unread,
     /// A message was accepted.
     Message,
-    /// A message was edited, deleted, completed, cancelled or has timed out.
+    /// A message was edited, deleted, completed or canceled, or timed out.
     Changed,
-    /// A reaction was turned on or off.
+    /// A reaction was added or removed.
     Reacted,
-    /// A membership has begun, changed or ended.
+    /// A member was added, updated or removed.
     Member,
-    /// A member has read.
+    /// A member's read position advanced.
     Read,
-    /// The messages of a stream or of a sender were removed.
+    /// All messages in a stream, or from a sender, were removed.
     Removed,
-    /// Events were given up. This one is always sent.
+    /// Events were dropped. This type cannot be disabled.
     Gap,
 }
 
 impl WebhookEvent {
-    /// The name in settings and in requests.
+    /// Returns the name used in `--webhook-events` and in webhook payloads.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Connected => "connected",
@@ -96,74 +98,82 @@ impl FromStr for WebhookEvent {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut events = Self::value_variants().iter().copied();
         let event = events.find(|event| event.as_str() == text);
-        event.ok_or("there are connected, disconnected, inbox_full, node_down, unread, message, changed, reacted, member, read and removed")
+        event.ok_or(
+            "valid events are connected, disconnected, inbox_full, node_down, unread, message, \
+             changed, reacted, member, read and removed",
+        )
     }
 }
 
-/// Why a text is not a value of its setting. The message says what would do.
+/// An error parsing a setting's value. The message describes the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ValueError {
-    /// Not a duration, or one with a fraction of a millisecond.
+    /// The value is not a duration, or not a whole number of milliseconds.
     #[error(
-        "it must be a duration in whole milliseconds, such as 500ms, 30s, 5m, 1h or 30d, or a number of seconds"
+        "it must be a duration in whole milliseconds, such as 500ms, 30s, 5m, 1h or 30d, or a \
+         number of seconds"
     )]
     Duration,
-    /// Not a value of `--sync`.
+    /// The value is not valid for `--sync`.
     #[error("it must be always, or a time of 10ms to 60s")]
     Sync,
-    /// Not a value of `--min-copies`.
+    /// The value is not valid for `--min-copies`.
     #[error("it must be auto, or a number from 1 to --replicas")]
     MinCopies,
-    /// Not a whole number.
+    /// The value is not a non-negative integer.
     #[error("it must be a whole number, 0 or more")]
     Number,
-    /// A number that does not fit into so many bits.
+    /// The number does not fit in the given number of bits.
     #[error("it is too large; at most 2^{0} - 1 would fit")]
     TooLarge(usize),
-    /// Not the name of a node or of a zone.
-    #[error("{0}; use 1 to 64 of A-Z a-z 0-9 . _ -")]
+    /// The value is not a valid node ID or zone name.
+    #[error("{0}; use 1 to 64 characters from A-Z a-z 0-9 . _ -")]
     NodeId(InvalidId),
-    /// Not an IP address with a port.
+    /// The value is not an IP address and port.
     #[error("it must be IP:PORT, such as 127.0.0.1:7001 or [::1]:0")]
     SocketAddress,
-    /// This part of a list is not a network.
+    /// The given list item is not an IP address or network.
     #[error("{0} is not an address or a network, such as 10.0.0.0/8 or fd00::/8")]
     Network(String),
 }
 
-/// Why a file that a setting names cannot be used. The message quotes nothing of the file.
+/// An error reading a configured file. The message never includes the file's contents.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// The file exceeds this size in bytes.
+    /// The file is larger than the given number of bytes.
     #[error("it has more than {0} bytes")]
     TooLarge(u64),
-    /// Has the text of the I/O error, so that two attempts can be compared.
+    /// The file could not be read. The I/O error is kept as text so that errors can be compared.
     #[error("it cannot be read ({0})")]
     Unreadable(String),
 }
 
-/// Reads a duration such as `500ms`, `30s`, `5m`, `1h` or `30d`, or a number of seconds. A day has 24 hours.
+/// Parses a duration such as `500ms`, `30s`, `5m`, `1h` or `30d`. A bare number means seconds, and
+/// a day is always 24 hours.
 ///
 /// # Errors
-/// [`ValueError::Duration`], whose message says which forms are allowed.
+///
+/// Returns [`ValueError::Duration`] if the text is malformed or is not a whole number of
+/// milliseconds.
 pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     let number = text[..text.len() - unit.len()].parse::<f64>().ok();
-    let seconds = match unit.trim_start() {
+    let seconds_per_unit = match unit.trim_start() {
         "ms" => 0.001,
         "" | "s" => 1.0,
         "m" => 60.0,
         "h" => 3600.0,
         "d" => 86_400.0,
-        _ => f64::NAN,
+        _ => return Err(ValueError::Duration),
     };
-    let duration = number.and_then(|n| Duration::try_from_secs_f64(n * seconds).ok());
-    let duration = duration.filter(|time| time.subsec_nanos() % 1_000_000 == 0);
-    duration.ok_or(ValueError::Duration)
+    number
+        .and_then(|n| Duration::try_from_secs_f64(n * seconds_per_unit).ok())
+        .filter(|duration| duration.subsec_nanos() % 1_000_000 == 0)
+        .ok_or(ValueError::Duration)
 }
 
-/// Writes a duration as [`parse_duration`] reads it, in the largest unit that divides it.
+/// Formats a duration for [`parse_duration`], using the largest unit that divides it evenly.
 pub(super) fn duration_text(time: Duration) -> String {
     const UNITS_MS: [(&str, u128); 5] = [
         ("d", 86_400_000),
@@ -183,14 +193,18 @@ pub(super) fn duration_text(time: Duration) -> String {
     format!("{time:?}")
 }
 
-/// The whole milliseconds of a duration.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Reads a file that a setting names. The error quotes nothing of it.
+/// Reads a configured file of at most `bytes_max` bytes.
+///
+/// # Errors
+///
+/// Returns [`FileError`] if the file is unreadable or too large.
 pub fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, FileError> {
-    // The path may name a device that has no end.
+    // Bound the read, because the path could be an endless device such as `/dev/zero`.
     let read = std::fs::File::open(path).and_then(|file| {
         let mut bytes = Vec::new();
         file.take(bytes_max + 1).read_to_end(&mut bytes)?;
@@ -203,7 +217,7 @@ pub fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, FileError> {
     }
 }
 
-/// Reads the value of `--sync`: `always`, or a duration.
+/// Parses `--sync`: `always` or a duration.
 pub(super) fn sync(text: &str) -> Result<DiskSync, ValueError> {
     match parse_duration(text) {
         _ if text == "always" => Ok(DiskSync::Always),
@@ -212,7 +226,7 @@ pub(super) fn sync(text: &str) -> Result<DiskSync, ValueError> {
     }
 }
 
-/// Reads the value of `--min-copies`: `auto`, or a number.
+/// Parses `--min-copies`: `auto` or a number.
 pub(super) fn min_copies(text: &str) -> Result<MinCopies, ValueError> {
     match text.parse() {
         _ if text == "auto" => Ok(MinCopies::Auto),
@@ -221,31 +235,36 @@ pub(super) fn min_copies(text: &str) -> Result<MinCopies, ValueError> {
     }
 }
 
-/// Reads a whole number that fits into `T`.
+/// Parses a non-negative integer that fits in `T`.
 pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
     let number: u64 = text.parse().map_err(|_| ValueError::Number)?;
     let bits = 8 * size_of::<T>();
     T::try_from(number).map_err(|_| ValueError::TooLarge(bits))
 }
 
-/// Reads the name of a node.
+/// Parses a node ID.
 pub(super) fn node_id(text: &str) -> Result<NodeId, ValueError> {
     NodeId::new(text).map_err(ValueError::NodeId)
 }
 
-/// Reads the name of a zone. An empty text means none: Kubernetes gives that for a label which a pod does not have.
+/// Parses a zone name. An empty string, which Kubernetes passes for a missing pod label, means no
+/// zone.
 pub(super) fn zone(text: &str) -> Result<Option<ZoneName>, ValueError> {
-    let zone = (!text.is_empty()).then(|| ZoneName::new(text));
-    zone.transpose().map_err(ValueError::NodeId)
+    if text.is_empty() {
+        return Ok(None);
+    }
+    ZoneName::new(text).map(Some).map_err(ValueError::NodeId)
 }
 
-/// Reads `IP:PORT`. Names are not resolved.
+/// Parses `IP:PORT`. Host names are not accepted.
 pub(super) fn socket_address(text: &str) -> Result<SocketAddr, ValueError> {
-    let address = text.parse();
-    address.map_err(|_| ValueError::SocketAddress)
+    text.parse().map_err(|_| ValueError::SocketAddress)
 }
 
-/// Splits a list. Its parts end with commas, or with NUL if they come from an array in a file, and so may have commas.
+/// Splits a list value into its items.
+///
+/// Items are normally separated by commas. Those from a TOML array are NUL-terminated instead, so
+/// that they can contain commas.
 pub fn parts(text: &str) -> Vec<&str> {
     if let Some(array) = text.strip_suffix('\0') {
         return array.split('\0').collect();
@@ -254,12 +273,12 @@ pub fn parts(text: &str) -> Vec<&str> {
     parts.filter(|part| !part.is_empty()).collect()
 }
 
-/// Reads a list; see [`parts`].
+/// Parses a list. See [`parts`] for the syntax.
 pub(super) fn list<T: FromStr>(text: &str) -> Result<Vec<T>, T::Err> {
     parts(text).into_iter().map(str::parse).collect()
 }
 
-/// Reads a list of networks. An address stands for the network that has only this address.
+/// Parses a list of networks. A bare IP address is treated as a single-host network.
 pub(super) fn networks(text: &str) -> Result<Vec<IpNet>, ValueError> {
     let network = |text: &str| {
         let network = text.parse().or_else(|_| text.parse().map(IpAddr::into));

@@ -1,4 +1,4 @@
-//! Warnings about a configuration that works but is unsafe.
+//! Warnings about configurations that are valid but risky.
 
 use std::path::Path;
 
@@ -6,61 +6,65 @@ use super::check::is_local;
 use super::{Config, NOTHING_PUBLIC, Redirect, RedirectLocation, address, memory};
 
 impl Config {
-    /// Sentences about unsafe settings. Looks at the modes of files with secrets, and at the memory of this process.
+    /// Returns a warning for each insecure or questionable setting.
+    ///
+    /// Unlike [`Self::check`], this inspects the environment: the permissions of secret files, and
+    /// the memory available to the process.
     pub fn warnings(&self) -> Vec<String> {
         self.warnings_with(memory::usable())
     }
 
     fn warnings_with(&self, memory: Option<u64>) -> Vec<String> {
         let mut warnings = Vec::new();
-        let mut warn = |sentence: &str| warnings.push(sentence.to_owned());
+        let mut warn = |warning: &str| warnings.push(warning.to_owned());
         if self.insecure_users {
-            warn("--insecure-users: anybody who reaches --listen can act as any user");
+            warn("--insecure-users: anyone who can reach --listen can act as any user");
             if self.access.rules.is_some() {
                 warn(
-                    "--insecure-users: every user may do everything; of the rules of --access only the options of rooms \
-                     are used, and what anonymous clients may do",
+                    "--insecure-users: every user has full permissions; the --access rules only \
+                     affect room options and anonymous clients",
                 );
             }
         }
-        if let Some(sentence) = self.users.audience_warning() {
-            warn(sentence);
+        if let Some(warning) = self.users.audience_warning() {
+            warn(warning);
         }
         if self.users.has_logins() && self.allowed_origins.is_empty() {
             warn(
-                "--login-headers without --allowed-origins: each page on the host of a node can connect with its \
-                 visitor's cookies, whatever its port and scheme",
+                "--login-headers without --allowed-origins: any web page on a node's host, on any \
+                 port or scheme, can connect with its visitor's cookies",
             );
         }
         if !self.peers.is_on() {
             if !is_local(self.peer_listen) {
-                warn("--insecure-peers: anybody can join the ring at --peer-listen, and read all");
+                warn("--insecure-peers: anyone can join the ring at --peer-listen and read data");
             }
             if self.seeds.len() > 1 {
                 warn(
-                    "there are several --seeds, but neither --peer-ca nor --cluster-secret-file: nodes do not \
-                     authenticate each other, and their traffic is not encrypted",
+                    "there are several --seeds, but neither --peer-ca nor --cluster-secret-file: \
+                     nodes do not authenticate each other, and their traffic is not encrypted",
                 );
             }
         }
         if self.api_keys.is_none() {
-            warn("no --api-keys-file: anybody at --admin-listen can send in the name of any user");
+            warn("no --api-keys-file: anyone who can reach --admin-listen can send as any user");
         }
-        let is_plain = match &self.advertise_url {
+        let is_plaintext = match &self.advertise_url {
             Some(url) => url.starts_with("ws://") && !address::is_local_url(url),
             None => self.tls_cert.is_none() && !is_local(self.listen),
         };
-        if is_plain {
+        if is_plaintext {
             warn(
-                "clients from other machines connect without TLS (ws://): tokens and messages can be read on the way; give \
-                 --tls-cert and --tls-key, or an --advertise-url with wss:// if a proxy in front has TLS",
+                "remote clients connect without TLS (ws://), so tokens and messages can be read in \
+                 transit; set --tls-cert and --tls-key, or a wss:// --advertise-url if a proxy \
+                 terminates TLS",
             );
         }
-        let inboxes = self.inbox.node_bytes_max as u64;
-        if let Some(memory) = memory.filter(|memory| inboxes > memory / 2) {
+        let budget = self.inbox.node_bytes_max as u64;
+        if let Some(memory) = memory.filter(|memory| budget > memory / 2) {
             warn(&format!(
-                "--max-node-inbox-bytes = {inboxes}: this process may use {memory} bytes of memory, and inboxes half \
-                 of that at most; {} would do",
+                "--max-node-inbox-bytes = {budget}: this process may use {memory} bytes of memory, \
+                 and stored data should take at most half of that; set it to {} or less",
                 memory / 2
             ));
         }
@@ -75,16 +79,16 @@ impl Config {
         let secrets = secrets
             .into_iter()
             .filter_map(|(flag, path)| Some((flag, path.as_ref()?)));
-        let of_users = self
+        let jwt_secret_files = self
             .users
             .jwt_secrets
             .iter()
             .map(|path| ("jwt-secret-file", path));
-        for (flag, path) in secrets.chain(of_users) {
-            if is_for_everybody(path) {
+        for (flag, path) in secrets.chain(jwt_secret_files) {
+            if is_world_readable(path) {
                 let path = path.display();
                 warn(&format!(
-                    "--{flag} = {path}: everybody on this machine may read it; run chmod 600 on it"
+                    "--{flag} = {path}: the file is world-readable; run chmod 600 on it"
                 ));
             }
         }
@@ -92,38 +96,42 @@ impl Config {
         warnings
     }
 
-    /// Sentences about settings that make others useless. [`Self::warnings`] includes them.
+    /// Returns warnings about settings that defeat the purpose of other settings. These are a
+    /// subset of [`Self::warnings`].
     pub fn contradictions(&self) -> Vec<String> {
-        let is_everybody = self
+        let mut warnings = Vec::new();
+        if self
             .trusted_proxies
             .iter()
-            .any(|network| network.prefix_len() == 0);
-        let everybody = is_everybody.then_some(
-            "--trusted-proxies: this is everybody, so each client can claim any address, and has no limits for it; \
-             give the addresses of your proxies",
-        );
-        let has_form = self.redirect_location != RedirectLocation::default();
-        let form = (has_form && self.redirect == Redirect::Never)
-            .then_some("--redirect-location: it has no effect with --redirect never");
-        let has_no_rules = self.users.anonymous && self.access.rules.is_none();
-        let sentences = [everybody, form, has_no_rules.then_some(NOTHING_PUBLIC)]
-            .into_iter()
-            .flatten();
-        sentences.map(str::to_owned).collect()
+            .any(|network| network.prefix_len() == 0)
+        {
+            warnings.push(
+                "--trusted-proxies: this trusts everyone, so a client can claim any address and \
+                 bypass per-address limits; list only the addresses of your proxies",
+            );
+        }
+        if self.redirect == Redirect::Never && self.redirect_location != RedirectLocation::default()
+        {
+            warnings.push("--redirect-location: it has no effect with --redirect never");
+        }
+        if self.users.anonymous && self.access.rules.is_none() {
+            warnings.push(NOTHING_PUBLIC);
+        }
+        warnings.into_iter().map(str::to_owned).collect()
     }
 }
 
 #[cfg(unix)]
-fn is_for_everybody(path: &Path) -> bool {
+fn is_world_readable(path: &Path) -> bool {
     use std::os::unix::fs::PermissionsExt as _;
     const READABLE_BY_OTHERS: u32 = 0o004;
     let metadata = path.metadata();
     metadata.is_ok_and(|file| file.permissions().mode() & READABLE_BY_OTHERS != 0)
 }
 
-/// Other systems have no such modes.
+/// Other platforms have no Unix permission bits to check.
 #[cfg(not(unix))]
-fn is_for_everybody(_: &Path) -> bool {
+fn is_world_readable(_: &Path) -> bool {
     false
 }
 
@@ -132,7 +140,7 @@ mod tests {
     use super::*;
     use crate::id::NodeId;
 
-    /// Returns the warnings after a change to a safe configuration.
+    /// Applies `change` to a safe configuration, and returns the resulting warnings.
     fn warnings(change: impl FnOnce(&mut Config)) -> Vec<String> {
         let mut config = Config::new(NodeId::new("n1").unwrap());
         config.api_keys = Some("no-such-file".into());
@@ -140,99 +148,99 @@ mod tests {
         config.warnings_with(Some(2 << 30))
     }
 
-    /// Asserts that the change causes exactly one warning, which contains `words`.
-    fn warned(words: &str, change: impl FnOnce(&mut Config)) {
+    /// Asserts that `change` causes exactly one warning, and that it contains `expected`.
+    fn assert_warns(expected: &str, change: impl FnOnce(&mut Config)) {
         let warnings = warnings(change);
         assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warnings[0].contains(words), "{warnings:?}");
+        assert!(warnings[0].contains(expected), "{warnings:?}");
     }
 
-    fn unwarned(change: impl FnOnce(&mut Config)) {
+    fn assert_no_warnings(change: impl FnOnce(&mut Config)) {
         assert_eq!(warnings(change), Vec::<String>::new());
     }
 
     #[test]
     fn a_safe_configuration_causes_no_warning() {
-        unwarned(|_| {});
-        unwarned(|c| c.advertise_url = Some("ws://localhost:7001".into()));
-        unwarned(|c| c.advertise_url = Some("ws://[::1]:7001/x".into()));
-        unwarned(|c| c.advertise_url = Some("wss://n1.example".into()));
-        unwarned(|c| {
+        assert_no_warnings(|_| {});
+        assert_no_warnings(|c| c.advertise_url = Some("ws://localhost:7001".into()));
+        assert_no_warnings(|c| c.advertise_url = Some("ws://[::1]:7001/x".into()));
+        assert_no_warnings(|c| c.advertise_url = Some("wss://n1.example".into()));
+        assert_no_warnings(|c| {
             c.listen = "10.0.0.1:1".parse().unwrap();
             c.tls_cert = Some("cert".into());
         });
-        unwarned(|c| {
+        assert_no_warnings(|c| {
             c.peer_listen = "10.0.0.1:1".parse().unwrap();
             c.seeds = vec!["a:1".into(), "b:1".into()];
             c.peers.secret = Some("no-such-file".into());
         });
-        unwarned(|c| c.insecure_peers = true);
+        assert_no_warnings(|c| c.insecure_peers = true);
     }
 
     #[test]
     fn unauthenticated_access_causes_a_warning() {
-        warned("any user", |c| c.insecure_users = true);
+        assert_warns("any user", |c| c.insecure_users = true);
         let both = warnings(|c| {
             c.insecure_users = true;
             c.access.rules = Some("rules".into());
         });
         assert!(both[1].contains("--access"), "{both:?}");
-        warned("can join the ring", |c| {
+        assert_warns("can join the ring", |c| {
             c.insecure_peers = true;
             c.peer_listen = "10.0.0.1:1".parse().unwrap();
         });
-        warned("do not authenticate", |c| {
+        assert_warns("do not authenticate", |c| {
             c.seeds = vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()];
         });
-        warned("--admin-listen", |c| c.api_keys = None);
-        warned("ws://", |c| {
+        assert_warns("--admin-listen", |c| c.api_keys = None);
+        assert_warns("ws://", |c| {
             c.advertise_url = Some("ws://n1.example".into());
         });
-        warned("ws://", |c| {
+        assert_warns("ws://", |c| {
             c.advertise_url = Some("ws://[fd00::1]:1".into());
         });
-        warned("ws://", |c| c.listen = "10.0.0.1:1".parse().unwrap());
-        warned("any address", |c| {
+        assert_warns("ws://", |c| c.listen = "10.0.0.1:1".parse().unwrap());
+        assert_warns("any address", |c| {
             c.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap(), "::/0".parse().unwrap()];
         });
-        unwarned(|c| c.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()]);
-        warned("\"public\"", |c| c.users.anonymous = true);
-        warned("--redirect-location", |c| {
+        assert_no_warnings(|c| c.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()]);
+        assert_warns("\"public\"", |c| c.users.anonymous = true);
+        assert_warns("--redirect-location", |c| {
             c.redirect = Redirect::Never;
             c.redirect_location = RedirectLocation::Absolute;
         });
     }
 
     #[test]
-    fn inboxes_that_may_use_more_than_half_of_the_memory_cause_a_warning() {
-        warned("1073741824 would do", |c| c.inbox.node_bytes_max += 1);
+    fn warns_if_the_budget_exceeds_half_of_memory() {
+        assert_warns("set it to 1073741824", |c| c.inbox.node_bytes_max += 1);
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn the_memory_limit_of_this_process_can_be_read() {
+    fn detects_available_memory() {
         assert!(memory::usable().is_some_and(|bytes| bytes > 1 << 20));
     }
 
     #[cfg(unix)]
     #[test]
-    fn secret_files_that_all_users_can_read_cause_a_warning() {
+    fn warns_about_world_readable_secrets() {
         use std::os::unix::fs::PermissionsExt as _;
         let name = format!("ringpost-warnings-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
         std::fs::write(&path, "a secret").unwrap();
-        let may =
+        let chmod =
             |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-        may(0o644);
-        warned("api-keys-file", |c| c.api_keys = Some(path.clone()));
-        warned("cluster-secret-file", |c| {
+        chmod(0o644);
+        assert_warns("api-keys-file", |c| c.api_keys = Some(path.clone()));
+        assert_warns("cluster-secret-file", |c| {
             c.peers.secret = Some(path.clone());
         });
-        warned("jwt-secret-file", |c| {
+        assert_warns("jwt-secret-file", |c| {
             c.users.jwt_secrets = vec![path.clone()];
         });
-        may(0o640);
-        unwarned(|c| c.api_keys = Some(path.clone()));
+        chmod(0o640);
+        assert_no_warnings(|c| c.api_keys = Some(path.clone()));
         std::fs::remove_file(&path).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! The counters of a node. They start from zero with the process and only grow.
+//! Monotonic event counters. All of them start at zero when the node starts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,312 +7,367 @@ use clap::ValueEnum as _;
 use super::exposition::Exposition;
 use crate::error::ErrorCode;
 
-/// Declares each counter as a field of [`Counters`]. Its metric is `ringpost_NAME_total`, with the comment as help.
+/// Declares [`Counters`] with one field per counter. The field `NAME` is exported as
+/// `ringpost_NAME_total`, with its doc comment as the help text.
 macro_rules! counters {
     ($($(#[doc = $help:literal])+ $name:ident),* $(,)?) => {
-        /// The counters of one node.
+        /// All of a node's counters.
         #[derive(Debug, Default)]
         pub struct Counters {
             $($(#[doc = $help])+ pub $name: Counter,)*
-            /// By the number of their [`ErrorCode`].
+            /// Failed requests, indexed by [`ErrorCode`].
             rejections: [Counter; ErrorCode::COUNT],
         }
 
         impl Counters {
-            /// Returns the name, the help text and the value of each counter.
+            /// Iterates over the name, help text and value of every counter.
             pub fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-                [$((stringify!($name), concat!($($help),+).trim_ascii(), self.$name.get()),)*].into_iter()
+                [$((stringify!($name), concat!($($help),+).trim_ascii(), self.$name.get()),)*]
+                    .into_iter()
             }
         }
     };
 }
 
 counters! {
-    /// Client connections accepted.
+    /// Total number of client connections accepted.
     connections,
-    /// Handshakes that ended in a session.
+    /// Total number of sessions opened.
     sessions_opened,
-    /// Sessions that ended.
+    /// Total number of sessions closed.
     sessions_closed,
-    /// Handshakes answered with a redirect to the user's owner.
+    /// Total number of handshakes redirected to the user's owner.
     redirects,
-    /// Handshakes refused with an error status or in frames, and sessions refused after their handshake.
+    /// Total number of handshakes rejected for any reason, whether with an HTTP status or in
+    /// `frame` mode, including sessions rejected after the handshake.
     handshakes_refused,
-    /// Sessions told to move after the ring changed or for a drain.
+    /// Total number of open sessions redirected because of a ring change or a drain.
     moves,
-    /// Messages received from clients.
+    /// Total number of messages received from clients.
     messages_in,
-    /// Messages received from backends.
+    /// Total number of messages received from backends.
     messages_of_backends,
-    /// Messages queued for sessions, once for each session, without notices of delivery.
+    /// Total number of messages queued for sessions, counted per session. Excludes delivery
+    /// notifications.
     messages_out,
-    /// Messages queued for other nodes, without replication, batches for guests and notices of delivery.
+    /// Total number of messages queued for other nodes. Excludes replication, batches for guest
+    /// sessions and delivery notifications.
     forwarded,
-    /// Bytes of the bodies of messages received from clients and backends.
+    /// Total size in bytes of message bodies received from clients and backends.
     received_bytes,
-    /// Bytes of the bodies of messages queued for sessions, once for each session.
+    /// Total size in bytes of message bodies queued for sessions, counted per session.
     delivered_bytes,
-    /// Bytes of the bodies of messages queued for other nodes, without replication and batches for guests.
+    /// Total size in bytes of message bodies queued for other nodes. Excludes replication and
+    /// batches for guest sessions.
     forwarded_bytes,
-    /// Batches of stored messages sent to other nodes, each for a guest or for all members of a room there.
+    /// Total number of batches of stored messages sent to other nodes, each for a guest session or
+    /// for a room's recipients on that node.
     deliveries,
-    /// Messages from another node that had to be forwarded because a third node owns the recipient.
+    /// Total number of messages from a peer that were forwarded again because a third node owns the
+    /// recipient.
     strays,
-    /// Times that the members of a room were told that a user or client has joined or left.
+    /// Total number of join and leave events announced to rooms.
     announcements,
-    /// Joins and leaves that were not announced, because the room is too large or has too many at once, or a link was down or busy.
+    /// Total number of join and leave events skipped because the room was too large or too busy, or
+    /// a link was down or congested.
     announcements_skipped,
-    /// Lists of clients that were cut off at their maximum size.
+    /// Total number of presence client lists truncated at their maximum size.
     client_lists_cut,
-    /// Times that the members of a room were told that messages may be missing.
+    /// Total number of times that a room's recipients were notified of possibly missing messages.
     room_gaps,
-    /// Times that a welcome or a change of members stopped waiting for the owner of a room, or for the node of a session.
+    /// Total number of welcomes and membership changes that timed out waiting for a room's owner or
+    /// a session's node.
     member_waits_expired,
-    /// Messages with qos 0 refused because too many waited for the members of their room on this node.
+    /// Total number of transient room messages rejected because the room's backlog on this node was
+    /// full.
     room_messages_dropped,
-    /// Messages accepted, which means that all replicas have stored them.
+    /// Total number of messages accepted, meaning stored by all replicas.
     accepted,
-    /// Repeats of messages that had been accepted before.
+    /// Total number of duplicates of previously accepted messages.
     repeats,
-    /// Edits, deletes, appends and cancels among the accepted messages.
+    /// Total number of edits, deletes, appends and cancellations accepted. These also count as
+    /// accepted messages.
     changes,
-    /// Changes refused because their message was not found, was not open, or would have become too large.
+    /// Total number of changes rejected because the message was not found, was not open, or would
+    /// have become too large.
     changes_refused,
-    /// Open messages that timed out: they got no append within `timeout_s`, or may have lost one.
+    /// Total number of open messages that timed out, because they received no append within
+    /// `timeout_s` or may have lost one.
     open_messages_cancelled,
-    /// Messages refused because the recipient's inbox or the memory of its node was full.
+    /// Total number of messages rejected because the recipient's inbox or its node's memory budget
+    /// was full.
     messages_inbox_full,
-    /// Messages refused because the sender had filled its share of the recipient's inbox or of the memory of its node.
+    /// Total number of messages rejected because the sender had used up its quota of the
+    /// recipient's inbox or of the node's memory.
     messages_over_share,
-    /// Messages refused because the room had received too many within the dedupe window.
+    /// Total number of messages rejected because the room had received too many within the
+    /// deduplication window.
     messages_over_room_rate,
-    /// Stored messages that were too old and dropped before they were acked.
+    /// Total number of stored messages that expired before they were acknowledged.
     expired,
-    /// Acked messages and messages of rooms that were dropped early because memory was short.
+    /// Total number of acknowledged messages and room messages evicted early because of memory
+    /// pressure.
     history_evicted,
-    /// Unacked messages that a full inbox dropped for newer ones, as its rule says.
+    /// Total number of unacknowledged messages dropped from full inboxes under a `drop-oldest`
+    /// rule.
     unread_dropped,
-    /// Copies of inboxes and rooms that a node still had when it stopped after a drain.
+    /// Total number of inbox and room replicas that the node still held when its drain ended.
     left_behind,
-    /// Sessions closed because a backend disconnected their user.
+    /// Total number of sessions disconnected by a backend.
     disconnected,
-    /// Orders of backends that were dropped early from those kept for nodes that are cut off, because there were too many.
+    /// Total number of session commands evicted from the full backlog kept for unreachable nodes.
     missed_orders_evicted,
-    /// Sessions refused because their user had too many, or too many rooms to enter, or the node too many anonymous clients or listening members.
+    /// Total number of sessions rejected because the user had too many sessions or conversations,
+    /// or the node had too many anonymous clients or member listeners.
     sessions_over_limit,
-    /// Sessions closed because a newer session of the same user replaced them.
+    /// Total number of sessions replaced by a newer session of the same user.
     sessions_replaced,
-    /// Sessions closed because this node had lost the majority of the voters.
+    /// Total number of sessions closed because this node lost its quorum.
     sessions_cut_off,
-    /// Replicas replaced because they did not acknowledge.
+    /// Total number of replicas replaced because they did not acknowledge writes in time.
     holders_passed_over,
-    /// Bytes of old data that this node has fetched from others, for new copies and for those that were behind.
+    /// Total number of bytes fetched from other nodes to create or catch up replicas.
     fetched_bytes,
-    /// Transfers of a partition that were given up, because the other node sent no chunk at all for 10 s.
+    /// Total number of partition transfers aborted because the source sent nothing for 10 s.
     transfers_stalled,
-    /// Times that the data directory could not be written, and damaged files that were found in it.
+    /// Total number of failed writes and corrupted files in the data directory.
     disk_errors,
-    /// Compactions of the data directory that have finished.
+    /// Total number of completed data directory compactions.
     disk_compactions,
-    /// Messages to users without a session.
+    /// Total number of messages that failed because the recipient had no session.
     offline,
-    /// Messages that could not reach the recipient's node, were forwarded too often or timed out.
+    /// Total number of messages that could not reach the recipient's node, exceeded the hop limit
+    /// or timed out.
     unreachable,
-    /// Messages with an unknown outcome.
+    /// Total number of messages whose outcome is unknown.
     unknown,
-    /// Requests refused because the queue to a peer was full, once for each try. Stored messages are tried again.
+    /// Total number of requests rejected because a peer's queue was full, counted per attempt.
+    /// Stored messages are retried.
     peer_queue_full,
-    /// Times that messages began to wait because too many to the same peer were unanswered.
+    /// Total number of times that messages had to wait because too many were in flight to the same
+    /// peer.
     peer_window_full,
-    /// Bytes that this node has carried between two other nodes that cannot reach each other.
+    /// Total number of bytes relayed between other nodes that cannot reach each other directly.
     tunnel_bytes,
-    /// Times that this node began to suspect a member.
+    /// Total number of times that this node marked a member as suspect.
     suspicions,
-    /// Changes of the partition map that this node has applied. After a start it applies the last ones again.
+    /// Total number of partition map changes applied. Recent changes are counted again after a
+    /// restart.
     map_changes,
-    /// Times that a change of the partition map has given a partition to an owner.
+    /// Total number of times that a partition was assigned an owner.
     partition_elections,
-    /// Times that a partition has begun again, because all its in-sync copies were gone.
+    /// Total number of times that a partition was reset because all of its in-sync replicas were
+    /// lost.
     partition_losses,
-    /// Times that this node has learned of another coordinator.
+    /// Total number of coordinator changes seen by this node.
     coordinator_changes,
-    /// Changes of the voters that this node has made as the coordinator.
+    /// Total number of voter set changes made by this node as the coordinator.
     voter_changes,
-    /// Requests refused because they named too many users or rooms.
+    /// Total number of requests rejected for listing too many users or rooms.
     requests_too_large,
-    /// Joins and presence subscriptions refused because the session, or all sessions of its user on this node, had too many.
+    /// Total number of joins and presence subscriptions rejected because of a per-session or
+    /// per-user limit.
     rooms_over_limit,
-    /// Times that reading from a session paused because too many of its messages or pages lacked an answer.
+    /// Total number of times that reading from a session was paused because it had too many pending
+    /// messages or page requests.
     sends_paused,
-    /// Times that reading from a session paused because its user was over the CPU budget.
+    /// Total number of times that reading from a session was paused because its user was over the
+    /// CPU budget.
     reads_put_off,
-    /// Sessions closed because their client read too slowly.
+    /// Total number of sessions closed because the client read too slowly.
     slow_readers,
-    /// Messages with qos 0 dropped because the client read too slowly, once for each session.
+    /// Total number of transient messages dropped for slow clients, counted per session.
     slow_reader_messages_dropped,
-    /// Presence events and notices of delivery dropped because the client read too slowly, once for each session.
+    /// Total number of presence events and delivery notifications dropped for slow clients, counted
+    /// per session.
     slow_reader_events_dropped,
-    /// Times that a member fell so far behind that it had to read on from the history of its room.
+    /// Total number of times that a session fell behind in a room and had to catch up from its
+    /// history.
     slow_reader_catch_ups,
-    /// Sessions closed because nothing was received from their client in time.
+    /// Total number of sessions closed because of a heartbeat timeout.
     heartbeats_missed,
-    /// Sessions closed because they broke the WebSocket protocol.
+    /// Total number of sessions closed for violating the WebSocket protocol.
     protocol_errors,
-    /// Calls of the program's handler that panicked.
+    /// Total number of panics in the application's handler.
     handler_panics,
-    /// Connections and requests that ended by a panic in Ringpost. The node goes on.
+    /// Total number of connections and requests ended by a panic in Ringpost. The node keeps
+    /// running.
     connection_panics,
-    /// Times that the network threads stood still, so that the node left its users to the others.
+    /// Total number of times that the network threads stalled and other nodes took over this node's
+    /// users.
     network_stalls,
-    /// Times that the whole process, or the threads that serve the admin address, stood still for 2 s or more.
+    /// Total number of times that the process, or the threads that serve the admin port, paused for
+    /// at least 2 s.
     standstills,
-    /// Handshakes and lookups refused because of an invalid or missing token or ticket.
+    /// Total number of handshakes and lookups rejected because of a missing or invalid token or
+    /// ticket.
     unauthorized,
-    /// Handshakes refused because the node had too many connections.
+    /// Total number of handshakes rejected by the node's connection limit.
     connections_over_limit,
-    /// Handshakes and lookups refused because their address had too many connections.
+    /// Total number of handshakes and lookups rejected by the per-address connection limit.
     connections_over_address_limit,
-    /// Handshakes and lookups refused because their address made too many in a short time.
+    /// Total number of handshakes and lookups rejected by the per-address rate limit.
     handshakes_over_rate,
-    /// Lookups refused because the node had too many in a short time.
+    /// Total number of lookups rejected by the node's `/locate` rate limit.
     locates_over_rate,
-    /// Large, unfinished requests of clients that were not authenticated yet, dropped to make space for newer ones.
+    /// Total number of large, incomplete requests from unauthenticated clients evicted to make room
+    /// for newer ones.
     unfinished_evicted,
-    /// Client connections that failed in the TLS handshake.
+    /// Total number of failed TLS handshakes on the client port.
     tls_errors,
-    /// PROXY headers refused because they were malformed, too slow or not from a trusted proxy.
+    /// Total number of PROXY protocol headers rejected for being malformed, too slow or from an
+    /// untrusted address.
     proxy_headers_refused,
-    /// Requests refused, entirely or in part, because the client lacked the right.
+    /// Total number of requests fully or partially rejected for lack of permission.
     not_allowed,
-    /// Calls about members refused because of a limit of members, rooms, memory or calls.
+    /// Total number of membership requests rejected by a limit on members, rooms, memory or
+    /// concurrent requests.
     members_over_limit,
-    /// Changes of members that reached their owner too late to be carried out. The calling node repeats them while it waits.
+    /// Total number of membership changes that reached the owner after their deadline. The calling
+    /// node retries them until the request times out.
     member_steps_late,
-    /// Removals of messages that reached their owner too late to be carried out. The calling node repeats them while it waits.
+    /// Total number of message removals that reached the owner after their deadline. The calling
+    /// node retries them until the request times out.
     removals_late,
-    /// Changes of memberships that reached a user's index or a room through the repair, not through their call.
+    /// Total number of membership changes applied to a room or a user's index by background repair
+    /// rather than by the original request.
     index_repairs,
-    /// Rooms that a list of conversations named as unavailable, because their owner did not answer.
+    /// Total number of rooms reported as unavailable in a room list because their owner did not
+    /// respond.
     rooms_unavailable,
-    /// Access questions to the backend without a valid answer in time.
+    /// Total number of callbacks to `--access-url` that did not receive a valid response in time.
     access_unanswered,
-    /// Messages and edits that the backend has refused in its check.
+    /// Total number of messages and edits rejected by a moderation callback.
     moderation_refused,
-    /// Messages and edits to which the backend has given another body in its check.
+    /// Total number of messages and edits whose body was replaced by a moderation callback.
     moderation_replaced,
-    /// Memberships and presence subscriptions ended because the backend did not confirm the right in time.
+    /// Total number of room and presence subscriptions ended because the backend did not renew the
+    /// permission in time.
     access_expired,
-    /// Messages refused because their session had sent too many in a short time.
+    /// Total number of messages rejected by the per-session rate limit.
     rate_limited,
-    /// Messages, logins, lists and pages refused because of overload.
+    /// Total number of messages, logins, lists and pages rejected because of overload.
     requests_shed,
-    /// Sessions closed because they kept sending too many messages.
+    /// Total number of sessions closed for persistently exceeding the rate limit.
     sessions_over_rate,
-    /// Sessions closed because their token expired.
+    /// Total number of sessions closed because their token expired.
     tokens_expired,
-    /// API calls refused because of an invalid or missing key.
+    /// Total number of API requests rejected because of a missing or invalid API key.
     api_unauthorized,
-    /// Changing calls of backends that were refused or broken off, because they may have waited while the node stood still.
+    /// Total number of mutating API requests rejected or aborted because a process pause may have
+    /// made them stale.
     api_stale_calls,
-    /// Connections to the admin address closed at once because there were too many.
+    /// Total number of admin port connections closed because of the connection limit.
     admin_connections_over_limit,
-    /// Connections to the admin address that failed in the TLS handshake.
+    /// Total number of failed TLS handshakes on the admin port.
     admin_tls_errors,
-    /// Peer connections that failed in the TLS handshake.
+    /// Total number of failed TLS handshakes with peers.
     peer_tls_errors,
-    /// Member records refused because of an invalid address, weight or generation.
+    /// Total number of gossiped member records rejected because of an invalid address, weight or
+    /// generation.
     records_refused,
-    /// Times that keys, secrets, certificates or access rules were reloaded.
+    /// Total number of successful reloads of keys, secrets, certificates and access rules.
     key_reloads,
-    /// Times that keys, secrets, certificates or access rules could not be reloaded; the old ones stay in use.
+    /// Total number of failed reloads of keys, secrets, certificates and access rules. The previous
+    /// version remains in use.
     key_reload_errors,
-    /// Attempts to fetch the keys at a URL of `--jwt-keys`.
+    /// Total number of attempts to fetch keys from a `--jwt-keys` URL.
     key_fetches,
-    /// Failed attempts to fetch the keys at a URL of `--jwt-keys`; the last keys stay in use.
+    /// Total number of failed attempts to fetch keys from a `--jwt-keys` URL. The previous keys
+    /// remain in use.
     key_fetch_errors,
-    /// Tokens that were refused for now, because their key is unknown and could not be fetched.
+    /// Total number of tokens temporarily rejected because their key was unknown and could not be
+    /// fetched.
     tokens_deferred,
-    /// Gossip packets dropped because too many were waiting.
+    /// Total number of gossip packets dropped because the queue was full.
     gossip_dropped,
-    /// Peers refused for another cluster name, an unknown protocol version, an id that their certificate does not
-    /// cover, an address outside the allowed networks, too many connections, or a protocol other than HTTP/2.
+    /// Total number of peer connections rejected because of a cluster name mismatch, an unknown
+    /// protocol version, a certificate that does not cover the node ID, a disallowed address, the
+    /// connection limit, or a protocol other than HTTP/2.
     peers_refused,
-    /// Webhook events that the receiver has accepted.
+    /// Total number of webhook events accepted by the receiver.
     webhook_sent,
-    /// Webhook requests that the receiver did not accept and that are sent again.
+    /// Total number of webhook requests that failed and were retried.
     webhook_requests_retried,
-    /// Webhook events outside the feed that were dropped because they were refused or too old, or the queue was full.
+    /// Total number of webhook events outside the event feed that were dropped because they were
+    /// rejected or too old, or the queue was full.
     webhook_dropped,
-    /// Events of the feed that the webhook or the archive will never get.
+    /// Total number of events dropped from the event feed before they reached the webhook or
+    /// archive.
     feed_dropped,
-    /// Events of the feed that were written to the archive.
+    /// Total number of events written to the archive.
     archive_written,
-    /// Pages and changes that needed the archive, and got no answer from it in time.
+    /// Total number of page requests and changes for which the archive did not respond in time.
     archive_unanswered,
-    /// Pages and changes that did not get to read the archive, because their user had too many others under way.
+    /// Total number of page requests and changes denied access to the archive because the user had
+    /// too many reads in progress.
     archive_over_share,
-    /// Times that this node has found the archive gone back, as after a failover, or its table replaced.
+    /// Total number of times that the archive was found to have been rolled back, as after a
+    /// database failover, or to have had its table replaced.
     archive_setbacks,
-    /// Connections to PostgreSQL and statements that have failed, and changes of the database that need an operator's look.
+    /// Total number of failed PostgreSQL connections and statements, plus database changes that
+    /// need an operator's attention.
     postgres_errors,
-    /// Messages of the outbox table that were sent.
+    /// Total number of outbox messages sent.
     postgres_outbox_sent,
-    /// Failed tries to send a message of the outbox table, which is tried again.
+    /// Total number of attempts to send an outbox message that failed and will be retried.
     postgres_outbox_retries,
-    /// Messages of the outbox table that can never be sent, and were set aside.
+    /// Total number of outbox messages that failed permanently and were set aside.
     postgres_outbox_failed,
-    /// Connections that could not be accepted.
+    /// Total number of errors while accepting connections.
     accept_errors,
 }
 
 impl Counters {
-    /// Adds all counters.
-    pub fn expose(&self, to: &mut Exposition) {
+    /// Adds every counter to `exposition`.
+    pub fn expose(&self, exposition: &mut Exposition) {
         for (name, help, count) in self.all() {
-            to.counter(&format!("ringpost_{name}"), help, &count);
+            exposition.counter(&format!("ringpost_{name}"), help, &count);
         }
         let codes = ErrorCode::value_variants().iter();
-        to.counters(
+        exposition.counters(
             "ringpost_refusals",
-            "Messages and other requests of clients, and messages of backends, that have failed, by their error code.",
+            "Total number of failed client requests and backend messages, by error code.",
             codes.map(|&code| (("code", code.as_str()), self.rejections(code).get())),
         );
     }
 
-    /// Returns the counter of the requests that have failed with a code.
+    /// Returns the counter for requests that failed with `code`.
     pub fn rejections(&self, code: ErrorCode) -> &Counter {
         &self.rejections[code as usize]
     }
 
-    /// Counts messages that were queued for `sessions` sessions. Their bodies have `bytes` bytes in all.
+    /// Records that `messages` messages, with bodies totaling `bytes`, were queued for each of
+    /// `sessions` sessions.
     pub fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
         self.messages_out.inc_by(sessions * messages);
         self.delivered_bytes.inc_by(sessions * bytes as u64);
     }
 
-    /// Counts messages that were queued for another node. Their bodies have `bytes` bytes in all.
+    /// Records that `messages` messages, with bodies totaling `bytes`, were queued for another
+    /// node.
     pub fn sent_on(&self, messages: u64, bytes: usize) {
         self.forwarded.inc_by(messages);
         self.forwarded_bytes.inc_by(bytes as u64);
     }
 }
 
-/// A number of events. Counting takes one atomic addition.
+/// A monotonic counter that can be shared between threads.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Counts one event.
+    /// Increments the counter by one.
     pub fn inc(&self) {
         self.inc_by(1);
     }
 
-    /// Counts `count` events.
+    /// Increments the counter by `count`.
     pub fn inc_by(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Returns the number of events so far.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

@@ -1,7 +1,7 @@
-//! Collects metrics for the `prometheus` crate, which writes them in the text format 0.0.4.
+//! Collects the metrics for one scrape and encodes them in the Prometheus text format (0.0.4).
 //!
-//! The values stay in our own atomics, because the crate's histogram cannot record many equal durations at once, as a
-//! batch of messages needs.
+//! The `prometheus` crate is used only for encoding. Values live in our own atomics, because the
+//! crate's histogram cannot record a batch of identical durations in one call.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,48 +11,58 @@ use prometheus::proto::{self, LabelPair, Metric, MetricFamily, MetricType};
 
 use super::histogram::{BOUNDS, Histogram};
 
-/// The `Content-Type` of [`Exposition::finish`].
+/// The `Content-Type` for the output of [`Exposition::finish`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The name and the value of a label, such as `("qos", "1")`.
+/// A label's name and value, such as `("qos", "1")`.
 pub(super) type Label = (&'static str, &'static str);
 
-/// The metrics of one scrape.
+/// A snapshot of all metrics, which can be encoded for Prometheus or queried locally.
 pub struct Exposition {
     families: Vec<MetricFamily>,
-    /// The label and the value of each series, by metric. The crate's getters for values are private with its feature
-    /// `protobuf`, which a program that embeds a node may turn on.
+    /// The label value and sample of each counter and gauge series, keyed by metric name.
+    ///
+    /// These cannot be read back from `families`, because the getters become private if an
+    /// embedding application enables the `prometheus` crate's `protobuf` feature.
     values: HashMap<String, Vec<(&'static str, f64)>>,
 }
 
+impl Default for Exposition {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Exposition {
-    /// Begins with `ringpost_build_info`.
+    /// Creates an exposition that contains only `ringpost_build_info`.
     pub fn new() -> Self {
         let mut info = gauge(1.0);
         info.set_label(labels(&[("version", env!("CARGO_PKG_VERSION"))]));
-        let (families, values) = Default::default();
-        let mut exposition = Self { families, values };
-        let help = "The version that runs.";
+        let mut exposition = Self {
+            families: Vec::new(),
+            values: HashMap::new(),
+        };
+        let help = "Always 1. The `version` label identifies the running version of Ringpost.";
         exposition.add("ringpost_build_info", help, MetricType::GAUGE, vec![info]);
         exposition
     }
 
-    /// Returns the text for Prometheus.
+    /// Encodes the metrics in the Prometheus text format.
     pub fn finish(self) -> String {
         let text = TextEncoder::new().encode_to_string(&self.families);
         text.expect("every metric has a name and a series")
     }
 
-    /// Adds a value that only grows. Its name gets the suffix `_total`.
+    /// Adds a counter, appending `_total` to its name.
     pub(super) fn counter(&mut self, name: &str, help: &str, sample: &impl Sample) {
         let Some(value) = sample.value() else { return };
         let series = vec![counter(&[], value)];
         let name = format!("{name}_total");
-        self.remember(&name, "", value);
+        self.record_value(&name, "", value);
         self.add(&name, help, MetricType::COUNTER, series);
     }
 
-    /// Like [`Self::counter`], with one or more series that have a label each.
+    /// Like [`Self::counter`], but adds one series per label. `series` must not be empty.
     pub(super) fn counters(
         &mut self,
         name: &str,
@@ -62,21 +72,21 @@ impl Exposition {
         let name = format!("{name}_total");
         let series = series.filter_map(|(label, count)| {
             let value = count.value()?;
-            self.remember(&name, label.1, value);
+            self.record_value(&name, label.1, value);
             Some(counter(&[label], value))
         });
         let series = series.collect();
         self.add(&name, help, MetricType::COUNTER, series);
     }
 
-    /// Adds a value that may rise and fall.
+    /// Adds a gauge.
     pub(super) fn gauge(&mut self, name: &str, help: &str, sample: &impl Sample) {
         let Some(value) = sample.value() else { return };
-        self.remember(name, "", value);
+        self.record_value(name, "", value);
         self.add(name, help, MetricType::GAUGE, vec![gauge(value)]);
     }
 
-    /// Adds one or more series of durations, in seconds.
+    /// Adds a histogram with one or more series, in seconds.
     pub(super) fn histogram(&mut self, name: &str, help: &str, series: &[(&[Label], &Histogram)]) {
         let series = series.iter().map(|(label, durations)| {
             let mut metric = Metric::from_label(labels(label));
@@ -86,37 +96,38 @@ impl Exposition {
         self.add(name, help, MetricType::HISTOGRAM, series.collect());
     }
 
-    /// Returns the sum of the series of a counter or a gauge, or 0 if it has none.
+    /// Returns the sum of all series of a counter or gauge, or 0 if the metric is absent.
     pub(super) fn value(&self, name: &str) -> f64 {
         self.values(name).map(|(_, value)| value).sum()
     }
 
-    /// Returns the label and the value of each series of a counter or a gauge.
+    /// Iterates over the label value and sample of each series of a counter or gauge.
     pub(super) fn values(&self, name: &str) -> impl Iterator<Item = (&'static str, f64)> {
         self.values.get(name).into_iter().flatten().copied()
     }
 
-    /// Returns the count of each bucket alone, for the series of a histogram with this label, or for all together.
+    /// Returns a histogram's non-cumulative bucket counts, either for the series with the given
+    /// label value or summed across all series.
     pub(super) fn buckets(&self, name: &str, label: Option<&str>) -> [f64; BOUNDS.len() + 1] {
         let mut counts = [0.0; BOUNDS.len() + 1];
-        let all = self.series(name);
-        for (_, series) in
-            all.filter(|(own_label, _)| label.is_none_or(|label| label == *own_label))
-        {
+        for (series_label, series) in self.series(name) {
+            if label.is_some_and(|label| label != series_label) {
+                continue;
+            }
             let histogram = series.get_histogram();
             let buckets = histogram.get_bucket().iter();
             let totals = buckets.map(proto::Bucket::cumulative_count);
             let totals = totals.chain([histogram.get_sample_count()]);
-            let mut below = 0;
+            let mut previous_total = 0;
             for (count, total) in counts.iter_mut().zip(totals) {
-                *count += (total - below).value().unwrap_or_default();
-                below = total;
+                *count += (total - previous_total).value().unwrap_or_default();
+                previous_total = total;
             }
         }
         counts
     }
 
-    /// Returns the series of a metric, each with the value of its first label.
+    /// Iterates over a metric's series, paired with the value of their first label.
     fn series(&self, name: &str) -> impl Iterator<Item = (&str, &Metric)> {
         let family = self.families.iter().find(|family| family.name() == name);
         let series = family.into_iter().flat_map(MetricFamily::get_metric);
@@ -128,7 +139,7 @@ impl Exposition {
         })
     }
 
-    fn remember(&mut self, name: &str, label: &'static str, value: f64) {
+    fn record_value(&mut self, name: &str, label: &'static str, value: f64) {
         let series = self.values.entry(name.to_owned()).or_default();
         series.push((label, value));
     }
@@ -136,7 +147,7 @@ impl Exposition {
     fn add(&mut self, name: &str, help: &str, kind: MetricType, series: Vec<Metric>) {
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
-        // A doc comment begins with a space.
+        // Help texts come from doc comments, which start with a space.
         family.set_help(help.trim_start().to_owned());
         family.set_field_type(kind);
         family.set_metric(series);
@@ -167,15 +178,15 @@ fn labels(labels: &[Label]) -> Vec<LabelPair> {
     labels.iter().map(pair).collect()
 }
 
-/// Returns the histogram as Prometheus wants it: each bucket includes those below it.
+/// Converts a histogram to the Prometheus representation, in which bucket counts are cumulative.
 fn cumulative(histogram: &Histogram) -> proto::Histogram {
     let durations = histogram.get();
-    let mut so_far = 0;
+    let mut running_total = 0;
     let buckets = BOUNDS.iter().zip(&durations.buckets).map(|(bound, count)| {
-        so_far += count;
+        running_total += count;
         let mut bucket = proto::Bucket::default();
         bucket.set_upper_bound(*bound);
-        bucket.set_cumulative_count(so_far);
+        bucket.set_cumulative_count(running_total);
         bucket
     });
     let mut histogram = proto::Histogram::default();
@@ -185,9 +196,9 @@ fn cumulative(histogram: &Histogram) -> proto::Histogram {
     histogram
 }
 
-/// A type that a metric can have.
+/// A type that can be exported as a metric's value.
 pub(super) trait Sample {
-    /// Returns the number for Prometheus, or `None` to leave the metric out.
+    /// Returns the sample value, or `None` to omit the metric.
     fn value(&self) -> Option<f64>;
 }
 
@@ -228,7 +239,7 @@ mod tests {
     use crate::metrics::counters::Counters;
     use crate::metrics::readings::ProcessReadings;
 
-    fn assert_has(exposition: Exposition, lines: &[&str]) -> String {
+    fn assert_contains_lines(exposition: Exposition, lines: &[&str]) -> String {
         let text = exposition.finish();
         for line in lines {
             assert!(
@@ -259,11 +270,11 @@ mod tests {
             "b_seconds_bucket{le=\"+Inf\"} 7",
             "b_seconds_count 7",
         ];
-        assert_has(exposition, &lines);
+        assert_contains_lines(exposition, &lines);
     }
 
     #[test]
-    fn a_declaration_gives_the_name_the_help_and_the_type() {
+    fn declarations_determine_name_help_and_type() {
         let (counters, mut exposition) = (Counters::default(), Exposition::new());
         counters.connections.inc_by(12_345_678_901);
         counters.expose(&mut exposition);
@@ -274,14 +285,17 @@ mod tests {
         };
         process.expose(&mut exposition);
         let lines = [
-            "# HELP ringpost_connections_total Client connections accepted.",
+            "# HELP ringpost_connections_total Total number of client connections accepted.",
             "# TYPE ringpost_connections_total counter",
             "ringpost_connections_total 12345678901",
             "# TYPE process_start_time_seconds gauge",
             "process_start_time_seconds 1700000123.45",
             "process_cpu_seconds_total 2",
         ];
-        let text = assert_has(exposition, &lines);
-        assert!(!text.contains("process_open_fds"), "it has no value");
+        let text = assert_contains_lines(exposition, &lines);
+        assert!(
+            !text.contains("process_open_fds"),
+            "metrics without a value are omitted"
+        );
     }
 }

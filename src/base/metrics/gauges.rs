@@ -1,4 +1,5 @@
-//! Gauges that their owners keep up to date. The others are read from the router at each scrape.
+//! Gauges that are updated in place by the component that owns the value. For values that are
+//! computed on each scrape, see [`readings`](mod@super::readings).
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -6,40 +7,42 @@ use super::exposition::{Exposition, Sample};
 use super::readings::readings;
 
 readings! {
-    /// The gauges of one node.
+    /// A node's directly updated gauges.
     Gauges with prefix "ringpost_" {
-        /// Keys, secrets and certificates in use whose files have changed and are invalid.
+        /// Number of key, secret and certificate files that have changed and are now invalid.
         gauge key_files_unusable: Gauge,
-        /// URLs of `--jwt-keys` whose last fetch has failed.
+        /// Number of `--jwt-keys` URLs whose most recent fetch failed.
         gauge key_urls_failing: Gauge,
-        /// URLs of `--jwt-keys` from which this node has no keys at all.
+        /// Number of `--jwt-keys` URLs for which this node has no keys.
         gauge key_urls_without_keys: Gauge,
-        /// Webhook events outside the feed that the receiver does not have yet.
+        /// Number of webhook events outside the event feed that are waiting to be delivered.
         gauge webhook_queued: Gauge,
-        /// 1 on the node that sends the messages of the outbox table.
+        /// Whether this node is the one that relays the outbox (1 or 0).
         gauge postgres_outbox_relay: Gauge,
-        /// Age of the first message of the outbox table that is not sent yet; 0 on all other nodes.
+        /// Age in seconds of the first unsent outbox message. Always 0 on nodes that are not
+        /// relaying the outbox.
         gauge postgres_outbox_lag_seconds: Gauge,
     }
 }
 
-/// A sum of parts that change independently.
+/// An atomic gauge. It can have either a single writer, which uses [`Self::set`], or several
+/// independent contributors, which use [`Self::replace`].
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicUsize);
 
 impl Gauge {
-    /// Records that one part has changed from `before` to `after`.
+    /// Changes one contribution to the total from `before` to `after`.
     pub fn replace(&self, before: usize, after: usize) {
         self.0
             .fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    /// Sets a gauge that has only one part.
+    /// Overwrites the value.
     pub fn set(&self, value: usize) {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// Returns the sum.
+    /// Returns the current value.
     pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }

@@ -1,15 +1,16 @@
-//! A histogram of durations that threads fill without a lock.
+//! A lock-free histogram of durations.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the buckets, in seconds: from a delivery within one node to the default request timeout.
+/// The buckets' upper bounds in seconds, ranging from a node-local delivery to the default request
+/// timeout.
 pub const BOUNDS: [f64; 17] = [
     0.000_025, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
     0.5, 1.0, 2.5, 5.0, 15.0,
 ];
 
-/// A histogram of durations. Recording takes two atomic additions and no lock.
+/// A histogram of durations. Recording a value costs two atomic additions.
 #[derive(Debug, Default)]
 pub struct Histogram {
     buckets: [AtomicU64; BOUNDS.len() + 1],
@@ -17,35 +18,39 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Records one duration.
-    pub fn record(&self, took: Duration) {
-        self.record_many(took, 1);
+    /// Records a duration.
+    pub fn record(&self, duration: Duration) {
+        self.record_many(duration, 1);
     }
 
     /// Records the same duration `count` times.
-    pub fn record_many(&self, took: Duration, count: u64) {
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let seconds = took.as_secs_f64();
+    pub fn record_many(&self, duration: Duration, count: u64) {
+        let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let seconds = duration.as_secs_f64();
         let bucket = BOUNDS.partition_point(|bound| *bound < seconds);
         self.buckets[bucket].fetch_add(count, Ordering::Relaxed);
         self.sum_ns
             .fetch_add(ns.saturating_mul(count), Ordering::Relaxed);
     }
 
-    /// Returns the present counts. A duration that is recorded meanwhile may be in the buckets and not yet in the sum.
-    pub fn get(&self) -> Durations {
-        let buckets = self.buckets.iter().map(|b| b.load(Ordering::Relaxed));
+    /// Returns a snapshot. It is not atomic: a concurrently recorded duration may appear in the
+    /// buckets but not yet in the sum.
+    pub fn get(&self) -> Snapshot {
+        let buckets = self
+            .buckets
+            .iter()
+            .map(|b| b.load(Ordering::Relaxed))
+            .collect();
         let sum = Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed));
-        let buckets = buckets.collect();
-        Durations { buckets, sum }
+        Snapshot { buckets, sum }
     }
 }
 
 /// A snapshot of a histogram.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Durations {
-    /// Number of durations in each bucket. Each bucket counts durations up to its bound in [`BOUNDS`] and above the
-    /// previous bound. The last bucket counts those above all bounds.
+pub struct Snapshot {
+    /// The non-cumulative count for each bucket. Bucket `i` covers durations above `BOUNDS[i - 1]`,
+    /// up to and including `BOUNDS[i]`. The last bucket has no upper bound.
     pub buckets: Vec<u64>,
     /// The sum of all durations.
     pub sum: Duration,
@@ -55,7 +60,7 @@ pub struct Durations {
 mod tests {
     use super::*;
 
-    fn of(durations: &[u64]) -> Durations {
+    fn snapshot_of(durations: &[u64]) -> Snapshot {
         let histogram = Histogram::default();
         for ns in durations {
             histogram.record(Duration::from_nanos(*ns));
@@ -65,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_bucket_includes_its_upper_bound() {
-        let durations = of(&[25_000, 25_001, u64::MAX / 2]);
+        let durations = snapshot_of(&[25_000, 25_001, u64::MAX / 2]);
         let mut expected = [0; BOUNDS.len() + 1];
         (expected[0], expected[1], expected[BOUNDS.len()]) = (1, 1, 1);
         assert_eq!(durations.buckets, expected);

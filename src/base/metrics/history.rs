@@ -1,4 +1,5 @@
-//! The last 15 minutes of a few metrics, which the dashboard draws. Anything longer is the job of Prometheus.
+//! Keeps the last 15 minutes of a few key metrics for the built-in dashboard. Longer retention is
+//! left to Prometheus.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,26 +12,27 @@ use super::exposition::Exposition;
 use super::histogram::BOUNDS;
 
 const STEP_MS: u64 = 5_000;
-/// Time between two samples. All nodes take them at multiples of it, so that the samples of a cluster can be added.
+/// The sampling interval. All nodes sample at multiples of it, so that their samples line up and
+/// can be summed.
 pub const STEP: Duration = Duration::from_millis(STEP_MS);
-const KEPT_MS: u64 = 15 * 60 * 1_000;
+const RETENTION_MS: u64 = 15 * 60 * 1_000;
 
-/// The samples and the alerts of one node.
+/// A node's recent samples and alert state.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Oldest first, at most one for each step. Those older than [`KEPT_MS`] are dropped.
+    /// At most one sample per step, oldest first, covering the last [`RETENTION_MS`].
     samples: VecDeque<Sample>,
-    /// The counters at the last sample.
+    /// The counter values as of the latest sample.
     totals: Counts,
     alerts: Alerts,
 }
 
-/// Counts cover the `span_ms` before `at`. The other values are those at `at`.
+/// One data point. Counts cover the `span_ms` leading up to `at`, and gauges are as of `at`.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 struct Sample {
-    /// Milliseconds since the Unix epoch, a multiple of 5000.
+    /// The sample time in milliseconds since the Unix epoch. Always a multiple of 5000.
     at: u64,
-    /// The time that the counts cover: more than one step if the node stood still.
+    /// The period that the counts cover. It is longer than 5 s if the node was paused.
     span_ms: u64,
     #[schema(inline)]
     #[serde(flatten)]
@@ -38,9 +40,9 @@ struct Sample {
     sessions: u64,
     members_alive: u64,
     stored_bytes: u64,
-    /// The budget for `stored_bytes`.
+    /// The memory budget for `stored_bytes`.
     limit_bytes: u64,
-    /// 0 outside of Linux.
+    /// Always 0 on platforms other than Linux.
     resident_bytes: u64,
     webhook_lag_ms: u64,
     archive_lag_ms: u64,
@@ -48,63 +50,66 @@ struct Sample {
 
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 struct Counts {
-    /// Messages from clients and backends.
+    /// The number of messages received from clients and backends.
     received: u64,
-    /// Messages queued for sessions.
+    /// The number of messages queued for sessions.
     delivered: u64,
-    /// Messages queued for other nodes.
+    /// The number of messages queued for other nodes.
     forwarded: u64,
-    /// 0 outside of Linux.
+    /// Always 0 on platforms other than Linux.
     cpu_ms: u64,
-    /// Receipts by the index of their bucket. Unlike percentiles, buckets of several nodes can be added.
+    /// The number of receipts per latency bucket, keyed by bucket index. Unlike percentiles,
+    /// buckets can be summed across nodes.
     latency: BTreeMap<usize, u64>,
-    /// By error code.
+    /// The number of failed requests, keyed by error code.
     #[serde(rename = "refusals")]
     rejections: BTreeMap<&'static str, u64>,
 }
 
-/// One node's part of `GET /v1/stats`.
+/// One node's entry in the response to `GET /v1/stats`.
 #[derive(Serialize, ToSchema)]
 pub struct Report {
     version: &'static str,
-    /// Upper bounds of the buckets, in seconds. One more bucket has no bound.
+    /// The upper bounds of the latency buckets, in seconds. An additional final bucket is
+    /// unbounded.
     latency_bounds: &'static [f64],
-    /// One for every 5 s, the oldest first.
+    /// One sample per 5 s, oldest first.
     samples: Vec<Sample>,
     alerts: Vec<Alert>,
 }
 
 impl History {
-    /// Takes a sample and evaluates the alerts. To be called at the start, and then at each multiple of [`STEP`].
+    /// Takes a sample and evaluates the alerts. Call this at startup, and then at every multiple of
+    /// [`STEP`].
     pub fn record(&mut self, unix_ms: u64, metrics: &Exposition) {
         let previous = self.samples.back().map(|sample| sample.at);
-        // A timer may be a little early by the wall clock.
+        // The timer can fire slightly early by the wall clock, so round to the nearest step.
         let tolerance = previous.map_or(0, |_| STEP_MS / 2);
         let at = (unix_ms + tolerance) / STEP_MS * STEP_MS;
         if previous == Some(at) {
             return;
         }
-        // There are later samples if the clock was set back.
-        let kept = at.saturating_sub(KEPT_MS)..at;
-        self.samples.retain(|sample| kept.contains(&sample.at));
+        // Drop expired samples, as well as future ones left over from a backward clock jump.
+        let retained = at.saturating_sub(RETENTION_MS)..at;
+        self.samples.retain(|sample| retained.contains(&sample.at));
         let totals = Counts::read(metrics);
         self.samples.push_back(Sample {
             at,
             span_ms: at.saturating_sub(previous.unwrap_or(at)).max(STEP_MS),
             counts: totals.since(&self.totals),
-            sessions: whole(metrics.value("ringpost_sessions")),
-            members_alive: whole(metrics.value("ringpost_members_alive")),
-            stored_bytes: whole(metrics.value("ringpost_inbox_bytes")),
-            limit_bytes: whole(metrics.value("ringpost_inbox_limit_bytes")),
-            resident_bytes: whole(metrics.value("process_resident_memory_bytes")),
-            webhook_lag_ms: whole(1e3 * metrics.value("ringpost_feed_lag_seconds")),
-            archive_lag_ms: whole(1e3 * metrics.value("ringpost_archive_lag_seconds")),
+            sessions: round_to_u64(metrics.value("ringpost_sessions")),
+            members_alive: round_to_u64(metrics.value("ringpost_members_alive")),
+            stored_bytes: round_to_u64(metrics.value("ringpost_inbox_bytes")),
+            limit_bytes: round_to_u64(metrics.value("ringpost_inbox_limit_bytes")),
+            resident_bytes: round_to_u64(metrics.value("process_resident_memory_bytes")),
+            webhook_lag_ms: round_to_u64(1e3 * metrics.value("ringpost_feed_lag_seconds")),
+            archive_lag_ms: round_to_u64(1e3 * metrics.value("ringpost_archive_lag_seconds")),
         });
         self.totals = totals;
         self.alerts.evaluate(STEP, metrics);
     }
 
-    /// Returns this node's part of `GET /v1/stats`, with the samples after `since_ms`.
+    /// Builds this node's entry for `GET /v1/stats`, with the samples newer than `since_ms`.
     pub fn report(&self, since_ms: u64) -> impl Serialize + use<> {
         let samples = self.samples.iter().filter(|sample| sample.at > since_ms);
         Report {
@@ -118,17 +123,17 @@ impl History {
 
 impl Counts {
     fn read(metrics: &Exposition) -> Self {
-        let count = |name| whole(metrics.value(name));
+        let count = |name| round_to_u64(metrics.value(name));
         let latency = metrics.buckets("ringpost_receipt_seconds", None);
         let rejections = metrics.values("ringpost_refusals_total");
-        let rejections = rejections.map(|(code, count)| (code, whole(count)));
+        let rejections = rejections.map(|(code, count)| (code, round_to_u64(count)));
         Self {
             received: count("ringpost_messages_in_total")
                 + count("ringpost_messages_of_backends_total"),
             delivered: count("ringpost_messages_out_total"),
             forwarded: count("ringpost_forwarded_total"),
-            cpu_ms: whole(1e3 * metrics.value("process_cpu_seconds_total")),
-            latency: latency.into_iter().map(whole).enumerate().collect(),
+            cpu_ms: round_to_u64(1e3 * metrics.value("process_cpu_seconds_total")),
+            latency: latency.into_iter().map(round_to_u64).enumerate().collect(),
             rejections: rejections.collect(),
         }
     }
@@ -145,7 +150,7 @@ impl Counts {
     }
 }
 
-/// Returns by how much each count has grown, without those that have not.
+/// Returns the increase of each count, omitting those that did not increase.
 fn increases<K: Ord + Copy>(now: &BTreeMap<K, u64>, before: &BTreeMap<K, u64>) -> BTreeMap<K, u64> {
     let grown = now.iter().filter_map(|(key, count)| {
         let increase = count.saturating_sub(*before.get(key).unwrap_or(&0));
@@ -159,7 +164,7 @@ fn increases<K: Ord + Copy>(now: &BTreeMap<K, u64>, before: &BTreeMap<K, u64>) -
     clippy::cast_sign_loss,
     reason = "the metrics were unsigned integers"
 )]
-fn whole(value: f64) -> u64 {
+fn round_to_u64(value: f64) -> u64 {
     value.round() as u64
 }
 
@@ -181,7 +186,7 @@ mod tests {
     }
 
     impl Node {
-        /// Receives one message and takes a sample.
+        /// Counts one received message, and then takes a sample.
         fn record(&mut self, after_ms: u64) {
             self.counters.messages_in.inc();
             let mut metrics = Exposition::new();
@@ -212,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn early_repeated_and_late_timers_lose_no_count() {
+    fn irregular_timers_lose_no_counts() {
         let mut node = Node::default();
         for after_ms in [4_000, 4_999, 5_000, 20_300] {
             node.record(after_ms);
@@ -232,7 +237,7 @@ mod tests {
         node.record(105_000);
         assert_eq!(node.column("at", 0), [START + 100_000, START + 105_000]);
         assert_eq!(node.column("span_ms", 0), [5_000, 5_000]);
-        node.record(2 * KEPT_MS);
-        assert_eq!(node.column("at", 0), [START + 2 * KEPT_MS]);
+        node.record(2 * RETENTION_MS);
+        assert_eq!(node.column("at", 0), [START + 2 * RETENTION_MS]);
     }
 }

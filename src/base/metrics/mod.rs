@@ -1,8 +1,16 @@
-//! What a node counts and measures, and the text of it for Prometheus.
+//! Prometheus metrics, and the alerts and short-term history that are built on them.
 //!
-//! A new metric is one declaration, whose comment becomes its help: in [`counters`] for an event that is counted where it
-//! happens, in [`gauges`] for an amount that its owner keeps up to date, or in [`readings`] for a value that is read at
-//! each scrape.
+//! Each metric is declared once, and its doc comment becomes both its help text and its entry in
+//! the metrics reference. To add one, choose a module by how the value is obtained, and then run
+//! `just generate`:
+//!
+//! - [`counters`] are incremented where an event occurs.
+//! - [`gauges`] are kept up to date by the component that owns the value.
+//! - [`readings`] are computed on each scrape.
+//! - [`timings`] are latency histograms.
+//!
+//! [`exposition`] collects all of these for a scrape, and [`history`] samples them for the built-in
+//! dashboard.
 
 mod alerts;
 pub mod counters;

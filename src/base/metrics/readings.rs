@@ -1,16 +1,11 @@
-//! Metrics whose values are read from the node or the system at each scrape.
-
-#![expect(
-    clippy::doc_markdown,
-    reason = "the comments are help texts for Prometheus"
-)]
+//! Metrics that are read from the node or the operating system on each scrape.
 
 use std::time::Duration;
 
 use super::exposition::Exposition;
 
-/// Declares a struct with a field for each `gauge` or `counter`. A metric's name is the prefix and the field's name, and
-/// its help is the field's comment.
+/// Declares a struct with one field per `gauge` or `counter`. Each metric is named after its field,
+/// with the given prefix, and uses the field's doc comment as its help text.
 macro_rules! readings {
     ($(#[$about:meta])* $readings:ident with prefix $prefix:literal {
         $($(#[doc = $help:literal])+ $kind:ident $name:ident: $type:ty,)*
@@ -22,9 +17,13 @@ macro_rules! readings {
         }
 
         impl $readings {
-            /// Adds all metrics that have a value.
-            pub fn expose(&self, to: &mut Exposition) {
-                $(to.$kind(concat!($prefix, stringify!($name)), concat!($($help),+), &self.$name);)*
+            /// Adds every metric that has a value to `exposition`.
+            pub fn expose(&self, exposition: &mut Exposition) {
+                $(exposition.$kind(
+                    concat!($prefix, stringify!($name)),
+                    concat!($($help),+),
+                    &self.$name,
+                );)*
             }
         }
     };
@@ -33,88 +32,99 @@ macro_rules! readings {
 pub(super) use readings;
 
 readings! {
-    /// The state of a node at one moment.
+    /// A snapshot of a node's state.
     NodeReadings with prefix "ringpost_" {
-        /// Lines of the log dropped because standard error was not read in time or was closed.
+        /// Total number of log lines dropped because standard error was blocked or closed.
         counter log_lines_dropped: u64,
-        /// Sessions on this node.
+        /// Number of sessions connected to this node.
         gauge sessions: u64,
-        /// Sessions on other nodes of users that this node owns.
+        /// Number of guest sessions on other nodes whose user this node owns.
         gauge guests: usize,
-        /// Rooms of members that the sessions of this node are in, once for each session.
+        /// Number of (session, conversation) pairs on this node. Limited by
+        /// `--max-member-listeners`.
         gauge member_listeners: usize,
-        /// Streams with a copy on this node.
+        /// Number of streams with a replica on this node.
         gauge streams_held: usize,
-        /// Streams that this node owns.
+        /// Number of streams that this node owns.
         gauge streams_owned: usize,
-        /// Marks of removal on this node, copies included. Each is kept for --max-absence, that of a delete for --dedupe-window.
+        /// Number of tombstones on this node, including replicas. They are kept for
+        /// `--max-absence`, or for `--dedupe-window` in the case of a deleted message.
         gauge removal_marks: usize,
-        /// Bytes of stored messages on this node, copies included, as of seconds ago.
+        /// Size in bytes of the stored messages on this node, including replicas. May lag by a few
+        /// seconds.
         gauge inbox_bytes: usize,
-        /// The budget of ringpost_inbox_bytes.
+        /// Memory budget in bytes for `ringpost_inbox_bytes`.
         gauge inbox_limit_bytes: usize,
-        /// The part of ringpost_inbox_bytes that cannot be evicted: unread messages, remembered ids.
+        /// Portion of `ringpost_inbox_bytes` that is pinned and cannot be evicted, such as unread
+        /// messages and deduplication IDs.
         gauge promised_bytes: usize,
-        /// The part of ringpost_promised_bytes that the waiting events of the feed take.
+        /// Portion of `ringpost_promised_bytes` used by pending events in the event feed.
         gauge feed_bytes: usize,
-        /// Age of the oldest event of the feed that waits for the webhook at this node.
+        /// Age in seconds of the oldest event on this node that is waiting for the webhook.
         gauge feed_lag_seconds: Duration,
-        /// Age of the oldest event of the feed that waits for the archive at this node.
+        /// Age in seconds of the oldest event on this node that is waiting to be archived.
         gauge archive_lag_seconds: Duration,
-        /// Tries to store a message that had to wait until history was evicted.
+        /// Total number of attempts to store a message that had to wait for history to be evicted.
         counter eviction_waits: u64,
-        /// Streams of this node that lack copies or are being taken over.
+        /// Number of this node's streams that have too few replicas or are being taken over.
         gauge streams_under_replicated: u64,
-        /// Messages to be kept, from senders at this node, that have no receipt yet.
+        /// Number of stored messages sent through this node that are awaiting a receipt.
         gauge messages_pending: usize,
-        /// 1 if load balancers should send clients to this node, like /readyz, otherwise 0.
+        /// Whether load balancers should route clients to this node (1 or 0). Matches `/readyz`.
         gauge ready: bool,
-        /// Live members, including this node.
+        /// Number of live cluster members, including this node.
         gauge members_alive: usize,
-        /// Members that did not answer and are declared down unless they object.
+        /// Number of members that have missed a probe and will be marked as down unless they
+        /// respond.
         gauge members_suspect: usize,
-        /// Members that are stopping and own nothing any more.
+        /// Number of members that are draining and no longer own any partitions.
         gauge members_draining: usize,
-        /// Live members that are slow or flap. They own nothing while enough others are steady.
+        /// Number of live members that are slow or flapping. They own no partitions as long as
+        /// enough other members are stable.
         gauge members_unsteady: usize,
-        /// Nodes that belong to the cluster and are not live, until they have been absent for --max-absence.
+        /// Number of members that are down but have not yet been removed by `--max-absence`.
         gauge members_absent: usize,
-        /// Copies that a message needs now: --min-copies, or what auto stands for.
+        /// Number of replicas currently required to accept a message: the effective value of
+        /// `--min-copies`.
         gauge min_copies: usize,
-        /// 1 while this node has a lease, which a coordinator gives only with a majority of the voters.
+        /// Whether this node holds a lease (1 or 0). The coordinator grants leases only while it
+        /// has a quorum.
         gauge has_majority: bool,
-        /// Peers rejected in the last 30 seconds for another cluster ID or a forced removal.
+        /// Number of peers rejected in the last 30 seconds because of a cluster ID mismatch or a
+        /// forced removal.
         gauge cluster_conflicts: usize,
-        /// 1 while the first bootstrap is waiting for seeds or for --min-members.
+        /// Whether the first bootstrap is waiting for seeds or `--min-members` (1 or 0).
         gauge awaits_bootstrap: bool,
-        /// Running nodes whose previous data directory the cluster is waiting for.
+        /// Number of running nodes whose previous data directory the cluster is waiting for.
         gauge missing_directories: usize,
-        /// Nodes or data directories whose loss an operator accepted in the last hour.
+        /// Number of nodes or data directories whose loss an operator accepted in the last hour.
         gauge recent_accepted_losses: usize,
-        /// 1 while this node's disk is full, hung or failing.
+        /// Whether this node's disk is full, hung or failing (1 or 0).
         gauge disk_failed: bool,
-        /// 1 if this node is the coordinator of the partition map.
+        /// Whether this node is the coordinator (1 or 0).
         gauge is_coordinator: bool,
-        /// Partitions of the whole cluster that have no live owner with an in-sync copy, as this node sees it.
+        /// Number of partitions in the cluster that have no live, in-sync owner, as seen by this
+        /// node.
         gauge partitions_unavailable: usize,
-        /// Open links to peers.
+        /// Number of connected peer links.
         gauge links_connected: usize,
-        /// Open links that run through a third node, because the direct connection fails.
+        /// Number of peer links that are relayed through a third node because the direct connection
+        /// failed.
         gauge links_relayed: usize,
-        /// Requests that wait for a peer.
+        /// Number of requests queued for peers.
         gauge link_waiting: usize,
-        /// Messages sent to a peer and not answered.
+        /// Number of messages sent to peers that are awaiting a response.
         gauge link_unanswered: usize,
     }
 }
 
 readings! {
-    /// The state of the process, with the names that Prometheus' client libraries use. Systems other than Linux have only
-    /// the start time.
+    /// The standard process metrics of the Prometheus client libraries. On platforms other than
+    /// Linux, only the start time is available.
     ProcessReadings with prefix "process_" {
-        /// Start time of the process since unix epoch in seconds.
+        /// Start time of the process since the Unix epoch, in seconds.
         gauge start_time_seconds: Duration,
-        /// User and system CPU time spent, in seconds.
+        /// Total user and system CPU time spent, in seconds.
         counter cpu_seconds: Option<Duration>,
         /// Resident memory size in bytes.
         gauge resident_memory_bytes: Option<u64>,

@@ -1,10 +1,12 @@
-//! Exponential back-off with full jitter.
+//! Exponential backoff with full jitter.
 //!
-//! Full jitter makes the fewest calls of those in "Exponential Backoff and Jitter" (AWS Architecture Blog, 2015).
+//! Of the strategies compared in "Exponential Backoff and Jitter" (AWS Architecture Blog, 2015),
+//! full jitter makes the fewest calls.
 
 use std::time::Duration;
 
-/// Pauses that grow from `min` towards `max`; the upper bound doubles each time.
+/// Generates retry delays. Each delay is random between `min` and a ceiling that doubles after
+/// every attempt, up to `max`.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     min: Duration,
@@ -14,8 +16,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose first pause is random, from `min` to `first`, so that
-    /// clients that fail together do not retry together.
+    /// Creates a backoff whose first delay is random between `min` and `first`, so that clients
+    /// that fail at the same time do not retry in lockstep.
     pub fn spread(min: Duration, first: Duration, max: Duration) -> Self {
         Self {
             min,
@@ -25,15 +27,15 @@ impl Backoff {
         }
     }
 
-    /// The next pause. `random` is uniform over all `u32`.
+    /// Returns the next delay. `random` must be uniformly distributed over all `u32` values.
     pub fn next(&mut self, random: u32) -> Duration {
         let ceiling = self.ceiling;
         self.ceiling = (ceiling * 2).min(self.max);
-        let part = f64::from(random) / f64::from(u32::MAX);
-        self.min + ceiling.saturating_sub(self.min).mul_f64(part)
+        let fraction = f64::from(random) / f64::from(u32::MAX);
+        self.min + ceiling.saturating_sub(self.min).mul_f64(fraction)
     }
 
-    /// Begins again with the shortest delays, after a success.
+    /// Resets the ceiling to its initial value. Call this after a success.
     pub fn reset(&mut self) {
         self.ceiling = self.first;
     }
@@ -44,12 +46,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_stay_in_their_bounds_and_grow_to_the_maximum() {
+    fn delays_stay_in_bounds_and_grow_to_the_maximum() {
         let (min, max) = (Duration::from_millis(20), Duration::from_secs(1));
         let mut backoff = Backoff::spread(min, min, max);
         for step in 0..40_u32 {
-            let wait = backoff.next(step.wrapping_mul(2_654_435_761));
-            assert!(wait >= min && wait <= max, "{wait:?}");
+            let delay = backoff.next(step.wrapping_mul(2_654_435_761));
+            assert!(delay >= min && delay <= max, "{delay:?}");
         }
         assert_eq!(backoff.next(u32::MAX), max);
         backoff.reset();
@@ -57,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_wait_is_spread_over_its_range() {
+    fn the_first_delay_is_jittered() {
         let (min, first) = (Duration::ZERO, Duration::from_secs(1));
         let mut backoff = Backoff::spread(min, first, Duration::from_secs(8));
         assert_eq!(backoff.next(u32::MAX / 2).as_millis(), 500);

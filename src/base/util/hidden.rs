@@ -1,18 +1,18 @@
-//! Secrets that must not reach the log.
+//! A wrapper that keeps secrets out of logs.
 
 use std::fmt;
 
-/// A text that debug output does not contain.
+/// A secret string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Hidden(String);
 
 impl Hidden {
-    /// Wraps a token, a ticket or a key.
+    /// Wraps a secret, such as a token, ticket or key.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// Returns the text, which must not be logged.
+    /// Returns the secret. The caller must not log it.
     pub fn reveal(&self) -> &str {
         &self.0
     }

@@ -1,8 +1,9 @@
-//! Reads foreign JSON into a tree, and has helpers for types that derive `Serialize`.
+//! Helpers for parsing untrusted JSON and for serialization.
 //!
-//! Use [`parse_value`] instead of `serde_json::from_*::<Value>`. The latter gives a special meaning to
-//! an object whose first key is `$serde_json::private::RawValue`: it parses the key's value as JSON
-//! text, or fails. Users choose the keys, so valid JSON would be refused or read as something else.
+//! Always parse untrusted JSON with [`parse_value`] rather than `serde_json::from_*::<Value>`. The
+//! latter treats an object whose first key is `$serde_json::private::RawValue` specially, and
+//! parses that key's value as nested JSON text. Because users control the keys, valid JSON could be
+//! rejected or misinterpreted.
 
 use std::fmt;
 
@@ -11,12 +12,12 @@ use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-/// Parses any JSON value that is nested less than 128 levels deep. Of repeated keys the last one counts.
+/// Parses any JSON value nested fewer than 128 levels deep. For duplicate keys, the last one wins.
 pub fn parse_value(json: &[u8]) -> serde_json::Result<Value> {
     serde_json::from_slice(json).map(|Literal(value)| value)
 }
 
-/// Like [`parse_value`], for a value that must be an object.
+/// Like [`parse_value`], but requires the value to be an object.
 pub fn parse_object(json: &[u8]) -> serde_json::Result<Map<String, Value>> {
     match parse_value(json)? {
         Value::Object(fields) => Ok(fields),
@@ -24,41 +25,46 @@ pub fn parse_object(json: &[u8]) -> serde_json::Result<Map<String, Value>> {
     }
 }
 
-/// Returns the compact JSON of a value whose serialization cannot fail, such as a derived one without maps.
+/// Serializes `value` as compact JSON.
+///
+/// # Panics
+///
+/// Panics if serialization fails, which cannot happen for a derived implementation without maps.
 pub fn to_vec(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("the value has a JSON form, and writing to a Vec cannot fail")
+    serde_json::to_vec(value).expect("the value is serializable as JSON")
 }
 
-/// Serializes as the string that the value's `Display` writes.
+/// Serializes a value as a string, using its `Display` implementation.
 pub struct AsText<T>(pub T);
 
 impl<T: fmt::Display> Serialize for AsText<T> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(&self.0)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
     }
 }
 
-/// Serializes foreign JSON byte for byte, in a document that this node signs.
+/// Embeds untrusted JSON, byte for byte, in a document that this node will sign.
 ///
-/// The text is checked again, because links and the disk do not check bodies. A text that is not JSON
-/// is logged as an error and becomes `null`, so it cannot inject fields into the document around it.
+/// The text is validated again here, because bodies read from peers or from disk are not checked.
+/// Invalid JSON is logged and replaced with `null`, so it cannot inject fields into the enclosing
+/// document.
 pub struct Verbatim<'a>(pub &'a str);
 
 impl Serialize for Verbatim<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let json = serde_json::from_str::<&RawValue>(self.0).inspect_err(
             |error| tracing::error!(%error, "a body is not JSON; the backend gets null"),
         );
-        json.ok().serialize(to)
+        json.ok().serialize(serializer)
     }
 }
 
-/// A value in which no key has a special meaning.
+/// A [`Value`] that is deserialized without treating any key specially.
 struct Literal(Value);
 
 impl<'de> Deserialize<'de> for Literal {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_any(LiteralVisitor).map(Self)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(LiteralVisitor).map(Self)
     }
 }
 
@@ -95,17 +101,17 @@ impl<'de> Visitor<'de> for LiteralVisitor {
         Ok(value.into())
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut items = Vec::new();
-        while let Some(Literal(item)) = from.next_element()? {
+        while let Some(Literal(item)) = seq.next_element()? {
             items.push(item);
         }
         Ok(Value::Array(items))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut fields = Map::new();
-        while let Some((key, Literal(value))) = from.next_entry()? {
+        while let Some((key, Literal(value))) = map.next_entry()? {
             fields.insert(key, value);
         }
         Ok(Value::Object(fields))
@@ -117,10 +123,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verbatim_json_keeps_its_bytes_and_cannot_escape_its_place() {
+    fn verbatim_preserves_bytes_and_prevents_injection() {
         let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
-        let odd = r#"{ "$serde_json::private::RawValue" : 1.50e400, "a":"\u0041\ud800" }"#;
-        for json in [odd, &deep] {
+        let unusual = r#"{ "$serde_json::private::RawValue" : 1.50e400, "a":"\u0041\ud800" }"#;
+        for json in [unusual, &deep] {
             assert_eq!(to_vec(&[Verbatim(json)]), format!("[{json}]").as_bytes());
         }
         assert_eq!(to_vec(&[Verbatim("1],[2")]), b"[null]");
@@ -138,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_nesting_and_other_values_than_objects_are_errors() {
+    fn rejects_deep_nesting_and_non_objects() {
         let deep = "[".repeat(100_000) + &"]".repeat(100_000);
         assert!(parse_value(deep.as_bytes()).is_err());
         assert!(parse_object(b"[]").is_err());

@@ -1,22 +1,26 @@
-//! Works on JSON text without decoding its values: escapes, lengths and beginnings.
+//! Operations on raw JSON text that avoid a full parse: unescaping, measuring and truncating.
 //!
-//! These functions expect valid JSON. For other text their results mean nothing, but they do not panic.
+//! These functions expect valid JSON. On invalid input their results are unspecified, but they do
+//! not panic.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use memchr::{memchr, memchr2};
 
-/// An escape in a JSON string. A surrogate pair is one escape.
+/// An escape sequence in a JSON string. A surrogate pair counts as a single escape.
 #[derive(Debug, Clone, Copy)]
 struct Escape {
     start: usize,
     end: usize,
-    /// `None` for half a surrogate pair. A short escape such as `\n` has a newline here whatever it stands for, except for `\/`.
+    /// The decoded character, or `None` for an unpaired surrogate.
+    ///
+    /// Two-character escapes other than `\/` are all reported as a newline. Callers only need to
+    /// know that they decode to one byte and must stay escaped.
     character: Option<char>,
 }
 
-/// Returns the UTF-16 unit of an escape such as `\u00e9` at this index.
+/// Parses the `\uXXXX` escape at byte offset `at` into a UTF-16 code unit.
 fn unit_at(json: &str, at: usize) -> Option<u16> {
     let digits = json.get(at..at + 6)?.strip_prefix("\\u")?;
     u16::from_str_radix(digits, 16).ok()
@@ -40,7 +44,9 @@ fn escape_at(json: &str, start: usize) -> Escape {
     }
 }
 
-/// Returns the escapes from an index on, which is not within an escape. Valid JSON has backslashes only in its strings.
+/// Iterates over the escapes from byte offset `at`, which must not be inside an escape.
+///
+/// There is no need to track string boundaries, because backslashes only occur inside strings.
 fn escapes(json: &str, mut at: usize) -> impl Iterator<Item = Escape> {
     std::iter::from_fn(move || {
         let escape = escape_at(json, at + memchr(b'\\', json.as_bytes().get(at..)?)?);
@@ -49,7 +55,7 @@ fn escapes(json: &str, mut at: usize) -> impl Iterator<Item = Escape> {
     })
 }
 
-/// Returns the same JSON value with UTF-8 in place of each escape that JSON does not require.
+/// Returns equivalent JSON in which every optional escape is replaced with its UTF-8 character.
 pub fn unescaped(json: &str) -> Cow<'_, str> {
     let (mut out, mut copied) = (String::new(), 0);
     for escape in escapes(json, 0) {
@@ -68,15 +74,15 @@ pub fn unescaped(json: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Returns the length in bytes that the JSON would have if each escape were its character in UTF-8. Half a surrogate pair
-/// counts as half of its character.
+/// Returns the length in bytes that `json` would have if every escape were decoded to UTF-8. An
+/// unpaired surrogate counts as two bytes.
 pub fn decoded_len(json: &str) -> usize {
-    let surplus =
+    let overhead =
         |escape: Escape| escape.end - escape.start - escape.character.map_or(2, char::len_utf8);
-    json.len() - escapes(json, 0).map(surplus).sum::<usize>()
+    json.len() - escapes(json, 0).map(overhead).sum::<usize>()
 }
 
-/// Returns the index after the quote that ends the string whose text begins at `at`.
+/// Returns the offset just past the closing quote of the string whose contents start at `at`.
 pub fn string_end(json: &[u8], mut at: usize) -> usize {
     while let Some(next) = json.get(at..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
         at += next + 1;
@@ -88,47 +94,49 @@ pub fn string_end(json: &[u8], mut at: usize) -> usize {
     json.len()
 }
 
-/// Returns the first `bytes` bytes of `json`, rounded up to a whole character.
+/// Returns the first `bytes` bytes of `json`, rounded up to a character boundary.
 pub fn prefix(json: &str, bytes: usize) -> &str {
     let end = (bytes..json.len()).find(|at| json.is_char_boundary(*at));
     &json[..end.unwrap_or(json.len())]
 }
 
-/// Returns the position of `slice`, which must be borrowed from `json`.
+/// Returns the byte range that `slice` occupies in `json`. `slice` must be borrowed from `json`.
 pub fn range_within(json: &str, slice: &str) -> Range<usize> {
     let start = slice.as_ptr().addr() - json.as_ptr().addr();
     start..start + slice.len()
 }
 
-/// Returns the last index up to `limit` at which the string whose text begins at `start` can be cut.
+/// Returns the largest offset, up to `limit`, at which the string whose contents begin at `start`
+/// can be cut without splitting a character or an escape.
 fn string_cut(json: &str, start: usize, limit: usize) -> usize {
-    let cut_through = escapes(json, start).find(|escape| escape.end > limit);
-    let limit = cut_through.map_or(limit, |escape| escape.start.min(limit));
+    let straddling = escapes(json, start).find(|escape| escape.end > limit);
+    let limit = straddling.map_or(limit, |escape| escape.start.min(limit));
     (start..=limit)
         .rfind(|at| json.is_char_boundary(*at))
         .unwrap_or(start)
 }
 
-/// Returns the beginning of a JSON value as valid JSON of at most `bytes_max` bytes. A string is cut between two characters,
-/// and the lists and objects around it are closed. Names and numbers are kept whole or left out. If nothing fits, the
-/// result is `null`.
+/// Truncates a JSON value to at most `bytes_max` bytes while keeping it valid.
+///
+/// A string may be cut between characters, and any enclosing arrays and objects are closed. Keys
+/// and numbers are either kept intact or omitted. Returns `null` if nothing fits.
 pub fn beginning(json: &str, bytes_max: usize) -> String {
-    // One byte more shows that a value does not fit.
+    // Scan one extra byte, which is enough to detect that a value does not fit.
     let bytes = &json.as_bytes()[..json.len().min(bytes_max + 1)];
-    // `json[..cut]`, followed by the closers in reverse, is always valid.
-    let (mut at, mut cut, mut closers, mut is_name) = (0, 0, Vec::new(), false);
+    // Invariant: `json[..cut]` followed by `closers` in reverse order is valid JSON.
+    let (mut at, mut cut, mut closers, mut is_key) = (0, 0, Vec::new(), false);
     while let Some(&byte) = bytes.get(at) {
         let limit = bytes_max.saturating_sub(closers.len());
         at = match byte {
             b',' | b':' => {
-                is_name = byte == b',' && closers.last() == Some(&'}');
+                is_key = byte == b',' && closers.last() == Some(&'}');
                 at + 1
             }
-            b'"' if is_name => string_end(bytes, at + 1),
+            b'"' if is_key => string_end(bytes, at + 1),
             _ if byte.is_ascii_whitespace() => at + 1,
             b'[' | b'{' if at + 2 <= limit => {
-                is_name = byte == b'{';
-                closers.push(if is_name { '}' } else { ']' });
+                is_key = byte == b'{';
+                closers.push(if is_key { '}' } else { ']' });
                 cut = at + 1;
                 cut
             }
@@ -172,8 +180,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_escapes_that_json_requires_stay() {
-        for (json, wanted, length) in [
+    fn keeps_only_required_escapes() {
+        for (json, expected, length) in [
             (r#""plain""#, r#""plain""#, 7),
             (r#""\u0441\u006c\/""#, r#""сl/""#, 6),
             (r#""\ud83d\ude00""#, r#""😀""#, 6),
@@ -186,15 +194,15 @@ mod tests {
             ),
             (r#"[{"te\u0078t":"\u00e9"}]"#, r#"[{"text":"é"}]"#, 15),
         ] {
-            assert_eq!(unescaped(json), wanted);
-            assert_eq!([json, wanted].map(decoded_len), [length; 2], "{json}");
+            assert_eq!(unescaped(json), expected);
+            assert_eq!([json, expected].map(decoded_len), [length; 2], "{json}");
         }
     }
 
     #[test]
-    fn a_beginning_ends_between_characters_and_closes_what_is_open() {
+    fn truncates_between_characters_and_closes_containers() {
         let parts = r#"[{"a":[12,true],"text":"é\ud83d\ude00\n"}, {}]"#;
-        for (bytes_max, wanted) in [
+        for (bytes_max, expected) in [
             (1, "null"),
             (8, "[{}]"),
             (12, r#"[{"a":[12]}]"#),
@@ -204,7 +212,7 @@ mod tests {
             (42, r#"[{"a":[12,true],"text":"é\ud83d\ude00"}]"#),
             (parts.len(), parts),
         ] {
-            assert_eq!(beginning(parts, bytes_max), wanted, "{bytes_max}");
+            assert_eq!(beginning(parts, bytes_max), expected, "{bytes_max}");
         }
     }
 
@@ -225,16 +233,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_beginning_is_valid_and_within_its_bound(value in values(), bytes_max in 4..200_usize) {
+        fn truncated_json_is_valid_and_within_the_limit(
+            value in values(),
+            bytes_max in 4..200_usize,
+        ) {
             for json in [value.to_string(), format!("{value:#}")] {
                 let cut = beginning(&json, bytes_max);
-                prop_assert!(cut.len() <= bytes_max && serde_json::from_str::<Value>(&cut).is_ok(), "{cut}");
+                prop_assert!(cut.len() <= bytes_max, "{cut}");
+                prop_assert!(serde_json::from_str::<Value>(&cut).is_ok(), "{cut}");
                 prop_assert!(json.len() > bytes_max || cut == json, "{cut}");
             }
         }
 
         #[test]
-        fn no_text_causes_a_panic(text in "[\"\\\\u0d8+é\\[\\]{},: ]{0,24}", bytes_max in 0..24_usize) {
+        fn arbitrary_input_does_not_panic(
+            text in "[\"\\\\u0d8+é\\[\\]{},: ]{0,24}",
+            bytes_max in 0..24_usize,
+        ) {
             let _ = (unescaped(&text), decoded_len(&text), beginning(&text, bytes_max));
         }
     }

@@ -1,25 +1,29 @@
-//! Mutexes, and what a panic under them means.
+//! Mutex helpers that define how a node handles lock poisoning.
 
 use std::panic::resume_unwind;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The payload with which [`locked`] unwinds. The supervisor stops the node when any task ends with it.
-pub const POISONED: &str = "an earlier panic has left shared state half changed";
+/// The panic payload with which [`locked`] unwinds. The supervisor stops the node if any task exits
+/// with it.
+pub const POISONED: &str = "an earlier panic left shared state inconsistent";
 
-/// Locks the state of a node. If a thread panicked while it held the lock, unwinds with [`POISONED`], so that nothing
-/// reads, sends or stores that state.
+/// Locks a mutex that protects node state.
+///
+/// If the mutex is poisoned, this unwinds with [`POISONED`], so that possibly inconsistent state is
+/// never read, sent or persisted.
 pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| {
-        // A second panic in a destructor would abort the program around the node.
+        // Panicking again in a destructor would abort the embedding application.
         if std::thread::panicking() {
             return poisoned.into_inner();
         }
-        // `resume_unwind` skips the panic hook. The log already has the first panic, and thousands of sessions may follow.
+        // `resume_unwind` skips the panic hook. The original panic has already been logged, and
+        // thousands of sessions may be about to hit this lock.
         resume_unwind(Box::new(POISONED))
     })
 }
 
-/// Locks a mutex, even if a thread panicked while it held the lock. Only for state that no node depends on.
+/// Locks a mutex even if it is poisoned. Use this only for state that no node depends on.
 pub fn locked_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Small general tools that know nothing of Ringpost.
+//! General-purpose data structures and helpers.
 
 pub mod backoff;
 pub mod hidden;

@@ -1,16 +1,16 @@
-//! Tests of addresses against lists of networks.
+//! Matching IP addresses against lists of networks.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// Returns whether an address, also an IPv4 address written as IPv6, is in one of these networks.
+/// Returns `true` if `ip` is in any of `networks`. IPv4-mapped IPv6 addresses are treated as IPv4.
 pub fn is_in(networks: &[IpNet], ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     networks.iter().any(|network| network.contains(&ip))
 }
 
-/// Returns whether an allow list permits an address. An empty list permits all.
+/// Returns `true` if the allowlist `networks` permits `ip`. An empty list permits every address.
 pub fn permits(networks: &[IpNet], ip: IpAddr) -> bool {
     networks.is_empty() || is_in(networks, ip)
 }

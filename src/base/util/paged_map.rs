@@ -1,12 +1,14 @@
-//! A sorted map for very many small entries.
+//! A memory-efficient sorted map for large numbers of small entries.
 
-/// Maximum number of entries in a page. An insertion moves half as many on average.
-const PAGE: usize = 128;
+/// The maximum number of entries per page. On average, an insertion shifts half this many.
+const PAGE_LEN_MAX: usize = 128;
 
-/// A sorted map that wastes only about a tenth of its memory. A `BTreeMap` wastes more: its nodes are half empty if the
-/// keys are inserted in order, as they are from a snapshot, and even its smallest node has room for eleven entries.
+/// A sorted map, stored as a list of small sorted vectors (pages), with about 10% memory overhead.
 ///
-/// *Invariant:* no page is empty, and the keys rise within and across pages.
+/// A `BTreeMap` wastes more. Its nodes end up half empty when keys are inserted in order, as they
+/// are when loading a snapshot, and even its smallest node has capacity for eleven entries.
+///
+/// Invariant: no page is empty, and keys are strictly increasing within and across pages.
 #[derive(Debug)]
 pub struct PagedMap<K, V>(Vec<Vec<(K, V)>>);
 
@@ -21,7 +23,8 @@ impl<K: Ord, V> PagedMap<K, V> {
         self.0.is_empty()
     }
 
-    /// Returns the page that has the key or would get it, and the result of the search in it.
+    /// Returns the index of the page where `key` belongs, and the result of a binary search in that
+    /// page.
     fn find(&self, key: &K) -> (usize, Result<usize, usize>) {
         let page = self.0.partition_point(|page| page[0].0 <= *key);
         let page = page.saturating_sub(1);
@@ -39,7 +42,7 @@ impl<K: Ord, V> PagedMap<K, V> {
         index.ok().map(|index| &mut self.0[page][index].1)
     }
 
-    /// Adds an entry. Returns the value that it replaces.
+    /// Inserts an entry, and returns the previous value for `key`, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let (page, index) = self.find(&key);
         let index = match index {
@@ -50,29 +53,30 @@ impl<K: Ord, V> PagedMap<K, V> {
             self.0 = vec![vec![(key, value)]];
             return None;
         };
-        // Grow by an eighth. `Vec` would double its capacity, and waste up to half of it.
+        // Grow by an eighth. Left to itself, `Vec` would double and waste up to half its capacity.
         if entries.len() == entries.capacity() {
             entries.reserve_exact(1 + entries.len() / 8);
         }
         entries.insert(index, (key, value));
-        if entries.len() > PAGE {
-            let second = entries.split_off(PAGE / 2);
+        if entries.len() > PAGE_LEN_MAX {
+            let upper_half = entries.split_off(PAGE_LEN_MAX / 2);
             entries.shrink_to_fit();
-            self.0.insert(page + 1, second);
+            self.0.insert(page + 1, upper_half);
         }
         None
     }
 
-    /// Removes the entries for which `stays` is false.
-    pub fn retain(&mut self, mut stays: impl FnMut(&K, &V) -> bool) {
+    /// Retains only the entries for which `keep` returns `true`.
+    pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
         self.0.retain_mut(|page| {
-            page.retain(|(key, value)| stays(key, value));
+            page.retain(|(key, value)| keep(key, value));
             page.shrink_to_fit();
             !page.is_empty()
         });
     }
 
-    /// Returns the entries in their order, from the first one or from the one that follows `after`.
+    /// Iterates in key order over the entries that follow `after`, or over all entries if it is
+    /// `None`.
     pub fn after(&self, after: Option<&K>) -> impl Iterator<Item = &(K, V)> + use<'_, K, V> {
         let (page, skipped) = match after.map(|key| self.find(key)) {
             Some((page, Ok(index))) => (page, index + 1),
@@ -95,24 +99,24 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn it_behaves_like_a_b_tree(keys in prop::collection::vec(0..900u16, 0..900), at in 0..900u16) {
+        fn matches_btree_map(keys in prop::collection::vec(0..900u16, 0..900), pivot in 0..900u16) {
             let (mut map, mut model) = (PagedMap::default(), BTreeMap::new());
             for (value, key) in keys.into_iter().enumerate() {
                 prop_assert_eq!(map.insert(key, value), model.insert(key, value));
                 if value == 600 {
-                    map.retain(|key, _| !(at / 2..at).contains(key));
-                    model.retain(|key, _| !(at / 2..at).contains(key));
+                    map.retain(|key, _| !(pivot / 2..pivot).contains(key));
+                    model.retain(|key, _| !(pivot / 2..pivot).contains(key));
                 }
             }
-            prop_assert_eq!(map.get(&at), model.get(&at));
-            let later = model.range(at + 1..).map(|(key, value)| (*key, *value));
-            prop_assert!(map.after(Some(&at)).copied().eq(later));
+            prop_assert_eq!(map.get(&pivot), model.get(&pivot));
+            let later = model.range(pivot + 1..).map(|(key, value)| (*key, *value));
+            prop_assert!(map.after(Some(&pivot)).copied().eq(later));
             prop_assert!(map.after(None).copied().eq(model));
         }
     }
 
     #[test]
-    fn few_places_are_empty() {
+    fn wastes_little_capacity() {
         for step in [1, 7919] {
             let mut map = PagedMap::default();
             (0..10_000).for_each(|key| _ = map.insert(key * step % 10_007, ()));

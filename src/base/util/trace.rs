@@ -1,32 +1,36 @@
-//! Trace contexts by the W3C recommendation "Trace Context", level 1.
+//! Parsing of the W3C Trace Context (level 1) `traceparent` header.
 
 use std::fmt;
 
-/// Bytes of a value of version 0.
+/// The length in bytes of a version 0 `traceparent`.
 const LENGTH: usize = "00-".len() + 32 + 1 + 16 + 1 + 2;
 
-/// A span of a trace: a valid value of `traceparent`, version 0.
+/// A valid version 0 `traceparent` value, which identifies a span in a distributed trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceContext([u8; LENGTH]);
 
 impl TraceContext {
-    /// Reads a value; `None` if it is malformed. Fields of later versions are ignored, as the recommendation demands.
+    /// Parses a `traceparent` value, returning `None` if it is malformed.
+    ///
+    /// As the specification requires, a later version is treated as version 0 and its extra fields
+    /// are ignored.
     pub fn parse(value: &str) -> Option<Self> {
-        let (&(mut known), more) = value.as_bytes().split_first_chunk::<LENGTH>()?;
-        // The layout is `version-trace id-parent id-flags`, with 2, 32, 16 and 2 hexadecimal digits.
-        let is_in_place = |(at, byte): (usize, &u8)| match at {
+        let (&(mut fields), rest) = value.as_bytes().split_first_chunk::<LENGTH>()?;
+        // The format is `version-traceid-parentid-flags`, with 2, 32, 16 and 2 lowercase hex
+        // digits.
+        let matches_format = |(index, byte): (usize, &u8)| match index {
             2 | 35 | 52 => *byte == b'-',
             _ => byte.is_ascii_digit() || (b'a'..=b'f').contains(byte),
         };
         let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == b'0');
-        // Version ff and ids of all zeros are invalid. Only versions after 00 may have more fields.
-        let is_valid = known.iter().enumerate().all(is_in_place)
-            && !known.starts_with(b"ff")
-            && !is_zero(&known[3..35])
-            && !is_zero(&known[36..52])
-            && (more.is_empty() || more[0] == b'-' && !known.starts_with(b"00"));
-        known[..2].copy_from_slice(b"00");
-        is_valid.then_some(Self(known))
+        // Version ff and all-zero IDs are invalid. Only versions after 00 may have extra fields.
+        let is_valid = fields.iter().enumerate().all(matches_format)
+            && !fields.starts_with(b"ff")
+            && !is_zero(&fields[3..35])
+            && !is_zero(&fields[36..52])
+            && (rest.is_empty() || rest[0] == b'-' && !fields.starts_with(b"00"));
+        fields[..2].copy_from_slice(b"00");
+        is_valid.then_some(Self(fields))
     }
 }
 
@@ -45,7 +49,7 @@ mod tests {
     const VALUE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
-    fn parsing_and_formatting_preserve_a_context() {
+    fn round_trips_through_display() {
         let context = TraceContext::parse(VALUE).unwrap();
         assert_eq!(context.to_string(), VALUE);
     }
@@ -81,7 +85,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_causes_a_panic(text in ".{0,70}") {
+        fn arbitrary_input_does_not_panic(text in ".{0,70}") {
             let _ = TraceContext::parse(&text);
         }
     }

@@ -182,7 +182,7 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
         (
             USABLE,
             "request_timeout = '6m'",
-            "--dedupe-window = 10m|two request time-outs, 12m",
+            "--dedupe-window = 10m|two request timeouts, 12m",
         ),
         (
             "--id n1 --insecure-users --listen 0.0.0.0:7001",

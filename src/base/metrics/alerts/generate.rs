@@ -1,24 +1,30 @@
-//! Generates the files that repeat [`RULES`]. The tests fail if one is out of date; `just alerts` writes them.
+//! Generates the Prometheus rule file and the dashboard's rule table from [`RULES`].
+//!
+//! The tests fail if either is out of date. Run `just generate` to update them.
 
 use std::fmt::Write as _;
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
 use super::rules::{Condition, PATHS, RULES, Rule};
 
-/// The page that has a section "Alert: NAME" for each alert.
+/// The page with an "Alert: NAME" section for every alert.
 const RUNBOOK: &str = "docs/reference/alerts.md";
 
-const PROMETHEUS_HEAD: &str = r#"# Alerts for a Ringpost cluster. Prometheus needs one job named "ringpost", with the admin address of every node as a
-# target. For several clusters, give each a label and add that label to the `by` clauses. The page in `runbook_url`
-# describes how to react to each alert. Tests: `promtool test rules alerts_test.yml`.
+const PROMETHEUS_HEADER: &str = r#"# Prometheus alerting rules for a Ringpost cluster.
 #
-# Generated from src/base/metrics/alerts/rules.rs by `just alerts`. Change your own copy as you like.
+# The rules expect a scrape job named "ringpost" that targets every node's admin port. To monitor
+# several clusters, add a label that identifies the cluster and include it in the `by` clauses.
+# Each `runbook_url` explains how to respond. To test the rules, run
+# `promtool test rules alerts_test.yml`.
+#
+# Generated from src/base/metrics/alerts/rules.rs by `just generate`. Adapt your own copy as needed.
 groups:
 "#;
 
-/// A comment in the file, because only the operator knows the number.
+/// An example rule that is emitted commented out, because the threshold depends on the deployment.
 const TOO_FEW_NODES: Rule = Rule {
     name: "RingpostTooFewNodes",
     group: "",
@@ -26,9 +32,17 @@ const TOO_FEW_NODES: Rule = Rule {
     for_minutes: 5,
     condition: Condition::OnlyInPrometheus("max by (job) (ringpost_members_alive) < 3"),
     summary: "{cluster} has only {value} nodes",
-    description: "A node is down, cannot be reached, or was not started again.",
+    description: "A node is down or unreachable, or was never restarted.",
 };
 
+/// Resolves a path that is relative to the repository root.
+fn repository_path(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .join(path)
+}
+
+/// Returns the Prometheus expression for a condition.
 fn expression(condition: Condition) -> String {
     match condition {
         Condition::Above(gauge, limit) => format!("{gauge} > {limit}"),
@@ -42,10 +56,10 @@ fn expression(condition: Condition) -> String {
     }
 }
 
-/// Returns the lines of one rule for Prometheus, without their common indentation.
+/// Renders one rule as lines of Prometheus YAML, without the common indentation.
 fn prometheus_rule(rule: &Rule) -> Vec<String> {
-    let path = PATHS.map(|(label, words)| {
-        format!("{{{{ if eq $labels.path `{label}` }}}}{words}{{{{ end }}}}")
+    let path = PATHS.map(|(label, phrase)| {
+        format!("{{{{ if eq $labels.path `{label}` }}}}{phrase}{{{{ end }}}}")
     });
     let summary = rule
         .summary
@@ -66,7 +80,7 @@ fn prometheus_rule(rule: &Rule) -> Vec<String> {
         "  labels:".to_owned(),
         format!("    severity: {}", rule.severity),
         "  annotations:".to_owned(),
-        // A string of JSON is also one of YAML.
+        // A JSON string is also a valid YAML string.
         format!("    summary: {}", json!(summary)),
         format!("    description: {}", json!(rule.description)),
         format!("    runbook_url: {RUNBOOK}#alert-{anchor}"),
@@ -75,19 +89,19 @@ fn prometheus_rule(rule: &Rule) -> Vec<String> {
 }
 
 fn prometheus_rules() -> String {
-    let mut file = PROMETHEUS_HEAD.to_owned();
+    let mut file = PROMETHEUS_HEADER.to_owned();
     for group in RULES.chunk_by(|rule, next| rule.group == next.group) {
         writeln!(file, "  - name: {}\n    rules:", group[0].group).unwrap();
         for rule in group {
             writeln!(file, "      {}\n", prometheus_rule(rule).join("\n      ")).unwrap();
         }
     }
-    let advice = "Set the expected number of nodes, and remove the comment signs.";
+    let advice = "Set the expected number of nodes, and then uncomment this rule.";
     let example = prometheus_rule(&TOO_FEW_NODES).join("\n      # ");
     format!("{file}      # {advice}\n      # {example}\n")
 }
 
-/// Returns the JavaScript that declares the rules which the dashboard's page evaluates.
+/// Renders the JavaScript table of the rules that the dashboard evaluates in the browser.
 fn dashboard_rules() -> String {
     let mut script = "const RULES = {\n".to_owned();
     let is_in_dashboard = |rule: &&Rule| matches!(rule.condition, Condition::InDashboard(_));
@@ -107,26 +121,27 @@ fn dashboard_rules() -> String {
     script + "};\n"
 }
 
-/// Fails unless the file has this content. With `RINGPOST_TEST_WRITE`, writes it first.
+/// Asserts that the file at `path`, relative to the repository root, contains exactly `content`. If
+/// `RINGPOST_TEST_WRITE` is set, writes the file first.
 fn assert_up_to_date(path: &str, content: &str) {
     if std::env::var_os("RINGPOST_TEST_WRITE").is_some() {
-        fs::write(path, content).unwrap();
+        fs::write(repository_path(path), content).unwrap();
     }
-    let is_up_to_date = fs::read_to_string(path).unwrap() == content;
-    assert!(is_up_to_date, "{path} is out of date; run `just alerts`");
+    let is_up_to_date = fs::read_to_string(repository_path(path)).unwrap() == content;
+    assert!(is_up_to_date, "{path} is out of date; run `just generate`");
 }
 
 #[test]
-fn the_rules_for_prometheus_are_up_to_date() {
+fn prometheus_rules_are_up_to_date() {
     assert_up_to_date("contrib/prometheus/alerts.yml", &prometheus_rules());
 }
 
 #[test]
-fn the_rules_of_the_dashboard_are_up_to_date() {
+fn dashboard_rules_are_up_to_date() {
     const PATH: &str = "src/server/admin/page/attention.js";
-    const BEGIN: &str = "// Generated from src/base/metrics/alerts/rules.rs by `just alerts`.\n";
+    const BEGIN: &str = "// Generated from src/base/metrics/alerts/rules.rs by `just generate`.\n";
     const END: &str = "// End of the generated part.\n";
-    let script = fs::read_to_string(PATH).unwrap();
+    let script = fs::read_to_string(repository_path(PATH)).unwrap();
     let (before, rest) = script.split_once(BEGIN).unwrap();
     let (_, after) = rest.split_once(END).unwrap();
     let rules = dashboard_rules();

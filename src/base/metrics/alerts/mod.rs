@@ -1,5 +1,7 @@
-//! Evaluates the alerts of [`rules`] on a node's own metrics, so that the dashboard needs no Prometheus. A rule that adds
-//! up all nodes is applied to this node alone.
+//! Evaluates the alert [`rules`] against a node's own metrics, so that the built-in dashboard works
+//! without Prometheus.
+//!
+//! Rules that Prometheus aggregates across the cluster are evaluated for this node only.
 
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
-use self::query::{Past, Query};
+use self::query::{CounterHistory, Query};
 use self::rules::{Finding, RULES};
 use super::exposition::Exposition;
 
@@ -16,13 +18,14 @@ mod generate;
 mod query;
 mod rules;
 
-/// A rule of `contrib/prometheus/alerts.yml` whose condition holds on this node.
+/// A pending or firing alert on this node, as defined in `contrib/prometheus/alerts.yml`.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(super) struct Alert {
     name: &'static str,
     #[schema(schema_with = severities)]
     severity: &'static str,
-    /// Whether the condition has held for as long as the rule demands. Until then Prometheus calls it pending.
+    /// Whether the condition has held for the rule's required duration. Until then, the alert is
+    /// pending.
     firing: bool,
     active_seconds: u64,
     summary: String,
@@ -34,25 +37,26 @@ fn severities() -> ObjectBuilder {
     text.enum_values(Some(["critical", "warning", "info"]))
 }
 
-/// The state of all rules.
+/// The evaluation state of all alert rules.
 #[derive(Debug, Default)]
 pub(super) struct Alerts {
-    past: Past,
+    history: CounterHistory,
     active: Vec<Alert>,
 }
 
 impl Alerts {
-    /// Evaluates all rules, `elapsed` after the last time.
+    /// Evaluates every rule. `elapsed` is the time since the previous evaluation.
     pub fn evaluate(&mut self, elapsed: Duration, metrics: &Exposition) {
-        self.past.now += elapsed;
-        let past = &mut self.past;
-        let mut query = Query { metrics, past };
+        self.history.now += elapsed;
+        let history = &mut self.history;
+        let mut query = Query { metrics, history };
         let active = RULES.iter().filter_map(|rule| {
             let Finding { value, path } = rule.condition.evaluate(&mut query)?;
-            let before = self.active.iter().find(|alert| alert.name == rule.name);
-            let active_seconds = before.map_or(0, |alert| alert.active_seconds + elapsed.as_secs());
+            let previous = self.active.iter().find(|alert| alert.name == rule.name);
+            let active_seconds =
+                previous.map_or(0, |alert| alert.active_seconds + elapsed.as_secs());
             let value = ((value * 100.0).round() / 100.0).to_string();
-            // The page replaces "this node" by the node's name.
+            // The dashboard replaces "this node" with the node's ID.
             let summary = rule
                 .summary
                 .replace("{node}", "this node")
@@ -72,7 +76,7 @@ impl Alerts {
         self.active = active.collect();
     }
 
-    /// Returns the pending and the firing alerts.
+    /// Returns all pending and firing alerts.
     pub fn active(&self) -> &[Alert] {
         &self.active
     }
@@ -117,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alert_fires_once_its_condition_has_held_without_a_break() {
+    fn fires_once_the_condition_has_held_continuously() {
         let mut node = Node::ready();
         for _ in 0..2 {
             node.readings.streams_under_replicated = 3;
@@ -126,7 +130,7 @@ mod tests {
             assert!(alert.firing);
             assert_eq!(
                 alert.summary,
-                "3 inboxes and rooms of this node have too few copies"
+                "3 inboxes and rooms on this node are under-replicated"
             );
             node.readings.streams_under_replicated = 0;
             assert!(node.after(1).is_empty());
@@ -143,7 +147,7 @@ mod tests {
         }
         assert!(
             node.alerts
-                .past
+                .history
                 .changes
                 .values()
                 .all(|changes| changes.len() == 1)
@@ -151,9 +155,9 @@ mod tests {
     }
 
     #[test]
-    fn each_compound_condition_begins_just_beyond_its_limit() {
+    fn compound_conditions_trigger_just_past_their_thresholds() {
         const SLOW: Duration = Duration::from_secs(2);
-        let check = |summary: &str, one_more: fn(&mut Node)| {
+        let check = |summary: &str, cross_threshold: fn(&mut Node)| {
             let mut node = Node::ready();
             node.readings.members_alive = 3;
             node.readings.links_connected = 2;
@@ -167,24 +171,26 @@ mod tests {
                 durations.record(SLOW);
             }
             assert!(node.after(1).is_empty());
-            one_more(&mut node);
+            cross_threshold(&mut node);
             let alerts = node.after(1);
             assert_eq!(alerts.len(), 1, "{summary}");
             assert!(alerts[0].summary.contains(summary), "{alerts:?}");
         };
         check("not ready", |node| node.readings.ready = false);
-        check("a majority", |node| node.readings.has_majority = false);
-        check("cannot pass", |node| node.readings.members_suspect = 1);
-        check("peer address", |node| node.counters.peer_tls_errors.inc());
+        check("a quorum", |node| node.readings.has_majority = false);
+        check("has no link", |node| node.readings.members_suspect = 1);
+        check("peer connections", |node| {
+            node.counters.peer_tls_errors.inc()
+        });
         check("unreachable", |node| node.counters.unreachable.inc());
-        check("between nodes are slow: 1 in 100 takes over 1 s", |node| {
+        check("between nodes are slow: p99 latency is over 1 s", |node| {
             node.timings.hop.record(SLOW);
         });
         check("Replication", |node| node.timings.replication.record(SLOW));
-        check("its queue has 1", |node| {
+        check("(1 queued)", |node| {
             node.gauges.webhook_queued.replace(0, 1);
         });
-        check("too slowly", |node| node.counters.slow_readers.inc());
+        check("slow clients", |node| node.counters.slow_readers.inc());
         check("many tokens", |node| node.counters.unauthorized.inc());
         check("cannot fetch", |node| node.counters.key_fetch_errors.inc());
     }

@@ -1,4 +1,4 @@
-//! The few functions of Prometheus that a node needs to evaluate alerts on its own metrics.
+//! The subset of Prometheus query functions that a node needs to evaluate alert rules locally.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -8,17 +8,18 @@ use crate::metrics::histogram::BOUNDS;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Earlier values of the counters that the rules ask for.
+/// Past values of the counters that alert rules have queried.
 #[derive(Debug, Default)]
-pub(super) struct Past {
-    /// Time since the start. The wall clock might jump.
+pub(super) struct CounterHistory {
+    /// The time elapsed since startup. The wall clock is not used because it can jump.
     pub now: Duration,
-    /// By series and window: each change within the window with its time, after the last one before the window.
+    /// The timestamped changes of each series, keyed by series and window length in minutes. The
+    /// first entry is the baseline: the last change before the window.
     pub changes: HashMap<(String, u32), VecDeque<(Duration, f64)>>,
 }
 
-impl Past {
-    /// Remembers a counter's value, and returns its increase within the last `minutes`.
+impl CounterHistory {
+    /// Records a counter's current value, and returns its increase over the last `minutes`.
     fn increase(&mut self, series: String, value: f64, minutes: u32) -> f64 {
         let changes = self.changes.entry((series, minutes));
         let changes = changes.or_insert_with(|| [(Duration::ZERO, 0.0)].into());
@@ -33,10 +34,10 @@ impl Past {
     }
 }
 
-/// What a condition can ask about the metrics.
+/// The interface through which alert conditions read metrics.
 pub(super) struct Query<'a> {
     pub metrics: &'a Exposition,
-    pub past: &'a mut Past,
+    pub history: &'a mut CounterHistory,
 }
 
 impl Query<'_> {
@@ -45,32 +46,33 @@ impl Query<'_> {
         self.metrics.value(name)
     }
 
-    /// Returns the increase of a counter within the last `minutes`.
+    /// Returns a counter's increase over the last `minutes`.
     pub fn increase(&mut self, name: &str, minutes: u32) -> f64 {
         let value = self.value(name);
-        self.past.increase(name.to_owned(), value, minutes)
+        self.history.increase(name.to_owned(), value, minutes)
     }
 
-    /// Returns the increase per second over the last five minutes.
+    /// Returns a counter's per-second rate over the last five minutes.
     pub fn rate(&mut self, name: &str) -> f64 {
         self.increase(name, 5) / (5 * MINUTE).as_secs_f64()
     }
 
-    /// Like [`Self::rate`], for each bucket of a histogram.
+    /// Like [`Self::rate`], but for each bucket of a histogram.
     pub fn bucket_rates(&mut self, name: &str, label: Option<&str>) -> Vec<f64> {
         let counts = self.metrics.buckets(name, label).into_iter().enumerate();
         let rates = counts.map(|(index, count)| {
             let series = format!("{name} {label:?} {index}");
-            self.past.increase(series, count, 5) / (5 * MINUTE).as_secs_f64()
+            self.history.increase(series, count, 5) / (5 * MINUTE).as_secs_f64()
         });
         rates.collect()
     }
 
-    /// Returns the highest bound that more than 1 % of the durations of the last five minutes exceed, in seconds.
-    pub fn slowest_percent(&mut self, name: &str, label: Option<&str>) -> f64 {
+    /// Returns a lower bound on a histogram's 99th percentile over the last five minutes, in
+    /// seconds. This is the highest bucket bound that more than 1% of the observations exceed.
+    pub fn p99(&mut self, name: &str, label: Option<&str>) -> f64 {
         let rates = self.bucket_rates(name, label);
-        let from = |index: usize| rates[index..].iter().sum::<f64>();
-        let index = (0..BOUNDS.len()).rfind(|index| from(index + 1) > 0.01 * from(0));
+        let rate_from = |index: usize| rates[index..].iter().sum::<f64>();
+        let index = (0..BOUNDS.len()).rfind(|index| rate_from(index + 1) > 0.01 * rate_from(0));
         index.map_or(0.0, |index| BOUNDS[index])
     }
 }

@@ -114,7 +114,7 @@ fn commands_verify_the_certificate_of_the_admin_address() {
     assert!(said.contains("seen by   n1"), "{said}{error}");
     let (said, error) = admin.status(&Authority::new());
     assert!(said.is_empty(), "{said}");
-    assert!(error.contains("--ca names the root"), "{error}");
+    assert!(error.contains("set --ca to its root"), "{error}");
     // Replace the certificate while the node runs, first by one for another host name.
     let names = vec!["n1.example".to_owned()];
     let params = CertificateParams::new(names).unwrap();
