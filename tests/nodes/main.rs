@@ -23,4 +23,5 @@ mod reference {
     mod configuration;
     mod http;
     mod metrics;
+    mod wrap;
 }

@@ -317,6 +317,7 @@ fn the_commands_of_the_other_documents_work() {
     for name in [
         "docs/guides/migrating.md",
         "docs/reference/configuration.md",
+        "docs/reference/access-rules.md",
         "docs/guides/rust-library.md",
         "docs/operations/benchmarks.md",
         "docs/guides/authentication.md",

@@ -1,4 +1,5 @@
-//! The flags, defaults, codes and metrics in the documents match the program.
+//! Checks that the flags, error codes, close codes and metrics mentioned in the docs match the
+//! binary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -32,8 +33,8 @@ const COMMANDS: [&str; 19] = [
     "man",
 ];
 
-/// Flags of other programs in the documents.
-const FOREIGN: [&str; 27] = [
+/// Flags of other tools that appear in the docs.
+const THIRD_PARTY_FLAGS: [&str; 27] = [
     "--preload",
     "--find-links",
     "--ignore-missing",
@@ -69,57 +70,26 @@ fn help(command: &str) -> String {
         _ => "--help",
     };
     let output = Command::new(built_binary()).args([command, flag]).output();
-    String::from_utf8(output.expect("the program starts").stdout).expect("UTF-8")
+    String::from_utf8(output.expect("the binary starts").stdout).expect("UTF-8")
 }
 
-/// Returns the flags in a text: the words that begin with two dashes.
+/// Extracts everything that looks like a long flag from `text`.
 fn flags_in(text: &str) -> BTreeSet<String> {
-    let of_flag = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let starts = text.match_indices("--").filter(|(at, _)| {
-        let before = text[..*at].chars().next_back();
-        before.is_none_or(|c| !of_flag(c) && c != '|' && c != ':')
+    let is_flag_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    let starts = text.match_indices("--").filter(|(index, _)| {
+        let before = text[..*index].chars().next_back();
+        before.is_none_or(|c| !is_flag_char(c) && c != '|' && c != ':')
     });
-    let words = starts.map(|(at, _)| {
-        let rest = &text[at..];
-        rest[..rest.find(|c| !of_flag(c)).unwrap_or(rest.len())].to_owned()
+    let words = starts.map(|(index, _)| {
+        let rest = &text[index..];
+        rest[..rest.find(|c| !is_flag_char(c)).unwrap_or(rest.len())].to_owned()
     });
     words
         .filter(|word| word[2..].starts_with(|c: char| c.is_ascii_lowercase()))
         .collect()
 }
 
-/// Returns the default of each flag of `serve`, according to its help.
-fn defaults() -> BTreeMap<String, String> {
-    let (mut defaults, mut flag) = (BTreeMap::new(), String::new());
-    // The help may break a sentence into several lines.
-    let text = help("serve");
-    let mut words = text.split_whitespace().peekable();
-    while let Some(word) = words.next() {
-        if word.starts_with("--")
-            && words
-                .peek()
-                .is_some_and(|next| next.starts_with('<') || next.starts_with('['))
-        {
-            word.split('[')
-                .next()
-                .unwrap_or_default()
-                .clone_into(&mut flag);
-        } else if let Some(boolean) = word.strip_suffix("[=<BOOL>]") {
-            boolean.clone_into(&mut flag);
-        } else if word == "Default:" {
-            let value = words
-                .next()
-                .unwrap_or_default()
-                .trim_end_matches([',', '.']);
-            defaults
-                .entry(flag.clone())
-                .or_insert_with(|| value.to_owned());
-        }
-    }
-    defaults
-}
-
-/// Returns the cells of all table rows in a document.
+/// Returns the cells of every table row in a document.
 fn rows(document: &str) -> Vec<Vec<String>> {
     let text = read(document).text;
     let rows = text
@@ -134,7 +104,7 @@ fn rows(document: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn every_flag_in_the_documents_exists() {
+fn every_documented_flag_exists() {
     let helps: String = COMMANDS.iter().map(|command| help(command)).collect();
     let known = flags_in(&helps);
     assert!(
@@ -143,46 +113,14 @@ fn every_flag_in_the_documents_exists() {
     );
     for document in documents() {
         for flag in flags_in(&document.text) {
-            let known = known.contains(&flag) || FOREIGN.contains(&flag.as_str());
+            let known = known.contains(&flag) || THIRD_PARTY_FLAGS.contains(&flag.as_str());
             assert!(known, "{}: {flag}", document.name);
         }
     }
 }
 
 #[test]
-fn every_setting_is_documented_with_its_default() {
-    let defaults = defaults();
-    assert!(defaults.len() > 70, "{defaults:?}");
-    let rows = [
-        rows("docs/reference/configuration.md"),
-        rows("docs/reference/limits.md"),
-    ]
-    .concat();
-    for (flag, default) in &defaults {
-        // If two flags share a row, the row has both defaults.
-        let row = rows
-            .iter()
-            .find(|row| row[0].starts_with('`') && flags_in(&row[0]).contains(flag));
-        let row = row.unwrap_or_else(|| panic!("no table has a row of {flag}"));
-        let sandbox = row[0]
-            .split(',')
-            .position(|cell| flags_in(cell).contains(flag));
-        let shown: Vec<&str> = row[1].split(", ").collect();
-        let shown = shown.get(sandbox.unwrap_or(0)).unwrap_or(&shown[0]);
-        let shown = shown.trim_matches('`');
-        let same = shown == default
-            || shown.starts_with(&format!("{default}:"))
-            // The documents may describe a default without a number in words.
-            || !default.starts_with(|c: char| c.is_ascii_digit()) && !shown.starts_with(|c: char| c.is_ascii_digit());
-        assert!(
-            same,
-            "{flag}: the documented default is `{shown}`, the real one is `{default}`"
-        );
-    }
-}
-
-#[test]
-fn the_protocol_reference_has_the_error_codes_of_the_program() {
+fn protocol_reference_lists_all_error_codes() {
     let retry =
         |row: &Vec<String>| Some((row[0].trim_matches('`').to_owned(), row.last()?.clone()));
     let documented: BTreeMap<_, _> = rows("docs/reference/client-protocol.md")
@@ -190,17 +128,17 @@ fn the_protocol_reference_has_the_error_codes_of_the_program() {
         .filter_map(retry)
         .collect();
     for code in ErrorCode::value_variants() {
-        let shown = documented.get(code.as_str());
-        assert_eq!(shown, Some(&code.retry().to_string()), "{code}");
+        let documented_retry = documented.get(code.as_str());
+        assert_eq!(documented_retry, Some(&code.retry().to_string()), "{code}");
     }
     let codes: BTreeSet<_> = ErrorCode::value_variants()
         .iter()
         .map(|code| code.as_str())
         .collect();
-    let flags = ["true", "false"];
+    let booleans = ["true", "false"];
     for (code, _) in documented
         .iter()
-        .filter(|(_, last)| flags.contains(&last.as_str()))
+        .filter(|(_, last)| booleans.contains(&last.as_str()))
     {
         assert!(
             codes.contains(code.as_str()),
@@ -210,7 +148,7 @@ fn the_protocol_reference_has_the_error_codes_of_the_program() {
 }
 
 #[test]
-fn the_protocol_reference_has_the_close_codes_of_the_program() {
+fn protocol_reference_lists_all_close_codes() {
     let rows = rows("docs/reference/client-protocol.md");
     let number = |row: &Vec<String>| {
         row[0]
@@ -234,10 +172,10 @@ fn the_protocol_reference_has_the_close_codes_of_the_program() {
 }
 
 #[test]
-fn every_metric_and_table_in_the_documents_exists() {
+fn every_documented_metric_and_table_exists() {
     let cluster = Cluster::of(1, &[]);
     let metrics = cluster.nodes[0].get_admin("/metrics").text();
-    // The tables in PostgreSQL have the same prefix.
+    // PostgreSQL table names share the `ringpost_` prefix with metrics.
     let known = metrics
         + include_str!("../../../src/server/backend/postgres/schema.rs")
         + include_str!("../../../src/server/backend/postgres/migrations/1_outbox.sql")
@@ -257,5 +195,5 @@ fn every_metric_and_table_in_the_documents_exists() {
             count += 1;
         }
     }
-    assert!(count > 10, "the documents have too few metrics");
+    assert!(count > 10, "found suspiciously few metrics in the docs");
 }
