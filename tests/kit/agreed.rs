@@ -1,15 +1,18 @@
-//! A model of the agreed log, in place of Raft and the founding. The map, the coordinator and the applicants are the real ones.
+//! A model of the consensus layer, which the simulations use in place of Raft and the bootstrap
+//! protocol. The partition map, the coordinator and the registrations are the real implementations.
 //!
-//! There is one list of records. It grows only while a leader reaches a majority of the voters. Each node polls the leader, and
-//! gets the map and its lease a little later. When a majority of the voters has lost its logs, the map is founded again.
+//! The model keeps a single log, which grows only while a leader can reach a quorum. Each node
+//! polls the leader, and receives the map and its lease after a delay. If a majority of the voters
+//! lose their logs, the map is bootstrapped again. A built-in operator accepts the loss of a
+//! missing data directory once that directory no longer exists.
 //!
-//! A simulation reports each start and end of a process, passes on what nodes submit, calls
-//! [`Agreed::step`] every 10 to 50 ms, and then gives each node its [`Agreed::standing`]. All times are those of the simulation.
+//! A simulation reports every process start and exit, forwards the records that nodes submit, calls
+//! [`Agreed::step`] every 10 to 50 ms, and then hands each node its
+//! [`Agreed::standing`]. All times are simulated.
 //!
-//! The model includes an operator, who accepts the loss of a missing directory once it no longer exists.
-//!
-//! Left out: two processes with one `--id`, two clusters with one name, the zones of voters, and a
-//! bootstrap that waits for directories. `tests/faults/operator` covers these on real processes.
+//! Not modeled: two processes with the same `--id`, two clusters with the same name, voter zones,
+//! and a bootstrap that waits for missing directories. `tests/faults/operator` covers these with
+//! real processes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,52 +26,58 @@ use ringpost_cluster::map::{
 use ringpost_cluster::ring::view::View;
 
 const VOTERS_MAX: usize = 5;
-/// Interval at which a node renews its lease, if the map has not changed.
-const RENEW: Duration = Duration::from_secs(1);
-/// Interval at which a process repeats a record about itself.
-const REPEAT: Duration = Duration::from_millis(500);
-/// Interval at which the coordinator decides, if neither the map nor its view has changed.
-const DECIDE: Duration = Duration::from_millis(250);
-/// An election takes between this time and twice as long.
-const ELECTION: Duration = Duration::from_millis(400);
-/// Time for which a founder waits for all voters, before a majority of them is enough.
-const BOOTSTRAP_PATIENCE: Duration = Duration::from_secs(10);
+/// Lease renewal interval while the map is unchanged.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a process resubmits its own membership record.
+const RESUBMIT_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the coordinator runs while neither the map nor its view changes.
+const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum duration of an election. The maximum is twice as long.
+const ELECTION_MIN: Duration = Duration::from_millis(400);
+/// How long a bootstrap waits for all voters before it settles for a majority.
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(10);
 
-/// What the model has to know about the simulated world. It asks only about nodes that were started and not stopped.
+/// The model's window into the simulation. It is only queried about running nodes.
 pub trait Surroundings {
-    /// Returns false while the process of this node stands still.
+    /// Returns `false` while the node's process is paused.
     fn is_awake(&self, node: &NodeId) -> bool;
-    /// Returns true if what one node sends arrives at another one.
+    /// Returns whether traffic from one node arrives at another.
     fn reaches(&self, from: &NodeId, to: &NodeId) -> bool;
-    /// Returns what gossip tells this node. The same `Arc` for an unchanged view saves time.
+    /// Returns the node's gossip view. Return the same `Arc` while it is unchanged, to save work.
     fn view(&self, node: &NodeId) -> Arc<View>;
 }
 
-/// What has happened in a step.
+/// An event produced by a step.
 #[derive(Debug, Clone)]
-#[allow(clippy::large_enum_variant, reason = "most news are the large variant")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "most events are the large variant"
+)]
 pub enum News {
-    /// This node has become the coordinator.
+    /// The node became the coordinator.
     Elected(NodeId),
-    /// The coordinator has submitted records. They may or may not survive its death.
+    /// The coordinator submitted records, which may or may not be committed if it crashes now.
     Decided(NodeId),
-    /// A record was applied. `change` is `None` if it was late, repeated or refused.
+    /// A record was applied. `change` is `None` if the record was stale, a duplicate or rejected.
     Applied {
         record: Record,
         change: Option<MapChange>,
         before: Arc<PartitionMap>,
         after: Arc<PartitionMap>,
     },
-    /// A generation of the map has begun. The first one of a cluster is not exact.
+    /// A new generation of the map was bootstrapped. `is_exact` means that it retains every
+    /// committed record, and is `false` for a cluster's first generation.
     Founded {
         map: Arc<PartitionMap>,
         is_exact: bool,
     },
 }
 
-/// Returns the applicant of a process at the usual address of its node. `directory` names its data directory, and must be
-/// another number after the directory was lost or put back. Set `inherited` to [`Applicant::tokens`] of the last process if the
-/// directory is intact, and `had_copies` if it has any.
+/// Creates the registration for a process that listens on its node's usual address.
+///
+/// `directory` identifies the data directory, and must change whenever the directory is lost or
+/// restored. If it is intact, set `inherited` to the previous process's [`Applicant::tokens`], and
+/// set `had_copies` if it contains replicas.
 pub fn applicant(node: &NodeId, process: Generation, directory: Option<u64>) -> Applicant {
     let name = node.as_str().bytes();
     let token = name.fold(process.0, |token, byte| mix(token) ^ u64::from(byte));
@@ -95,7 +104,7 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The place of one log of Raft: a data directory, or a process without one.
+/// The location of one Raft log: a data directory, or a diskless process.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Voter {
     node: NodeId,
@@ -106,62 +115,63 @@ struct Voter {
 struct Node {
     applicant: Applicant,
     voter: Voter,
-    /// The time at which the node's own clock shows zero.
+    /// The simulated time at which the node's own clock reads zero.
     clock_zero: Duration,
     standing: Standing,
-    /// The leader's answer that is on its way, with the time of its arrival.
-    answer: Option<(Duration, Standing)>,
-    asked: Option<Duration>,
-    /// The last record about this process, and when it was submitted.
-    applied: Option<(Record, Duration)>,
+    /// The leader's in-flight response and its arrival time.
+    response: Option<(Duration, Standing)>,
+    polled_at: Option<Duration>,
+    /// The process's latest membership record and when it was submitted.
+    submitted: Option<(Record, Duration)>,
 }
 
 struct Leader {
     node: NodeId,
     coordinator: Coordinator,
-    /// The ends of the leases that it has given.
+    /// Expiry time of each lease that this leader has granted.
     leases: BTreeMap<NodeId, Duration>,
-    /// The time, the index of the map and the view of its last decision.
+    /// The time, map index and view of its last decision.
     decided: Option<(Duration, u64, Arc<View>)>,
 }
 
-/// A record on its way into the log.
+/// A record that has been submitted but not yet committed.
 struct Submission {
     due: Duration,
     record: Record,
-    /// The present coordinator waits for it.
+    /// Whether the current coordinator is waiting for this record.
     is_decision: bool,
 }
 
-/// The agreed log of one cluster.
+/// The consensus state of one cluster.
 pub struct Agreed {
-    /// Records and answers are sometimes lost, repeated, or seconds late. False at first.
+    /// When set, records are occasionally lost or duplicated, and records and responses are delayed
+    /// by up to several seconds.
     pub is_unreliable: bool,
-    /// `--max-absence` of later coordinators.
+    /// The `--max-absence` of coordinators elected from now on.
     pub max_absence: Option<Duration>,
-    /// A new cluster is founded when so many nodes have met.
+    /// Number of nodes that must meet before a new cluster bootstraps.
     pub min_members: usize,
-    /// The data directories that still exist although their nodes have started on other ones.
+    /// Data directories that still exist although their nodes have since started on different ones.
     pub unmounted: BTreeMap<NodeId, u64>,
-    /// The directory on which each node has last started.
+    /// The directory that each node most recently started on.
     pub mounted: BTreeMap<NodeId, u64>,
     random: u64,
-    /// The result of all committed records.
+    /// The map after applying all committed records.
     map: Arc<PartitionMap>,
     voters: Vec<Voter>,
-    /// How far each log has come. That of a process without a disk ends with it.
+    /// The state that each log has reached. A diskless process loses its log when it exits.
     logs: BTreeMap<Voter, Arc<PartitionMap>>,
     nodes: BTreeMap<NodeId, Node>,
     leader: Option<Leader>,
-    /// The time at which the election that is under way ends.
-    election: Option<Duration>,
-    /// The time since which a founding is possible.
-    bootstrap: Option<Duration>,
+    /// When the election in progress will finish.
+    election_ends_at: Option<Duration>,
+    /// Since when a bootstrap has been possible.
+    bootstrap_since: Option<Duration>,
     submissions: Vec<Submission>,
 }
 
 impl Agreed {
-    /// Returns a cluster that has no process and no map yet.
+    /// Creates a cluster with no processes and no map.
     pub fn new(seed: u64) -> Self {
         Self {
             is_unreliable: false,
@@ -175,15 +185,14 @@ impl Agreed {
             logs: BTreeMap::new(),
             nodes: BTreeMap::new(),
             leader: None,
-            election: None,
-            bootstrap: None,
+            election_ends_at: None,
+            bootstrap_since: None,
             submissions: Vec::new(),
         }
     }
 
-    // ---- what the simulation tells ---------------------------------------------------------------
-
-    /// Adds a process, which joins by itself. `clock_zero` is the time at which its `since_start` is zero.
+    /// Adds a process, which then joins on its own. `clock_zero` is the simulated time at which its
+    /// `since_start` is zero.
     pub fn start(&mut self, applicant: Applicant, clock_zero: Duration) {
         let node = applicant.node.clone();
         self.stop(&node);
@@ -199,14 +208,15 @@ impl Agreed {
             voter,
             clock_zero,
             standing: Standing::default(),
-            answer: None,
-            asked: None,
-            applied: None,
+            response: None,
+            polled_at: None,
+            submitted: None,
         };
         self.nodes.insert(node.voter.node.clone(), node);
     }
 
-    /// Ends the process of a node, if it has one. Returns its applicant, whose tokens an intact directory passes on.
+    /// Stops a node's process, if any. Returns its registration, whose tokens the next process
+    /// inherits if the directory is intact.
     pub fn stop(&mut self, node: &NodeId) -> Option<Applicant> {
         if self.coordinator() == Some(node) {
             self.depose();
@@ -218,12 +228,14 @@ impl Agreed {
         Some(stopped.applicant)
     }
 
-    /// Returns the applicant of a running process. A node that leaves for good sets `is_leaving`, and later `has_drained`.
+    /// Returns the registration of a running process. To leave permanently, set `is_leaving` and
+    /// later `has_drained`.
     pub fn applicant_mut(&mut self, node: &NodeId) -> Option<&mut Applicant> {
         self.nodes.get_mut(node).map(|node| &mut node.applicant)
     }
 
-    /// Submits a record of a node. It is lost unless the node reaches the leader.
+    /// Submits a record on behalf of a node. The record is lost unless the node can reach the
+    /// leader.
     pub fn submit(
         &mut self,
         now: Duration,
@@ -250,7 +262,7 @@ impl Agreed {
         }
     }
 
-    /// Ends the term of the leader. The next one may or may not commit each record that is on its way.
+    /// Ends the leader's term. Each uncommitted record survives with a probability of one half.
     pub fn depose(&mut self) {
         self.leader = None;
         for mut submission in std::mem::take(&mut self.submissions) {
@@ -261,9 +273,7 @@ impl Agreed {
         }
     }
 
-    // ---- what it learns --------------------------------------------------------------------------
-
-    /// Returns the result of all committed records. No node may know it yet.
+    /// Returns the committed map, which may be ahead of what any node has seen.
     pub fn map(&self) -> &Arc<PartitionMap> {
         &self.map
     }
@@ -276,23 +286,23 @@ impl Agreed {
         self.voters.iter().map(|voter| &voter.node)
     }
 
-    /// Returns what a running process knows. Its map is the same `Arc` for as long as it is unchanged.
+    /// Returns a running process's current knowledge. The map is the same `Arc` while it is
+    /// unchanged.
     pub fn standing(&self, node: &NodeId) -> Option<&Standing> {
         self.nodes.get(node).map(|node| &node.standing)
     }
 
-    /// Returns true if a process has drained, and has nothing more to submit about itself.
+    /// Returns whether a process has drained and has no membership record left to submit.
     pub fn has_left(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|node| {
             node.applicant.has_drained && node.applicant.next_record(&node.standing.map).is_none()
         })
     }
 
-    // ---- time ------------------------------------------------------------------------------------
-
-    /// Does all that is due. `unix_us` is the wall clock. The standings of nodes that are awake may have changed afterwards.
+    /// Advances the model to `now`, which may update the map state of any node that is not paused.
+    /// `unix_us` is the wall-clock time.
     pub fn step(&mut self, now: Duration, unix_us: u64, world: &impl Surroundings) -> Vec<News> {
-        let mut news = Vec::new();
+        let mut events = Vec::new();
         if self
             .coordinator()
             .is_some_and(|leader| !self.can_lead(leader, world))
@@ -300,19 +310,19 @@ impl Agreed {
             self.depose();
         }
         if self.leader.is_none() {
-            news.extend(self.elect(now, world));
+            events.extend(self.elect(now, world));
         }
         if let Some(leader) = self.coordinator().cloned() {
             self.choose_voters(&leader, world);
-            self.commit(now, &leader, world, &mut news);
-            news.extend(self.decide(now, unix_us, world));
+            self.commit(now, &leader, world, &mut events);
+            events.extend(self.decide(now, unix_us, world));
         }
         let awake = self.nodes.keys().filter(|node| world.is_awake(node));
         for node in awake.cloned().collect::<Vec<_>>() {
             self.poll(now, &node, world);
             self.apply_for_membership(now, &node, world);
         }
-        news
+        events
     }
 
     fn below(&mut self, bound: u64) -> u64 {
@@ -320,7 +330,7 @@ impl Agreed {
         mix(self.random) % bound
     }
 
-    /// Returns the time that a record or an answer takes.
+    /// Returns a random latency for a record or a response.
     fn delay(&mut self) -> Duration {
         let longest_ms = match self.below(100) {
             0 if self.is_unreliable => 4000,
@@ -330,46 +340,48 @@ impl Agreed {
         Duration::from_millis(self.below(longest_ms))
     }
 
-    /// Returns true if two nodes run, are awake, and can ask and answer each other.
-    fn are_in_touch(&self, one: &NodeId, other: &NodeId, world: &impl Surroundings) -> bool {
-        let works = |node| self.nodes.contains_key(node) && world.is_awake(node);
-        works(one)
-            && works(other)
+    /// Returns whether two nodes are running, not paused, and can reach each other.
+    fn are_connected(&self, one: &NodeId, other: &NodeId, world: &impl Surroundings) -> bool {
+        let is_active = |node| self.nodes.contains_key(node) && world.is_awake(node);
+        is_active(one)
+            && is_active(other)
             && (one == other || (world.reaches(one, other) && world.reaches(other, one)))
     }
 
-    fn runs(&self, voter: &Voter) -> bool {
+    fn is_running(&self, voter: &Voter) -> bool {
         let node = self.nodes.get(&voter.node);
         node.is_some_and(|node| node.voter == *voter)
     }
 
-    /// Returns the voters that still have their logs, and are in touch with a node.
-    fn answering(&self, node: &NodeId, world: &impl Surroundings) -> Vec<Voter> {
-        let answers =
-            |voter: &&Voter| self.runs(voter) && self.are_in_touch(node, &voter.node, world);
-        self.voters.iter().filter(answers).cloned().collect()
+    /// Returns the voters that still have their logs and are connected to `node`.
+    fn reachable_voters(&self, node: &NodeId, world: &impl Surroundings) -> Vec<Voter> {
+        let is_reachable =
+            |voter: &&Voter| self.is_running(voter) && self.are_connected(node, &voter.node, world);
+        self.voters.iter().filter(is_reachable).cloned().collect()
     }
 
     fn can_lead(&self, node: &NodeId, world: &impl Surroundings) -> bool {
-        let answering = self.answering(node, world);
-        2 * answering.len() > self.voters.len() && answering.iter().any(|voter| voter.node == *node)
+        let reachable_voters = self.reachable_voters(node, world);
+        2 * reachable_voters.len() > self.voters.len()
+            && reachable_voters.iter().any(|voter| voter.node == *node)
     }
 
     fn elect(&mut self, now: Duration, world: &impl Surroundings) -> Option<News> {
         let candidates = self.voters().filter(|node| self.can_lead(node, world));
         let mut candidates: Vec<NodeId> = candidates.cloned().collect();
         if candidates.is_empty() {
-            self.election = None;
-            return self.found(now, world);
+            self.election_ends_at = None;
+            return self.try_bootstrap(now, world);
         }
-        self.bootstrap = None;
-        let length = ELECTION + ELECTION * u32::try_from(self.below(100)).expect("small") / 100;
-        if now < *self.election.get_or_insert(now + length) {
+        self.bootstrap_since = None;
+        let length =
+            ELECTION_MIN + ELECTION_MIN * u32::try_from(self.below(100)).expect("small") / 100;
+        if now < *self.election_ends_at.get_or_insert(now + length) {
             return None;
         }
         let winner = usize::try_from(self.below(candidates.len() as u64)).expect("small");
         let node = candidates.swap_remove(winner);
-        self.election = None;
+        self.election_ends_at = None;
         self.leader = Some(Leader {
             node: node.clone(),
             coordinator: Coordinator::new(self.max_absence),
@@ -379,19 +391,29 @@ impl Agreed {
         Some(News::Elected(node))
     }
 
-    /// Returns the nodes that a founder reaches, if they may found a generation of the map.
-    fn promising(&self, founder: &NodeId, world: &impl Surroundings) -> Option<Vec<NodeId>> {
+    /// Returns the nodes connected to `initiator`, provided that they may bootstrap a new
+    /// generation.
+    fn bootstrap_participants(
+        &self,
+        initiator: &NodeId,
+        world: &impl Surroundings,
+    ) -> Option<Vec<NodeId>> {
         let all = self.nodes.keys();
-        let met = all.filter(|node| self.are_in_touch(founder, node, world));
-        let met: Vec<NodeId> = met.cloned().collect();
+        let participants = all.filter(|node| self.are_connected(initiator, node, world));
+        let participants: Vec<NodeId> = participants.cloned().collect();
         if self.voters.is_empty() {
-            return (met.len() >= self.min_members.max(1)).then_some(met);
+            return (participants.len() >= self.min_members.max(1)).then_some(participants);
         }
-        let counting = self.voters.iter().filter(|voter| met.contains(&voter.node));
-        // Nodes that have all forgotten would found a second cluster. Here they wait for the last one that knows the map.
-        let is_informed = self.best_log(&met).is_some() || self.logs.is_empty();
-        let has_successor = counting.clone().any(|voter| !self.runs(voter));
-        (2 * counting.count() > self.voters.len() && has_successor && is_informed).then_some(met)
+        let present_voters = self
+            .voters
+            .iter()
+            .filter(|voter| participants.contains(&voter.node));
+        // Nodes that have all lost the map would create a second cluster, so they wait for a node
+        // that still has it.
+        let is_up_to_date = self.best_log(&participants).is_some() || self.logs.is_empty();
+        let has_successor = present_voters.clone().any(|voter| !self.is_running(voter));
+        (2 * present_voters.count() > self.voters.len() && has_successor && is_up_to_date)
+            .then_some(participants)
     }
 
     fn best_log(&self, nodes: &[NodeId]) -> Option<&Arc<PartitionMap>> {
@@ -400,98 +422,105 @@ impl Agreed {
         logs.max_by_key(|log| log.stamp)
     }
 
-    fn found(&mut self, now: Duration, world: &impl Surroundings) -> Option<News> {
-        let mut founders = self.nodes.keys();
-        let Some(met) = founders.find_map(|founder| self.promising(founder, world)) else {
-            self.bootstrap = None;
+    fn try_bootstrap(&mut self, now: Duration, world: &impl Surroundings) -> Option<News> {
+        let mut initiators = self.nodes.keys();
+        let Some(participants) =
+            initiators.find_map(|initiator| self.bootstrap_participants(initiator, world))
+        else {
+            self.bootstrap_since = None;
             return None;
         };
-        let has_all = self.voters().all(|node| met.contains(node));
-        let patience = if has_all {
-            ELECTION
+        let has_all = self.voters().all(|node| participants.contains(node));
+        let wait = if has_all {
+            ELECTION_MIN
         } else {
-            BOOTSTRAP_PATIENCE
+            BOOTSTRAP_WAIT
         };
-        if now < *self.bootstrap.get_or_insert(now) + patience {
+        if now < *self.bootstrap_since.get_or_insert(now) + wait {
             return None;
         }
-        let has_survived = |voter: &&Voter| met.contains(&voter.node) && self.runs(voter);
+        let has_survived =
+            |voter: &&Voter| participants.contains(&voter.node) && self.is_running(voter);
         let survivors = self.voters.iter().filter(has_survived).count();
         let is_exact = survivors > 0 && 2 * survivors >= self.voters.len();
         let id = MapId {
             generation: self.map.stamp.map.generation + 1,
             name: self.below(u64::MAX),
         };
-        self.map = Arc::new(match self.best_log(&met) {
+        self.map = Arc::new(match self.best_log(&participants) {
             Some(_) if is_exact => self.map.refounded(id, true),
             Some(best) => best.refounded(id, false),
             None => PartitionMap::founded(id.name),
         });
-        let voters = met.iter().take(VOTERS_MAX);
+        let voters = participants.iter().take(VOTERS_MAX);
         self.voters = voters.map(|node| self.nodes[node].voter.clone()).collect();
         for voter in &self.voters {
             self.logs.insert(voter.clone(), Arc::clone(&self.map));
         }
         self.submissions.clear();
         if self.map.stamp.map.generation == 1 {
-            // An answer with the forgotten map would make a second cluster.
-            self.nodes.values_mut().for_each(|node| node.answer = None);
+            // An in-flight response with the lost map would create a second cluster.
+            self.nodes
+                .values_mut()
+                .for_each(|node| node.response = None);
         }
-        self.bootstrap = None;
+        self.bootstrap_since = None;
         let map = Arc::clone(&self.map);
         Some(News::Founded { map, is_exact })
     }
 
-    /// Takes the vote from nodes that leave or were replaced, and gives the free places to members that answer.
+    /// Removes voters that are leaving or were replaced, and fills the vacancies with reachable
+    /// members.
     fn choose_voters(&mut self, leader: &NodeId, world: &impl Surroundings) {
-        let stays = |node: &NodeId| {
+        let is_staying = |node: &NodeId| {
             let member = self.map.members.get(node);
             member.is_some_and(|member| !member.is_leaving)
         };
-        let answers = |node: &NodeId| self.are_in_touch(leader, node, world);
-        let is_joining = |node: &NodeId| answers(node) && !self.nodes[node].applicant.is_leaving;
-        let is_replaced = |voter: &Voter| answers(&voter.node) && !self.runs(voter);
+        let is_reachable = |node: &NodeId| self.are_connected(leader, node, world);
+        let is_joining =
+            |node: &NodeId| is_reachable(node) && !self.nodes[node].applicant.is_leaving;
+        let is_replaced = |voter: &Voter| is_reachable(&voter.node) && !self.is_running(voter);
         let old = self.voters.iter().filter(|voter| !is_replaced(voter));
-        let old = old.filter(|voter| stays(&voter.node) || is_joining(&voter.node));
+        let old = old.filter(|voter| is_staying(&voter.node) || is_joining(&voter.node));
         let mut voters: Vec<Voter> = old.cloned().collect();
         for (id, node) in &self.nodes {
             if voters.len() < VOTERS_MAX
                 && !voters.contains(&node.voter)
-                && stays(id)
-                && answers(id)
+                && is_staying(id)
+                && is_reachable(id)
             {
                 voters.push(node.voter.clone());
             }
         }
-        let works = |voter: &&Voter| self.runs(voter) && answers(&voter.node);
-        let working: Vec<Voter> = voters.iter().filter(works).cloned().collect();
-        if voters != self.voters && 2 * working.len() > voters.len() {
-            for voter in working {
+        let is_active = |voter: &&Voter| self.is_running(voter) && is_reachable(&voter.node);
+        let active: Vec<Voter> = voters.iter().filter(is_active).cloned().collect();
+        if voters != self.voters && 2 * active.len() > voters.len() {
+            for voter in active {
                 self.logs.insert(voter, Arc::clone(&self.map));
             }
             self.voters = voters;
         }
     }
 
-    /// Applies the records that are due. Just a majority of the voters has them at once.
+    /// Commits the records that are due. Initially, only a bare majority of the voters stores them.
     fn commit(
         &mut self,
         now: Duration,
         leader: &NodeId,
         world: &impl Surroundings,
-        news: &mut Vec<News>,
+        events: &mut Vec<News>,
     ) {
-        let mut answering = self.answering(leader, world);
-        answering.sort_by_key(|voter| voter.node != *leader);
-        answering.truncate(self.voters.len() / 2 + 1);
+        let mut reachable_voters = self.reachable_voters(leader, world);
+        reachable_voters.sort_by_key(|voter| voter.node != *leader);
+        reachable_voters.truncate(self.voters.len() / 2 + 1);
         let due = self.submissions.extract_if(.., |next| next.due <= now);
         for Submission { record, .. } in due.collect::<Vec<_>>() {
             let before = Arc::clone(&self.map);
             let change = Arc::make_mut(&mut self.map).apply(&record);
-            for voter in &answering {
+            for voter in &reachable_voters {
                 self.logs.insert(voter.clone(), Arc::clone(&self.map));
             }
-            news.push(News::Applied {
+            events.push(News::Applied {
                 record,
                 change,
                 before,
@@ -504,10 +533,10 @@ impl Agreed {
         let is_waiting = self.submissions.iter().any(|next| next.is_decision);
         let leader = self.leader.as_mut().filter(|_| !is_waiting)?;
         let (view, index) = (world.view(&leader.node), self.map.stamp.index);
-        let is_recent = |(at, seen, old): &(Duration, u64, Arc<View>)| {
-            now < *at + DECIDE && *seen == index && Arc::ptr_eq(old, &view)
+        let is_unchanged = |(at, seen, old): &(Duration, u64, Arc<View>)| {
+            now < *at + DECIDE_INTERVAL && *seen == index && Arc::ptr_eq(old, &view)
         };
-        if leader.decided.as_ref().is_some_and(is_recent) {
+        if leader.decided.as_ref().is_some_and(is_unchanged) {
             return None;
         }
         let has_lease = |node: &NodeId| leader.leases.get(node).is_some_and(|end| now < *end);
@@ -524,7 +553,7 @@ impl Agreed {
             unix_ms: unix_us / 1000,
         }));
         leader.decided = Some((now, index, view));
-        let news = (!records.is_empty()).then(|| News::Decided(leader.node.clone()));
+        let event = (!records.is_empty()).then(|| News::Decided(leader.node.clone()));
         let due = now + self.delay();
         self.submissions
             .extend(records.into_iter().map(|record| Submission {
@@ -532,33 +561,35 @@ impl Agreed {
                 record,
                 is_decision: true,
             }));
-        news
+        event
     }
 
-    /// Gives a node the answer that has arrived, and lets it ask the leader again if that is due.
+    /// Delivers the leader's response if it has arrived, and polls the leader again when due.
     fn poll(&mut self, now: Duration, id: &NodeId, world: &impl Surroundings) {
         let leader = self.coordinator();
-        let is_in_touch = leader.is_some_and(|leader| self.are_in_touch(id, leader, world));
+        let is_connected = leader.is_some_and(|leader| self.are_connected(id, leader, world));
         let arrival = now + self.delay();
-        let node = self.nodes.get_mut(id).expect("it runs");
-        if let Some((_, standing)) = node.answer.take_if(|(arrival, _)| *arrival <= now) {
+        let node = self.nodes.get_mut(id).expect("the node is running");
+        if let Some((_, standing)) = node.response.take_if(|(arrival, _)| *arrival <= now) {
             let log = self.logs.entry(node.voter.clone()).or_default();
             if log.stamp < standing.map.stamp {
                 *log = Arc::clone(&standing.map);
             }
             node.standing = standing;
         }
-        let Some(leader) = self.leader.as_mut().filter(|_| is_in_touch) else {
+        let Some(leader) = self.leader.as_mut().filter(|_| is_connected) else {
             node.standing.coordinator = None;
             return;
         };
         let mut voters: Vec<NodeId> = self.voters.iter().map(|voter| voter.node.clone()).collect();
         voters.sort();
-        let is_informed = Arc::ptr_eq(&node.standing.map, &self.map)
+        let is_up_to_date = Arc::ptr_eq(&node.standing.map, &self.map)
             && node.standing.coordinator.as_ref() == Some(&leader.node)
             && node.standing.voters == voters
-            && node.asked.is_some_and(|asked| now < asked + RENEW);
-        if is_informed || node.answer.is_some() {
+            && node
+                .polled_at
+                .is_some_and(|polled_at| now < polled_at + RENEW_INTERVAL);
+        if is_up_to_date || node.response.is_some() {
             return;
         }
         let incarnation = node.applicant.incarnation(&self.map);
@@ -575,19 +606,19 @@ impl Agreed {
             voters,
             ..Standing::default()
         };
-        (node.answer, node.asked) = (Some((arrival, standing)), Some(now));
+        (node.response, node.polled_at) = (Some((arrival, standing)), Some(now));
     }
 
-    /// Submits the record by which a process joins or leaves, if that is due.
+    /// Submits the process's join or leave record when due.
     fn apply_for_membership(&mut self, now: Duration, id: &NodeId, world: &impl Surroundings) {
-        let node = self.nodes.get_mut(id).expect("it runs");
+        let node = self.nodes.get_mut(id).expect("the node is running");
         let record = node.applicant.next_record(&node.standing.map);
         let Some(record) = record.filter(|_| node.standing.coordinator.is_some()) else {
             return;
         };
-        let last = node.applied.as_ref();
-        if last.is_none_or(|(last, at)| *last != record || now >= *at + REPEAT) {
-            node.applied = Some((record.clone(), now));
+        let last = node.submitted.as_ref();
+        if last.is_none_or(|(last, at)| *last != record || now >= *at + RESUBMIT_INTERVAL) {
+            node.submitted = Some((record.clone(), now));
             self.submit(now, id, record, world);
         }
     }

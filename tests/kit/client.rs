@@ -1,4 +1,5 @@
-//! A blocking WebSocket client that shows all events as they come and does nothing by itself, except answer pings.
+//! A blocking WebSocket client that exposes every event and does nothing on its own except reply to
+//! pings.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -11,11 +12,11 @@ use super::frames::{self, BINARY, CLOSE, CONTINUATION, PING, PONG, TEXT};
 use super::http::{self, Response};
 use super::wait::PATIENCE;
 
-/// The example key of RFC 6455 and the matching answer.
+/// The sample handshake key from RFC 6455, section 1.3, and its accept value.
 pub const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
-const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
+pub(crate) const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
 
-/// A handshake that has not been sent yet.
+/// A builder for a WebSocket handshake.
 #[derive(Debug, Clone)]
 pub struct Handshake {
     url: String,
@@ -31,17 +32,17 @@ impl Handshake {
         }
     }
 
-    /// Adds a header. `Host` replaces the default.
+    /// Adds a header. A `Host` header replaces the default one.
     #[must_use]
     pub fn header(mut self, name: &str, value: &str) -> Self {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Sends the handshake. Returns the response as an error if its status is not 101.
+    /// Performs the handshake. Any response other than 101 is returned as the error.
     ///
     /// # Panics
-    /// If the connection fails or ends without a response.
+    /// If the connection fails or closes without a response.
     #[track_caller]
     pub fn connect(&self) -> Result<Client, Response> {
         match self.try_connect() {
@@ -53,7 +54,7 @@ impl Handshake {
     /// Like [`Self::connect`], for nodes that may be down.
     ///
     /// # Errors
-    /// The connection failed or ended without a response.
+    /// Fails if the connection cannot be established or closes without a response.
     pub fn try_connect(&self) -> io::Result<Result<Client, Response>> {
         let (address, authority, target) = split(&self.url)?;
         let mut request = format!("GET {target} HTTP/1.1\r\n");
@@ -87,15 +88,15 @@ impl Handshake {
             stream,
             inbound,
             fragments: None,
-            aside: VecDeque::new(),
+            skipped: VecDeque::new(),
             answers_pings: true,
         }))
     }
 
-    /// Connects and follows up to three redirects (307).
+    /// Connects, following up to three 307 redirects.
     ///
     /// # Panics
-    /// If the connection fails, or the node refuses it with another status or a fourth redirect.
+    /// On a connection failure, any other rejection, or a fourth redirect.
     #[track_caller]
     pub fn connect_following(&self) -> Client {
         let mut handshake = self.clone();
@@ -120,37 +121,38 @@ pub enum Event {
     Binary(Vec<u8>),
     Ping(Vec<u8>),
     Pong(Vec<u8>),
-    /// The code, if any, and the reason.
+    /// The close code, if any, and the reason.
     Close(Option<u16>, String),
-    /// The TCP connection ended, by a reset if `true`.
+    /// The TCP connection closed. `true` means that it was reset.
     End(bool),
 }
 
-/// A WebSocket connection. A drop ends the TCP connection without a Close, like a crash.
+/// A WebSocket connection. Dropping it closes the socket without a Close frame, like a client
+/// crash.
 #[derive(Debug)]
 pub struct Client {
-    /// The URL after redirects.
+    /// The final URL, after redirects.
     pub url: String,
-    /// The server's response with status 101.
+    /// The server's 101 response.
     pub head: Response,
-    /// The client answers pings when it reads them. `true` by default.
+    /// Whether to reply to pings as they are read. Defaults to `true`.
     pub answers_pings: bool,
     stream: TcpStream,
     inbound: Vec<u8>,
-    /// Opcode and bytes of an unfinished message.
+    /// Opcode and payload of a partially received message.
     fragments: Option<(u8, Vec<u8>)>,
-    /// Texts that [`Self::find`] has read and skipped.
-    aside: VecDeque<String>,
+    /// Text messages that [`Self::find`] has skipped, which later reads return first.
+    skipped: VecDeque<String>,
 }
 
 impl Client {
-    /// Calls [`Handshake::connect`].
+    /// Shorthand for [`Handshake::connect`].
     #[track_caller]
     pub fn connect(url: &str) -> Result<Self, Response> {
         Handshake::to(url).connect()
     }
 
-    /// Calls [`Handshake::connect_following`].
+    /// Shorthand for [`Handshake::connect_following`].
     #[track_caller]
     pub fn connect_following(url: &str) -> Self {
         Handshake::to(url).connect_following()
@@ -164,15 +166,15 @@ impl Client {
         (client, welcome)
     }
 
-    /// Sends a frame of any kind.
+    /// Sends an arbitrary frame.
     ///
     /// # Errors
-    /// The connection has ended, or a write takes too long.
+    /// Fails if the connection is closed or the write times out.
     pub fn try_send_frame(&mut self, fin: bool, opcode: u8, payload: &[u8]) -> io::Result<()> {
         self.stream.write_all(&frames::encode(fin, opcode, payload))
     }
 
-    /// Sends a frame of any kind.
+    /// Like [`Self::try_send_frame`], but panics on failure.
     #[track_caller]
     pub fn send_frame(&mut self, fin: bool, opcode: u8, payload: &[u8]) {
         if let Err(e) = self.try_send_frame(fin, opcode, payload) {
@@ -186,7 +188,7 @@ impl Client {
         self.send_frame(true, TEXT, text.as_bytes());
     }
 
-    /// Sends several text messages in one write.
+    /// Sends several text messages in a single write.
     #[track_caller]
     pub fn send_texts(&mut self, texts: &[String]) {
         let frames = texts
@@ -204,25 +206,25 @@ impl Client {
         self.send_text(&message.to_string());
     }
 
-    /// Sends a message with `qos` 0 to a user. The body is sent unchanged.
+    /// Sends a transient message to a user. `body` is inserted verbatim.
     #[track_caller]
     pub fn send_to(&mut self, user: &str, id: &str, body: &str) {
         self.send_text(&send_text(user, id, body));
     }
 
-    /// Returns the next event, or `None` after the timeout.
+    /// Returns the next event, or `None` on timeout.
     pub fn event(&mut self, timeout: Duration) -> Option<Event> {
         let deadline = Instant::now() + timeout;
         loop {
             while let Some(frame) = frames::decode(&mut self.inbound) {
-                if let Some(event) = self.take(frame) {
+                if let Some(event) = self.on_frame(frame) {
                     return Some(event);
                 }
             }
-            let left = deadline
+            let remaining = deadline
                 .saturating_duration_since(Instant::now())
                 .max(Duration::from_millis(1));
-            if self.stream.set_read_timeout(Some(left)).is_err() {
+            if self.stream.set_read_timeout(Some(remaining)).is_err() {
                 return Some(Event::End(true));
             }
             let mut buffer = [0; 16 * 1024];
@@ -236,7 +238,7 @@ impl Client {
         }
     }
 
-    fn take(&mut self, frame: frames::Frame) -> Option<Event> {
+    fn on_frame(&mut self, frame: frames::Frame) -> Option<Event> {
         match frame.opcode {
             PING => {
                 if self.answers_pings {
@@ -254,12 +256,12 @@ impl Client {
                 let reason = String::from_utf8(reason.to_vec()).expect("a close reason is UTF-8");
                 Some(Event::Close(code, reason))
             }
-            TEXT | BINARY | CONTINUATION => self.take_data(frame),
-            other => panic!("a frame with opcode {other}"),
+            TEXT | BINARY | CONTINUATION => self.on_data_frame(frame),
+            other => panic!("unexpected opcode {other}"),
         }
     }
 
-    fn take_data(&mut self, frame: frames::Frame) -> Option<Event> {
+    fn on_data_frame(&mut self, frame: frames::Frame) -> Option<Event> {
         let started = self.fragments.take();
         let (kind, bytes) = match (started, frame.opcode) {
             (Some((kind, mut bytes)), CONTINUATION) => {
@@ -267,33 +269,33 @@ impl Client {
                 (kind, bytes)
             }
             (None, TEXT | BINARY) => (frame.opcode, frame.payload),
-            (started, opcode) => panic!("a frame with opcode {opcode} after {started:?}"),
+            (started, opcode) => panic!("unexpected opcode {opcode} after {started:?}"),
         };
         if !frame.fin {
             self.fragments = Some((kind, bytes));
             return None;
         }
         Some(if kind == TEXT {
-            Event::Text(String::from_utf8(bytes).expect("a text is UTF-8"))
+            Event::Text(String::from_utf8(bytes).expect("text frames are UTF-8"))
         } else {
             Event::Binary(bytes)
         })
     }
 
-    /// Returns the next text message, or `None` after the timeout. Skips pings and pongs.
+    /// Returns the next text message, skipping pings and pongs, or `None` on timeout.
     ///
     /// # Panics
-    /// If the connection ends first.
+    /// If the connection closes first.
     #[track_caller]
     pub fn text(&mut self, timeout: Duration) -> Option<String> {
-        if let Some(text) = self.aside.pop_front() {
+        if let Some(text) = self.skipped.pop_front() {
             return Some(text);
         }
-        self.new_text(timeout)
+        self.read_text(timeout)
     }
 
     #[track_caller]
-    fn new_text(&mut self, timeout: Duration) -> Option<String> {
+    fn read_text(&mut self, timeout: Duration) -> Option<String> {
         let deadline = Instant::now() + timeout;
         loop {
             match self.event(deadline.saturating_duration_since(Instant::now()))? {
@@ -304,16 +306,16 @@ impl Client {
         }
     }
 
-    /// Returns the next message as JSON.
+    /// Parses the next message as JSON.
     #[track_caller]
     pub fn recv_json(&mut self, timeout: Duration) -> Value {
         let Some(text) = self.text(timeout) else {
             panic!("{}: no message within {timeout:?}", self.url);
         };
-        serde_json::from_str(&text).unwrap_or_else(|e| panic!("no JSON ({e}): {text}"))
+        serde_json::from_str(&text).unwrap_or_else(|e| panic!("invalid JSON ({e}): {text}"))
     }
 
-    /// Returns the next message, which must have this type.
+    /// Returns the next message, asserting that its `type` is `kind`.
     #[track_caller]
     pub fn expect(&mut self, kind: &str) -> Value {
         let message = self.recv_json(PATIENCE);
@@ -321,51 +323,54 @@ impl Client {
         message
     }
 
-    /// Returns the first message that fits. Keeps the others for later calls.
+    /// Returns the first message that satisfies `predicate`. Other messages are kept for later
+    /// reads.
     #[track_caller]
-    pub fn find(&mut self, timeout: Duration, fits: impl Fn(&Value) -> bool) -> Option<Value> {
-        let fitting = |text: &String| serde_json::from_str(text).ok().filter(|v| fits(v));
-        for index in 0..self.aside.len() {
-            if let Some(message) = fitting(&self.aside[index]) {
-                self.aside.remove(index);
+    pub fn find(&mut self, timeout: Duration, predicate: impl Fn(&Value) -> bool) -> Option<Value> {
+        let parse_if_matching =
+            |text: &String| serde_json::from_str(text).ok().filter(|v| predicate(v));
+        for index in 0..self.skipped.len() {
+            if let Some(message) = parse_if_matching(&self.skipped[index]) {
+                self.skipped.remove(index);
                 return Some(message);
             }
         }
         let deadline = Instant::now() + timeout;
         loop {
-            let text = self.new_text(deadline.saturating_duration_since(Instant::now()))?;
-            match fitting(&text) {
+            let text = self.read_text(deadline.saturating_duration_since(Instant::now()))?;
+            match parse_if_matching(&text) {
                 Some(message) => return Some(message),
-                None => self.aside.push_back(text),
+                None => self.skipped.push_back(text),
             }
         }
     }
 
-    /// Returns the reply to this request. Keeps other messages for later calls.
+    /// Returns the reply to the request with this ID. Other messages are kept for later reads.
     #[track_caller]
     pub fn reply_to(&mut self, id: &str, timeout: Duration) -> Value {
         let reply = self.find(timeout, |m| m["id"] == id && m["type"] != "message");
         reply.unwrap_or_else(|| panic!("{}: no reply to {id} in {timeout:?}", self.url))
     }
 
-    /// Sends a request, and returns its reply.
+    /// Sends a request and returns its reply.
     #[track_caller]
     pub fn request(&mut self, request: &Value) -> Value {
         self.send_json(request);
         self.reply_to(
-            request["id"].as_str().expect("an id"),
+            request["id"].as_str().expect("the request has an ID"),
             Duration::from_secs(30),
         )
     }
 
-    /// Sends a message with `qos` 0 to a user. Returns the status of its receipt, or the error code.
+    /// Sends a transient message to a user, and returns the [`outcome`].
     #[track_caller]
     pub fn deliver(&mut self, user: &str, id: &str, body: &str) -> String {
         self.send_to(user, id, body);
         outcome(&self.reply_to(id, Duration::from_secs(20)))
     }
 
-    /// Checks that the connection works and has no unread message: the next message must be the answer to a ping.
+    /// Asserts that the connection is open and has no unread messages, by checking that the next
+    /// message is the reply to a ping.
     #[track_caller]
     pub fn assert_quiet_and_alive(&mut self) {
         self.send_text(r#"{"type":"ping","id":"alive?"}"#);
@@ -373,18 +378,18 @@ impl Client {
         assert_eq!(pong["id"], "alive?");
     }
 
-    /// Reads until the server closes, answers the Close, and waits for the end of the connection. Returns the texts
-    /// before the Close and its code, or `None` if the connection ended without a Close.
+    /// Reads until the server closes the connection, and completes the closing handshake. Returns
+    /// the remaining text messages and the close code, which is `None` if there was no Close frame.
     ///
     /// # Panics
-    /// If the server does not close in time, or sends anything after the Close.
+    /// If the server does not close in time, or sends anything after its Close frame.
     #[track_caller]
     pub fn read_to_close(&mut self, timeout: Duration) -> (Vec<String>, Option<u16>) {
         let deadline = Instant::now() + timeout;
-        let mut texts = Vec::from(std::mem::take(&mut self.aside));
+        let mut texts = Vec::from(std::mem::take(&mut self.skipped));
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.event(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.event(remaining) {
                 Some(Event::Text(text)) => texts.push(text),
                 Some(Event::Binary(_) | Event::Ping(_) | Event::Pong(_)) => {}
                 Some(Event::End(_)) => return (texts, None),
@@ -404,7 +409,7 @@ impl Client {
         }
     }
 
-    /// Closes with 1000 and waits for the end of the connection.
+    /// Sends close code 1000 and waits for the connection to close.
     #[track_caller]
     pub fn close(mut self) {
         self.send_frame(true, CLOSE, &1000_u16.to_be_bytes());
@@ -418,13 +423,13 @@ impl Client {
     }
 }
 
-/// Returns a `send` request with `qos` 0. The body is sent unchanged.
+/// Builds a `send` request for a transient message. `body` is inserted verbatim.
 pub fn send_text(user: &str, id: &str, body: &str) -> String {
     let (user, id) = (json!(user), json!(id));
     format!(r#"{{"type":"send","id":{id},"to":{{"user":{user}}},"qos":0,"body":{body}}}"#)
 }
 
-/// Returns the status of a receipt, or the error code if it failed. Checks the format of the receipt.
+/// Validates a receipt, and returns its status or, for a failure, its error code.
 #[track_caller]
 pub fn outcome(receipt: &Value) -> String {
     assert_eq!(receipt["type"], "receipt", "{receipt}");
@@ -439,7 +444,7 @@ pub fn outcome(receipt: &Value) -> String {
     status.expect("a status").to_owned()
 }
 
-/// Splits a URL into its socket address, its authority, and its path with the query.
+/// Splits a URL into its socket address, authority and request target.
 fn split(url: &str) -> io::Result<(SocketAddr, &str, &str)> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, format!("bad URL {url:?}"));
     let after_scheme = url.strip_prefix("ws:").or(url.strip_prefix("http:"));

@@ -1,4 +1,7 @@
-//! A cluster of real `ringpost` processes on its own loopback address.
+//! A cluster of real `ringpost` processes, isolated on its own loopback address.
+//!
+//! Methods identify nodes by index: 0 is `n1`. The `with…` methods take effect the next time a node
+//! starts.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,6 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -13,15 +17,17 @@ use std::time::{Duration, Instant};
 
 use ringpost_base::config::Config;
 use ringpost_base::id::NodeId;
+use serde_json::Value;
 
-use super::node::Node;
-use super::view::agree;
+use super::node::{Node, Signal};
+use super::view::{View, agree};
 use super::wait::{PATIENCE, Turn, turn, wait_until, within};
 
-/// Number of clusters so far, for the names of their log directories.
+/// Number of clusters created so far, used to name their directories.
 static CLUSTERS: AtomicUsize = AtomicUsize::new(0);
 
-/// Nodes `n1`, `n2`, … with each other as seeds. Dropping the cluster ends their processes.
+/// Nodes `n1`, `n2`, … that use each other as seeds. Dropping the cluster kills them and, unless
+/// the test is panicking, deletes their logs and data.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub directory: PathBuf,
@@ -30,12 +36,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates nodes with free ports on a new loopback address. Does not start them.
+    /// Allocates free ports for `count` nodes on a fresh loopback address, without starting them.
     pub fn reserve(count: usize) -> Self {
         Self::reserve_at(fresh_loopback(), count)
     }
 
-    /// Creates nodes with free ports on this address. Does not start them.
+    /// Like [`Self::reserve`], on the given address.
     pub fn reserve_at(ip: IpAddr, count: usize) -> Self {
         let turn = turn();
         let directory = log_directory();
@@ -55,7 +61,7 @@ impl Cluster {
         cluster
     }
 
-    /// Adds flags to all current nodes. They take effect at the next start.
+    /// Appends flags to every node's command line.
     #[must_use]
     pub fn with(mut self, args: &[&str]) -> Self {
         for node in &mut self.nodes {
@@ -64,7 +70,8 @@ impl Cluster {
         self
     }
 
-    /// Makes only the first nodes the seeds of all. They then found their map without waiting for the others.
+    /// Uses only the first `count` nodes as seeds, so that they bootstrap without waiting for the
+    /// rest.
     #[must_use]
     pub fn with_seeds(mut self, count: usize) -> Self {
         let peers = self.nodes[..count].iter().map(|node| node.peer.to_string());
@@ -75,53 +82,62 @@ impl Cluster {
         self
     }
 
-    /// Gives each current node its own data directory. Takes effect at the next start.
+    /// Gives every node a [data directory](Self::data_dir) with the given `--sync` mode.
     #[must_use]
     pub fn with_disks(mut self, sync: &str) -> Self {
-        for node in &mut self.nodes {
-            let disk = self.directory.join(&node.id);
-            let disk = disk.to_str().expect("the path is UTF-8").to_owned();
-            let flags = [
-                "--sync".to_owned(),
-                sync.to_owned(),
-                "--data-dir".to_owned(),
-            ];
-            node.args.extend(flags.into_iter().chain([disk]));
+        for index in 0..self.nodes.len() {
+            let directory = self.data_dir(index).display().to_string();
+            let flags = ["--sync", sync, "--data-dir", &directory];
+            self.nodes[index].args.extend(flags.map(str::to_owned));
         }
         self
     }
 
-    /// Gives all current nodes the same access rules. Takes effect at the next start.
+    /// Drops the overrides that [`Node::env`] applies for tests, restoring the production defaults.
+    #[must_use]
+    pub fn with_production_defaults(mut self) -> Self {
+        for node in &mut self.nodes {
+            node.env.clear();
+        }
+        self
+    }
+
+    /// Returns the default location of a node's data directory.
+    pub fn data_dir(&self, index: usize) -> PathBuf {
+        self.directory.join(&self.nodes[index].id)
+    }
+
+    /// Applies the same access rules to every node.
     #[must_use]
     pub fn with_rules(self, rules: &str) -> Self {
         let file = self.write_rules(rules);
         self.with(&["--access", file.to_str().expect("the path is UTF-8")])
     }
 
-    /// Writes the file of [`Self::with_rules`].
+    /// Writes or replaces the rules file used by [`Self::with_rules`].
     pub fn write_rules(&self, rules: &str) -> PathBuf {
         let file = self.directory.join("access.toml");
         fs::write(&file, rules).expect("the file can be written");
         file
     }
 
-    /// Starts all nodes at once and waits until the cluster has settled.
+    /// Starts all nodes concurrently and waits for the cluster to settle.
     #[must_use]
     #[track_caller]
     pub fn started(mut self) -> Self {
-        let all: Vec<usize> = (0..self.nodes.len()).collect();
-        self.start_in_order(&all);
+        self.start_in_order(&self.all());
         self.wait_settled(3 * PATIENCE);
         self
     }
 
-    /// Starts a cluster with these flags.
+    /// Starts a cluster of `count` nodes with the given flags.
     #[track_caller]
     pub fn of(count: usize, args: &[&str]) -> Self {
         Self::reserve(count).with(args).started()
     }
 
-    /// Starts these nodes without waiting between them. Returns the time at which the last one was ready.
+    /// Spawns the nodes in order without waiting in between. Returns when the last one printed its
+    /// ready line.
     #[track_caller]
     pub fn start_in_order(&mut self, order: &[usize]) -> Instant {
         let ready: Vec<_> = order
@@ -134,7 +150,53 @@ impl Cluster {
         times.max().expect("at least one node")
     }
 
-    /// Adds a node with the seeds and flags of the first one, and returns its index. Does not start the node.
+    /// Sends a signal to each of the given nodes.
+    pub fn signal(&mut self, nodes: &[usize], signal: Signal) {
+        for &index in nodes {
+            self.nodes[index].signal(signal);
+        }
+    }
+
+    /// Sends SIGTERM to all the given nodes, then waits for each to exit.
+    #[track_caller]
+    pub fn stop(&mut self, nodes: &[usize], deadline: Duration) -> Vec<ExitStatus> {
+        self.signal(nodes, Signal::Terminate);
+        nodes
+            .iter()
+            .map(|&index| self.nodes[index].wait_exit(deadline))
+            .collect()
+    }
+
+    /// Like [`Self::stop`], but asserts that the nodes exit cleanly. Returns the elapsed time.
+    #[track_caller]
+    pub fn drain(&mut self, nodes: &[usize], deadline: Duration) -> Duration {
+        let start = Instant::now();
+        let statuses = self.stop(nodes, deadline);
+        assert!(
+            statuses.iter().all(ExitStatus::success),
+            "nodes {nodes:?}: {statuses:?}"
+        );
+        start.elapsed()
+    }
+
+    /// Copies the data directory `from` to `to`, pausing its node to get a consistent snapshot.
+    pub fn snapshot(&mut self, index: usize, from: &Path, to: &Path) {
+        fs::create_dir_all(to).expect("the directory can be created");
+        self.nodes[index].signal(Signal::Stop);
+        let status = Command::new("cp")
+            .arg("-a")
+            .arg(from.join("."))
+            .arg(to)
+            .status();
+        assert!(
+            status.expect("cp starts").success(),
+            "cannot copy {}",
+            from.display()
+        );
+        self.nodes[index].signal(Signal::Continue);
+    }
+
+    /// Adds a stopped node with the same seeds and settings as the first, and returns its index.
     pub fn add(&mut self) -> usize {
         let id = format!("n{}", self.nodes.len() + 1);
         let addresses = free_addresses(self.ip);
@@ -142,85 +204,120 @@ impl Cluster {
         if let Some(first) = self.nodes.first() {
             node.seeds.clone_from(&first.seeds);
             node.args.clone_from(&first.args);
+            node.env.clone_from(&first.env);
         }
         self.nodes.push(node);
         self.nodes.len() - 1
     }
 
-    /// Returns the peer addresses of all nodes in the format of `--seeds`.
+    /// Returns all peer addresses, formatted for `--seeds`.
     pub fn seeds(&self) -> String {
         let peers: Vec<_> = self.nodes.iter().map(|n| n.peer.to_string()).collect();
         peers.join(",")
     }
 
-    /// Returns all nodes that have been started and not ended.
+    /// Returns the base WebSocket URL of every node.
+    pub fn client_urls(&self) -> Vec<String> {
+        self.nodes
+            .iter()
+            .map(|node| format!("ws://{}", node.listen))
+            .collect()
+    }
+
+    /// Returns the index of every node.
+    pub fn all(&self) -> Vec<usize> {
+        (0..self.nodes.len()).collect()
+    }
+
+    /// Returns the index of the node whose ID is the given JSON string.
+    pub fn index_of(&self, id: &Value) -> Option<usize> {
+        self.nodes.iter().position(|node| *id == node.id)
+    }
+
+    /// Returns the index of the coordinator, according to `n1`.
+    pub fn coordinator(&self) -> Option<usize> {
+        self.index_of(&self.nodes[0].view()?.0["coordinator"])
+    }
+
+    /// Returns the nodes that have a process.
     pub fn running(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| node.is_started())
     }
 
-    /// Returns whether all running nodes have the same ring, and exactly the running nodes as live members.
+    /// Returns whether all running nodes see the same ring, with exactly the running nodes alive.
     pub fn agreed(&self) -> bool {
         let ids: Vec<_> = self.running().map(|node| node.id.as_str()).collect();
         let views: Vec<_> = self.running().map(Node::view).collect();
         agree(&views, &ids)
     }
 
-    /// Waits until [`Self::agreed`]. Returns the time that it took.
+    /// Waits until [`Self::agreed`] holds, and returns the elapsed time.
     #[track_caller]
     pub fn wait_agreed(&self, deadline: Duration) -> Duration {
         let what = "all nodes see all nodes and the same ring";
         wait_until(deadline, what, || self.agreed())
     }
 
-    /// Returns whether every running node is ready and sees no missing copies.
+    /// Returns whether the running nodes agree, are ready, and see all partitions fully replicated.
     pub fn settled(&self) -> bool {
-        self.unsettled().is_none()
+        self.check_running_settled().is_ok()
     }
 
-    /// Returns why the cluster has not settled.
-    fn unsettled(&self) -> Option<String> {
-        if !self.agreed() {
-            let views = self.running().map(|node| match node.view() {
-                Some(view) => format!("\n{}: {}", node.id, view.0),
-                None => format!("\n{} does not answer", node.id),
+    fn check_running_settled(&self) -> Result<(), String> {
+        let mut running = self.all();
+        running.retain(|&index| self.nodes[index].is_started());
+        self.check_settled(&running, View::is_replicated)
+    }
+
+    /// Checks that exactly the given nodes form a cluster, that each is ready, and that each one's
+    /// view satisfies `is_complete`. The error describes the first problem.
+    pub fn check_settled(
+        &self,
+        nodes: &[usize],
+        is_complete: impl Fn(&View) -> bool,
+    ) -> Result<(), String> {
+        let nodes: Vec<_> = nodes.iter().map(|&index| &self.nodes[index]).collect();
+        let ids: Vec<_> = nodes.iter().map(|node| node.id.as_str()).collect();
+        let views: Vec<_> = nodes.iter().map(|node| node.view()).collect();
+        if !agree(&views, &ids) {
+            let views = ids.iter().zip(&views).map(|(id, view)| match view {
+                Some(view) => format!("\n{id}: {}", view.0),
+                None => format!("\n{id} does not respond"),
             });
-            return Some(format!(
-                "the nodes do not agree:{}",
-                views.collect::<String>()
-            ));
+            return Err(format!("the nodes disagree:{}", views.collect::<String>()));
         }
-        self.running().find_map(|node| {
-            let ready = node.get_admin("/readyz");
-            if ready.status != 200 {
-                return Some(format!("{}: {}", node.id, ready.text()));
+        for node in nodes {
+            node.check_ready()?;
+            // Judge replication from a view that was taken after the node became ready.
+            let view = node
+                .view()
+                .ok_or_else(|| format!("{} does not respond", node.id))?;
+            if !is_complete(&view) {
+                return Err(format!(
+                    "{} sees incomplete replication: {}",
+                    node.id, view.0
+                ));
             }
-            let Some(view) = node.view() else {
-                return Some(format!("{} does not answer", node.id));
-            };
-            let members = view.0["members"].as_array().expect("a list");
-            let lacking = members
-                .iter()
-                .find(|member| member["under_replicated"] != 0)?;
-            Some(format!("{} sees missing copies: {lacking}", node.id))
-        })
+        }
+        Ok(())
     }
 
-    /// Waits until [`Self::settled`]. Returns the time that it took.
+    /// Waits until [`Self::settled`] holds, and returns the elapsed time.
     #[track_caller]
     pub fn wait_settled(&self, deadline: Duration) -> Duration {
         let mut last = None;
         let settled = within(deadline, || {
-            last = self.unsettled();
+            last = self.check_running_settled().err();
             last.is_none()
         });
-        let Some(after) = settled else {
+        let Some(elapsed) = settled else {
             let last = last.unwrap_or_default();
             panic!("timed out after {deadline:?}, the cluster has not settled: {last}");
         };
-        after
+        elapsed
     }
 
-    /// Waits until all other running nodes see this one as down. Returns the time that it took.
+    /// Waits until every other running node sees `id` as down, and returns the elapsed time.
     #[track_caller]
     pub fn wait_down(&self, id: &str, deadline: Duration) -> Duration {
         let what = format!("{id} is down for every other node");
@@ -230,16 +327,17 @@ impl Cluster {
         })
     }
 
-    /// Returns the index of the user's owner, as the first running node sees it. The user must be URL-encoded.
+    /// Returns the index of a user's owner, according to the first running node. The user ID must
+    /// be URL-encoded.
     #[track_caller]
-    pub fn owner(&self, query_user: &str) -> usize {
-        let first = self.running().next().expect("a node runs");
-        let id = first.locate(query_user);
+    pub fn owner(&self, encoded_user: &str) -> usize {
+        let first = self.running().next().expect("a node is running");
+        let id = first.locate(encoded_user);
         let position = self.nodes.iter().position(|node| node.id == id);
         position.unwrap_or_else(|| panic!("{id} is not in this cluster"))
     }
 
-    /// Returns users that this node owns, with names that start with `prefix`.
+    /// Finds `count` user IDs that start with `prefix` and are owned by the given node.
     #[track_caller]
     pub fn users_of(&self, index: usize, prefix: &str, count: usize) -> Vec<String> {
         let names = (0..10_000).map(|n| format!("{prefix}{n}"));
@@ -251,7 +349,7 @@ impl Cluster {
         users
     }
 
-    /// Returns a user that this node owns, with a name that starts with `prefix`.
+    /// Finds a user ID that starts with `prefix` and is owned by the given node.
     #[track_caller]
     pub fn user_of(&self, index: usize, prefix: &str) -> String {
         self.users_of(index, prefix, 1).remove(0)
@@ -267,7 +365,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Creates a directory for the logs of a cluster, inside the build directory.
+/// Creates an empty directory under `target/tmp` for a cluster's logs and data.
 pub fn log_directory() -> PathBuf {
     let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let name = format!("cluster-{}-{number}", std::process::id());
@@ -277,7 +375,8 @@ pub fn log_directory() -> PathBuf {
     directory
 }
 
-/// Returns a random loopback address. Only Linux accepts connections on all of 127/8, so other systems use 127.0.0.1.
+/// Returns a random loopback address. Only Linux routes all of 127/8, so other systems get
+/// 127.0.0.1.
 fn fresh_loopback() -> IpAddr {
     if !cfg!(target_os = "linux") {
         return Ipv4Addr::LOCALHOST.into();
@@ -286,18 +385,20 @@ fn fresh_loopback() -> IpAddr {
     Ipv4Addr::new(127, a.max(1), b, c.clamp(1, 254)).into()
 }
 
-/// Returns the settings of nodes `n1`, `n2`, … for this process. They have each other as seeds: a first node without
-/// seeds would take all partitions, and handing them over doubles the work of a start.
+/// Returns configurations for nodes `n1`, `n2`, … embedded in this process.
+///
+/// The nodes use each other as seeds. A first node without seeds would claim every partition, and
+/// handing them off would double the startup work.
 pub fn embedded_configs(count: usize) -> Vec<Config> {
     let ip = fresh_loopback();
     let peers: Vec<_> = (0..count).map(|_| free_addresses(ip)[0]).collect();
     let config = |(peer, number): (&SocketAddr, usize)| {
-        let mut config = Config::new(NodeId::new(&format!("n{number}")).expect("an id"));
+        let mut config = Config::new(NodeId::new(&format!("n{number}")).expect("a valid ID"));
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         (config.listen, config.peer_listen, config.admin_listen) = (any, *peer, any);
         config.insecure_users = true;
         config.repair_after = Some(Duration::ZERO);
-        // Tests send as fast as possible.
+        // Tests send as fast as they can, so disable load shedding.
         config.limits.overload_delay = Duration::ZERO;
         config.seeds = peers.iter().map(ToString::to_string).collect();
         config
@@ -305,24 +406,24 @@ pub fn embedded_configs(count: usize) -> Vec<Config> {
     peers.iter().zip(1..).map(config).collect()
 }
 
-/// Addresses that were given to nodes. Such a node may not have started yet.
-static GIVEN: Mutex<BTreeSet<(IpAddr, u16)>> = Mutex::new(BTreeSet::new());
+/// Addresses already allocated to nodes, which may not be listening yet.
+static ALLOCATED: Mutex<BTreeSet<(IpAddr, u16)>> = Mutex::new(BTreeSet::new());
 
-/// Returns three free ports for a node that starts later. They are below the range for outgoing connections, so that
-/// no connection takes them before.
+/// Allocates three free ports for a node that starts later. They lie below the ephemeral range, so
+/// no outgoing connection can claim them in the meantime.
 pub fn free_addresses(ip: IpAddr) -> [SocketAddr; 3] {
     let free = || {
         let random = RandomState::new().hash_one("a port");
         let port = 10_000 + u16::try_from(random % 20_000).expect("below 20,000");
-        let new = GIVEN
+        let new = ALLOCATED
             .lock()
             .expect("no thread has panicked")
             .insert((ip, port));
-        // Listening would be no safe probe. A process that another test is just starting has a copy of each socket until
-        // its `exec`, and could still hold the port when the node wants it.
-        let is_rejected = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        // Probe by connecting rather than binding. A child that another test is spawning inherits
+        // every socket until its `exec`, and could still hold the port when the node needs it.
+        let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
         let address = SocketAddr::new(ip, port);
-        (new && TcpStream::connect(address).is_err_and(is_rejected)).then_some(address)
+        (new && TcpStream::connect(address).is_err_and(is_refused)).then_some(address)
     };
     [(); 3].map(|()| (0..100).find_map(|_| free()).expect("a free port"))
 }

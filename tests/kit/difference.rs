@@ -1,43 +1,47 @@
-//! Compares copies of a partition that should be equal.
+//! Compares replicas of a partition.
 
 use ringpost_chat::{PartitionLog, StreamState};
 
-/// Returns the first difference between two copies. Times are ignored.
+/// Describes the first difference between two replicas, ignoring timestamps.
 pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
-    let meta = |copy: &PartitionLog| (copy.extent.clone(), copy.snapshot_meta());
-    let (mine, theirs) = (meta(one), meta(other));
-    if mine != theirs {
-        return Some(format!("{mine:?} {theirs:?}"));
+    let meta = |replica: &PartitionLog| (replica.extent.clone(), replica.snapshot_meta());
+    let (left, right) = (meta(one), meta(other));
+    if left != right {
+        return Some(format!("{left:?} {right:?}"));
     }
-    let ids = |copy: &PartitionLog| copy.first_ids(usize::MAX, |_| true);
-    let (mine, theirs) = (ids(one), ids(other));
-    if mine != theirs {
-        return Some(format!("{mine:?} {theirs:?}"));
+    let ids = |replica: &PartitionLog| replica.first_ids(usize::MAX, |_| true);
+    let (left, right) = (ids(one), ids(other));
+    if left != right {
+        return Some(format!("{left:?} {right:?}"));
     }
-    let keyed = |copy: &PartitionLog| copy.keyed_entries(None).collect::<Vec<_>>();
-    let (mine, theirs) = (keyed(one), keyed(other));
-    if mine != theirs {
-        return Some(format!("{mine:?} {theirs:?}"));
+    let keyed = |replica: &PartitionLog| replica.keyed_entries(None).collect::<Vec<_>>();
+    let (left, right) = (keyed(one), keyed(other));
+    if left != right {
+        return Some(format!("{left:?} {right:?}"));
     }
-    let events = |copy: &PartitionLog| copy.feed_entries(0, None).collect::<Vec<_>>();
+    let events = |replica: &PartitionLog| replica.feed_entries(0, None).collect::<Vec<_>>();
     let mut pairs = events(one).into_iter().zip(events(other));
-    if let Some((mine, theirs)) = pairs.find(|(mine, theirs)| mine != theirs) {
-        return Some(format!("{mine:?} {theirs:?}"));
+    if let Some((left, right)) = pairs.find(|(left, right)| left != right) {
+        return Some(format!("{left:?} {right:?}"));
     }
-    // The metadata names all streams, so both copies have the same ones.
-    let streams = |copy: &PartitionLog| {
-        let all = copy.streams().filter_map(|(key, _)| copy.state_of(0, key));
+    // The metadata lists every stream, so by now both replicas are known to have the same streams.
+    let streams = |replica: &PartitionLog| {
+        let all = replica
+            .streams()
+            .filter_map(|(key, _)| replica.state_of(0, key));
         let mut streams: Vec<StreamState> = all.collect();
-        streams.sort_unstable_by(|one, next| one.key.cmp(&next.key));
+        streams.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         for stream in &mut streams {
-            // Only the owner knows how far the messages of a room are delivered.
-            stream.read *= u64::from(!stream.key.is_room());
+            // Only the owner tracks how far a room's messages have been delivered.
+            if stream.key.is_room() {
+                stream.read = 0;
+            }
             stream.entries.iter_mut().for_each(|entry| entry.at_ms = 0);
         }
         streams
     };
     let mut pairs = streams(one).into_iter().zip(streams(other));
-    // Readers see the order of a reaction's users, which the equality of reactions ignores.
+    // The order of a reaction's users is visible to readers, but ignored by `PartialEq`.
     let reactions = |stream: &StreamState| {
         let all = stream
             .entries
@@ -45,7 +49,7 @@ pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
             .map(|entry| entry.reactions_as_of(u64::MAX));
         all.map(|reactions| reactions.to_json()).collect::<Vec<_>>()
     };
-    let (mine, theirs) =
-        pairs.find(|(mine, theirs)| mine != theirs || reactions(mine) != reactions(theirs))?;
-    Some(format!("{mine:?} {theirs:?}"))
+    let (left, right) =
+        pairs.find(|(left, right)| left != right || reactions(left) != reactions(right))?;
+    Some(format!("{left:?} {right:?}"))
 }

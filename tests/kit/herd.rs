@@ -1,11 +1,12 @@
-//! Checks that a node closes many clients gradually, so that they do not all reconnect at once.
+//! Checks that a node spreads out its disconnects, to avoid a thundering herd of reconnects.
 
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use super::client::Client;
 
-/// Waits until all clients are closed. Returns the time since this call and the close code of each, earliest first.
+/// Waits for the server to close every client. Returns the elapsed time and close code of each,
+/// earliest first.
 ///
 /// # Panics
 /// If a client is still open after `within`.
@@ -28,10 +29,8 @@ pub fn closes(clients: Vec<Client>, within: Duration) -> Vec<(Duration, Option<u
     closes
 }
 
-/// Checks that all clients were closed with 1012 over about `time`, and less than a third of them in any 200 ms.
-///
-/// # Panics
-/// If one of these conditions does not hold.
+/// Asserts that all clients were closed with code 1012 over roughly `time`, and that fewer than a
+/// third were closed within any 200 ms.
 #[track_caller]
 pub fn assert_no_herd(closes: &[(Duration, Option<u16>)], time: Duration) {
     let (first, last) = (closes[0].0, closes[closes.len() - 1].0);

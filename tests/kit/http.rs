@@ -1,4 +1,5 @@
-//! A simple HTTP client. Each request has its own TCP connection, and tests control every byte.
+//! A minimal HTTP/1.1 client that gives tests control over every byte. Each request uses a new
+//! connection.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,21 +7,21 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// A request fails after this time without an answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for each read and write.
+const IO_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A server's response.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Response {
     pub status: u16,
-    /// In the order of the response, with names in lower case.
+    /// Headers in wire order, with lowercase names.
     pub headers: Vec<(String, String)>,
-    /// Without the chunk headers.
+    /// The body, with any chunked encoding removed.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// Returns the value of a header, which may occur only once.
+    /// Returns a header's value, asserting that the header is not repeated.
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut values = self.headers.iter().filter(|(n, _)| n == name);
         let value = values.next().map(|(_, value)| value.as_str());
@@ -32,25 +33,23 @@ impl Response {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// Returns the body as JSON.
+    /// Parses the body as JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("no JSON ({e}): {self:?}"))
+        serde_json::from_slice(&self.body)
+            .unwrap_or_else(|e| panic!("invalid JSON ({e}): {self:?}"))
     }
 }
 
 /// Sends a `GET` request.
 ///
 /// # Errors
-/// The connection failed or ended before the end of the response.
+/// Fails if the connection cannot be established or closes mid-response.
 pub fn get(address: SocketAddr, target: &str) -> io::Result<Response> {
     get_with(address, target, &[])
 }
 
-/// Sends a `GET` request with additional headers.
-///
-/// # Errors
-/// The connection failed or ended before the end of the response.
+/// Like [`get`], with extra headers.
 pub fn get_with(
     address: SocketAddr,
     target: &str,
@@ -64,10 +63,7 @@ pub fn get_with(
     exchange(address, request.as_bytes())
 }
 
-/// Sends a request with any method and a body.
-///
-/// # Errors
-/// The connection failed or ended before the end of the response.
+/// Like [`get`], with any method, extra headers and a body.
 pub fn call(
     address: SocketAddr,
     (method, target): (&str, &str),
@@ -83,24 +79,21 @@ pub fn call(
     exchange(address, &[request.as_bytes(), body].concat())
 }
 
-/// Sends these bytes and reads a response.
-///
-/// # Errors
-/// The connection failed or ended before the end of the response.
+/// Like [`get`], with the request given as raw bytes.
 pub fn exchange(address: SocketAddr, request: &[u8]) -> io::Result<Response> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    stream.set_write_timeout(Some(ANSWER_TIMEOUT))?;
-    // A server may answer and close before it has read the whole request, so a failed write is no error.
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+    // Ignore write errors: a server may respond and close before reading the whole request.
     let _ = stream.write_all(request);
     read_response(&mut stream).map(|(response, _)| response)
 }
 
-/// Reads a response. Also returns the bytes after it, for example WebSocket frames after a 101. Reads only the head of
-/// a response without an end (server-sent events).
+/// Reads a response, and also returns any bytes that follow it, such as WebSocket frames after
+/// a 101. For server-sent events, reads only the head.
 ///
 /// # Errors
-/// The connection failed or ended before the end of the response.
+/// Fails if the response is malformed or the connection closes before it is complete.
 pub fn read_response(stream: &mut TcpStream) -> io::Result<(Response, Vec<u8>)> {
     let mut bytes = Vec::new();
     let head_end = loop {
@@ -113,8 +106,8 @@ pub fn read_response(stream: &mut TcpStream) -> io::Result<(Response, Vec<u8>)> 
     let mut response = parse_head(&String::from_utf8_lossy(&bytes))?;
     let chunked = response.header("transfer-encoding") == Some("chunked");
     let length = response.header("content-length").map(str::parse::<usize>);
-    let is_endless = response.header("content-type") == Some("text/event-stream");
-    if is_endless || matches!(response.status, 100..200 | 204 | 304) {
+    let is_event_stream = response.header("content-type") == Some("text/event-stream");
+    if is_event_stream || matches!(response.status, 100..200 | 204 | 304) {
         return Ok((response, rest));
     }
     if chunked {
@@ -140,12 +133,12 @@ fn parse_head(head: &str) -> io::Result<Response> {
         .strip_prefix("HTTP/1.")
         .and_then(|rest| rest.get(2..5))
         .and_then(|code| code.parse().ok())
-        .ok_or_else(|| invalid(&format!("no status line: {status_line:?}")))?;
+        .ok_or_else(|| invalid(&format!("invalid status line: {status_line:?}")))?;
     let headers = lines
         .map(|line| {
             let (name, value) = line
                 .split_once(':')
-                .ok_or_else(|| invalid(&format!("no header: {line:?}")))?;
+                .ok_or_else(|| invalid(&format!("invalid header: {line:?}")))?;
             Ok((name.to_ascii_lowercase(), value.trim().to_owned()))
         })
         .collect::<io::Result<_>>()?;
@@ -168,7 +161,7 @@ fn read_chunks(stream: &mut TcpStream, bytes: &mut Vec<u8>) -> io::Result<Vec<u8
         let size = std::str::from_utf8(&bytes[..line_end])
             .ok()
             .and_then(|line| usize::from_str_radix(line.trim(), 16).ok())
-            .ok_or_else(|| invalid("no chunk size"))?;
+            .ok_or_else(|| invalid("invalid chunk size"))?;
         while bytes.len() < line_end + 2 + size + 2 {
             read_more(stream, bytes)?;
         }

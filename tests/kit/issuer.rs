@@ -1,4 +1,4 @@
-//! An issuer that signs tokens, and a file of keys for the nodes.
+//! Signs JWTs, and writes the JWKS files that nodes verify them with.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ impl Issuer {
         }
     }
 
-    /// Returns a token for this user with all rights, valid for `seconds`.
+    /// Returns a token that grants `user` all permissions and expires in `seconds`.
     pub fn token(&self, user: &str, seconds: i64) -> String {
         let all = json!({"*": "rw"});
         self.sign(&json!({"sub": user, "exp": now() + seconds, "rooms": all, "users": all}))
@@ -40,14 +40,14 @@ impl Issuer {
         })
     }
 
-    /// Returns the public key as an entry of a JWKS.
+    /// Returns the public key as a JWK.
     pub fn jwk(&self) -> Value {
         let x = URL_SAFE_NO_PAD.encode(self.keys.public_key_raw());
         json!({"kty": "OKP", "crv": "Ed25519", "use": "sig", "kid": self.kid, "x": x})
     }
 }
 
-/// Returns a token signed with a shared secret.
+/// Returns an HS256 token signed with `secret`.
 pub fn sign_with_secret(secret: &str, claims: &Value) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     token(&json!({"alg": "HS256"}), claims, |message| {
@@ -62,14 +62,14 @@ fn token(header: &Value, claims: &Value, sign: impl FnOnce(&[u8]) -> Vec<u8>) ->
     format!("{signed}.{signature}")
 }
 
-/// Seconds since the Unix epoch.
+/// Returns the Unix time in seconds.
 pub fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     i64::try_from(since.expect("the clock is after 1970").as_secs())
         .expect("the time fits into an i64")
 }
 
-/// A JWKS file, deleted when this is dropped.
+/// A temporary JWKS file, deleted on drop.
 pub struct KeyFile(PathBuf);
 
 impl KeyFile {
@@ -81,7 +81,7 @@ impl KeyFile {
         file
     }
 
-    /// Replaces the whole file, as deployments do.
+    /// Atomically replaces the file, as a deployment would.
     pub fn write(&self, issuers: &[&Issuer]) {
         let keys: Vec<_> = issuers.iter().map(|issuer| issuer.jwk()).collect();
         self.write_text(&json!({ "keys": keys }).to_string());

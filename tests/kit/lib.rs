@@ -1,7 +1,12 @@
-//! Support for the integration tests: clusters of real processes, plain HTTP, a low-level WebSocket client, and
-//! waiting for conditions.
+//! Shared support for Ringpost's integration tests, simulations and benchmarks.
 //!
-//! This code is blocking and shares only the settings with the program, so it does not repeat its mistakes.
+//! - [`Cluster`] and [`Node`] start, signal, drain and inspect real `ringpost` processes.
+//!   [`network`] and [`namespaces`] inject faults between them.
+//! - [`Client`], [`raw_ws`] and [`http`] are small blocking clients. They share no protocol code
+//!   with the server, so that a bug cannot cancel itself out on both ends.
+//! - [`ledger`] checks a workload against the delivery guarantees, and [`Rng`] makes its choices
+//!   reproducible.
+//! - [`wait`] polls for conditions with deadlines.
 
 #![allow(
     missing_docs,
@@ -9,7 +14,7 @@
     clippy::unwrap_used,
     reason = "test code"
 )]
-// `write!` to a string needs an `expect`, although it cannot fail.
+// The alternative, `write!` to a `String`, needs an `expect` even though it cannot fail.
 #![allow(clippy::format_push_string)]
 
 pub mod agreed;
@@ -22,6 +27,8 @@ pub mod generated;
 pub mod herd;
 pub mod http;
 pub mod issuer;
+pub mod ledger;
+pub mod metrics;
 pub mod namespaces;
 pub mod network;
 pub mod node;
@@ -29,24 +36,31 @@ pub mod plot;
 pub mod postgres;
 pub mod process;
 pub mod python;
+pub mod random;
 pub mod raw_ws;
 pub mod schema;
 pub mod stored;
 pub mod view;
+pub mod violations;
 pub mod wait;
 
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use tokio::runtime::{Builder, Runtime};
 
 pub use client::{Client, Event, Handshake};
 pub use cluster::Cluster;
 pub use http::Response;
+pub use metrics::Metrics;
 pub use node::{Node, Signal};
 pub use process::Killed;
+pub use random::Rng;
 pub use stored::Position;
 pub use view::View;
 pub use wait::{PATIENCE, Turn, holds_for, promised, turn, wait_until, within};
 
-/// Returns the root of the repository.
+/// Returns the repository root.
 pub fn repository_root() -> &'static Path {
     let kit = Path::new(env!("CARGO_MANIFEST_DIR"));
     kit.ancestors().nth(2).expect("the kit is in tests/kit")
@@ -64,16 +78,39 @@ pub fn tmp_dir() -> PathBuf {
     profile_dir().with_file_name("tmp")
 }
 
-/// Returns whether a test that cannot run here must fail instead of being skipped (`RINGPOST_INSIST=1`).
+/// Parses an environment variable, or returns `default` if it is unset.
+///
+/// # Panics
+/// If the value is invalid.
+pub fn env_or<T: FromStr>(name: &str, default: T) -> T {
+    match std::env::var(name) {
+        Ok(text) => text
+            .parse()
+            .unwrap_or_else(|_| panic!("invalid {name}: {text}")),
+        Err(_) => default,
+    }
+}
+
+/// Creates a runtime whose tasks run on one dedicated thread, while the caller keeps blocking.
+pub fn background_runtime() -> Runtime {
+    Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .expect("the runtime starts")
+}
+
+/// Returns whether a test whose prerequisites are missing must fail rather than be skipped
+/// (`RINGPOST_INSIST=1`).
 pub fn insisting() -> bool {
     std::env::var("RINGPOST_INSIST").is_ok_and(|value| value == "1")
 }
 
-/// Prints that a test was skipped, and why.
+/// Reports that the current test is skipped.
 ///
 /// # Panics
-/// If tests must not be skipped ([`insisting`]).
-pub fn skipped(why: &str) {
-    assert!(!insisting(), "this test must not be skipped: {why}");
-    println!("skipped: {why}");
+/// If skipping is forbidden (see [`insisting`]).
+pub fn skipped(reason: &str) {
+    assert!(!insisting(), "this test must not be skipped: {reason}");
+    println!("skipped: {reason}");
 }

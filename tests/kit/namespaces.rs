@@ -1,99 +1,120 @@
-//! Three nodes in separate network namespaces, connected by a bridge that can drop frames.
+//! Runs three nodes in separate network namespaces, joined by a bridge that can drop frames.
 //!
-//! Needs root, `ip` and `nft`. All interfaces and rules are inside namespaces with the id of this process in their
-//! names. The machine's own network does not change.
+//! Requires root, `ip` and `nft`. Every interface and rule lives in a namespace named after this
+//! process's ID, so the host's network is never modified.
 
+use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::Value;
 
+use super::cluster::log_directory;
+use super::metrics::Metrics;
 use super::node::{Node, built_binary};
-use super::view::View;
+use super::view::{View, agree};
 
-/// Number of nodes. Each has its own namespace, and the bridge has another one.
+/// Number of nodes. Each has its own namespace, and the bridge has a fourth, the *hub*.
 pub const NODES: usize = 3;
+pub const IDS: [&str; NODES] = ["n1", "n2", "n3"];
 
-/// A namespace with a bridge, and three namespaces with a link to the bridge.
+/// Namespace names are unique only per process, so at most one network may exist at a time.
+static LOCK: Mutex<()> = Mutex::new(());
+
+/// The namespaces and the bridge, which are deleted on drop.
 #[derive(Debug)]
 pub struct Network {
-    /// Prefix of the namespaces' names.
+    /// Common prefix of the namespace names.
     name: String,
+    nodes: Vec<Node>,
+    log_directory: Option<PathBuf>,
+    _lock: MutexGuard<'static, ()>,
 }
 
-/// A direction between two nodes: the indices of the sender and the receiver.
+/// The direction from one node to another, as `(from, to)` indexes.
 pub type Way = (usize, usize);
 
 impl Network {
-    /// Returns the reason if this machine cannot create namespaces.
-    pub fn impossible() -> Option<String> {
+    /// Returns the reason why namespaces are unavailable on this machine, if they are.
+    fn unavailable() -> Option<String> {
         for (program, argument) in [("ip", "-Version"), ("nft", "--version")] {
             if Command::new(program).arg(argument).output().is_err() {
-                return Some(format!("there is no {program}"));
+                return Some(format!("{program} is not installed"));
             }
         }
         let probe = format!("rp{}-probe", std::process::id());
-        if let Err(why) = try_run(&["ip", "netns", "add", &probe]) {
-            return Some(format!("network namespaces need root: {why}"));
+        if let Err(reason) = try_run(&["ip", "netns", "add", &probe]) {
+            return Some(format!("network namespaces need root: {reason}"));
         }
         let _ = try_run(&["ip", "netns", "del", &probe]);
         None
     }
 
-    /// Creates the namespaces, the bridge and the links. Every node can reach every other node.
+    /// Creates a fully connected network. Skips the test if namespaces are unavailable.
     ///
     /// # Panics
-    /// If a step fails.
-    pub fn new() -> Self {
-        remove_left_overs();
+    /// If a setup command fails.
+    pub fn create() -> Option<Self> {
+        let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(reason) = Self::unavailable() {
+            crate::skipped(&reason);
+            return None;
+        }
+        remove_leftovers();
         let network = Self {
             name: format!("rp{}", std::process::id()),
+            nodes: Vec::new(),
+            log_directory: None,
+            _lock: lock,
         };
         let hub = network.hub();
         run(&["ip", "netns", "add", &hub]);
         run(&["ip", "-n", &hub, "link", "add", "br0", "type", "bridge"]);
         run(&["ip", "-n", &hub, "link", "set", "br0", "up"]);
         for index in 0..NODES {
-            let (space, port) = (network.space(index), port(index));
-            run(&["ip", "netns", "add", &space]);
+            let (namespace, port) = (network.namespace(index), port(index));
+            run(&["ip", "netns", "add", &namespace]);
             run(&[
                 "ip", "-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0",
-                "netns", &space,
+                "netns", &namespace,
             ]);
             run(&[
                 "ip", "-n", &hub, "link", "set", &port, "master", "br0", "up",
             ]);
             let address = format!("{}/24", ip(index));
             run(&[
-                "ip", "-n", &space, "address", "add", &address, "dev", "eth0",
+                "ip", "-n", &namespace, "address", "add", &address, "dev", "eth0",
             ]);
-            run(&["ip", "-n", &space, "link", "set", "eth0", "up"]);
-            run(&["ip", "-n", &space, "link", "set", "lo", "up"]);
+            run(&["ip", "-n", &namespace, "link", "set", "eth0", "up"]);
+            run(&["ip", "-n", &namespace, "link", "set", "lo", "up"]);
         }
         network.nft("add table bridge faults");
         network.nft(
-            "add chain bridge faults forward { type filter hook forward priority 0; policy accept; }",
+            "add chain bridge faults forward \
+             { type filter hook forward priority 0; policy accept; }",
         );
-        network
+        Some(network)
     }
 
-    /// Like [`Self::new`], but the sockets of the nodes are full soon after a cut, as those of busy nodes are.
-    pub fn with_small_send_buffers() -> Self {
-        let network = Self::new();
+    /// Shrinks the TCP send buffers, so that sockets fill up soon after a cut, as they would on
+    /// busy nodes.
+    #[must_use]
+    pub fn with_small_send_buffers(self) -> Self {
         let script = "echo 4096 8192 8192 > /proc/sys/net/ipv4/tcp_wmem";
-        for space in (0..NODES).map(|index| network.space(index)) {
-            run(&["ip", "netns", "exec", &space, "sh", "-c", script]);
+        for namespace in (0..NODES).map(|index| self.namespace(index)) {
+            run(&["ip", "netns", "exec", &namespace, "sh", "-c", script]);
         }
-        network
+        self
     }
 
     fn hub(&self) -> String {
         format!("{}-hub", self.name)
     }
 
-    /// Connects the bridge's own namespace to all nodes, even while frames between the nodes are dropped. Returns the
-    /// prefix of commands that run in this namespace.
+    /// Gives the hub an address from which all nodes stay reachable during faults. Returns a
+    /// command prefix that runs a process there.
     pub fn hub_runner(&self) -> Vec<String> {
         let hub = self.hub();
         let address = "10.77.0.254/24";
@@ -103,29 +124,30 @@ impl Network {
     }
 
     /// Returns the name of a node's namespace.
-    pub fn space(&self, index: usize) -> String {
+    pub fn namespace(&self, index: usize) -> String {
         format!("{}-n{}", self.name, index + 1)
     }
 
-    /// Returns the prefix of commands that run in a node's namespace.
+    /// Returns a command prefix that runs a process in a node's namespace.
     pub fn runner(&self, index: usize) -> Vec<String> {
-        let words = ["ip", "netns", "exec", &self.space(index)];
-        words.map(str::to_owned).to_vec()
+        let args = ["ip", "netns", "exec", &self.namespace(index)];
+        args.map(str::to_owned).to_vec()
     }
 
-    /// Drops all frames in these directions, and no others.
-    pub fn cut(&self, ways: &[Way]) {
+    /// Drops every frame in the given directions, replacing any previous faults.
+    pub fn cut(&self, directions: &[Way]) {
         self.heal();
-        for way in ways {
-            self.drop_on(*way, "");
+        for direction in directions {
+            self.drop_on(*direction, "");
         }
     }
 
-    /// Drops this percentage of the frames in these directions at random, and no others.
-    pub fn lose(&self, percent: u32, ways: &[Way]) {
+    /// Randomly drops a percentage of the frames in the given directions, replacing any previous
+    /// faults.
+    pub fn lose(&self, percent: u32, directions: &[Way]) {
         self.heal();
-        for way in ways {
-            self.drop_on(*way, &format!("numgen random mod 100 < {percent}"));
+        for direction in directions {
+            self.drop_on(*direction, &format!("numgen random mod 100 < {percent}"));
         }
     }
 
@@ -136,7 +158,7 @@ impl Network {
         ));
     }
 
-    /// Returns the number of dropped frames since the last change.
+    /// Returns the number of frames dropped since the faults last changed.
     pub fn dropped(&self) -> u64 {
         let rules = self.nft("-j list chain bridge faults forward");
         let rules: Value = serde_json::from_str(&rules).expect("nft prints JSON");
@@ -154,79 +176,99 @@ impl Network {
     }
 
     fn nft(&self, command: &str) -> String {
-        let mut words = vec!["ip", "netns", "exec"];
+        let mut args = vec!["ip", "netns", "exec"];
         let hub = self.hub();
-        words.extend([hub.as_str(), "nft"]);
-        words.extend(command.split(' ').filter(|word| !word.is_empty()));
-        run(&words)
+        args.extend([hub.as_str(), "nft"]);
+        args.extend(command.split(' ').filter(|word| !word.is_empty()));
+        run(&args)
     }
 
-    /// Creates the nodes, one in each namespace. Does not start them.
-    pub fn nodes(&self, directory: &Path) -> Vec<Node> {
+    /// Starts one node in each namespace, after applying `configure` to it.
+    pub fn start_nodes(&mut self, configure: impl Fn(&mut Node)) {
+        let directory = log_directory();
         let seeds: Vec<_> = (0..NODES).map(|i| format!("{}:7101", ip(i))).collect();
-        let node = |index| {
+        for (index, id) in IDS.into_iter().enumerate() {
             let at = |port| SocketAddr::new(ip(index).parse().expect("an address"), port);
             let addresses = [at(7001), at(7101), at(7201)];
-            let mut node = Node::new(&format!("n{}", index + 1), addresses, directory);
+            let mut node = Node::new(id, addresses, &directory);
             node.seeds = seeds.join(",");
             node.args = vec!["--insecure-peers".to_owned()];
             node.runner = self.runner(index);
-            // The tests use the admin address only from inside the namespace.
+            // The admin port is queried from inside the namespace.
             node.admin = SocketAddr::new([127, 0, 0, 1].into(), 7201);
-            node
-        };
-        (0..NODES).map(node).collect()
+            configure(&mut node);
+            node.start();
+            self.nodes.push(node);
+        }
+        self.log_directory = Some(directory);
     }
 
-    /// Returns this node's view of the cluster, requested from inside its namespace.
+    /// Fetches a node's view of the cluster from inside its namespace.
     pub fn view(&self, index: usize) -> Option<View> {
         let url = "http://127.0.0.1:7201";
-        let space = self.space(index);
-        let words = [
+        let namespace = self.namespace(index);
+        let args = [
             "ip",
             "netns",
             "exec",
-            &space,
+            &namespace,
             built_binary(),
             "status",
             "--json",
             "--node",
             url,
         ];
-        let text = try_run(&words).ok()?;
+        let text = try_run(&args).ok()?;
         serde_json::from_str(&text).ok().map(View)
     }
 
-    /// Returns the value of a metric of this node, requested from inside its namespace.
+    /// Fetches one of a node's metrics from inside its namespace.
     pub fn metric(&self, index: usize, name: &str) -> Option<u64> {
-        let space = self.space(index);
+        let namespace = self.namespace(index);
         let script = "exec 3<>/dev/tcp/127.0.0.1/7201 && \
                       printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3 && cat <&3";
-        let text = try_run(&["ip", "netns", "exec", &space, "bash", "-c", script]).ok()?;
-        let mut lines = text.lines();
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
-        value.trim().parse().ok()
+        let text = try_run(&["ip", "netns", "exec", &namespace, "bash", "-c", script]).ok()?;
+        Metrics(text).get(name)
     }
 
-    /// Returns all nodes' views of the cluster.
+    /// Fetches every node's view of the cluster.
     pub fn views(&self) -> Vec<Option<View>> {
         (0..NODES).map(|index| self.view(index)).collect()
+    }
+
+    /// Returns whether all nodes see each other and the same ring.
+    pub fn agreed(&self) -> bool {
+        agree(&self.views(), &IDS)
+    }
+
+    /// Returns whether node `observer` considers node `target` down.
+    pub fn sees_down(&self, (observer, target): Way) -> bool {
+        self.view(observer)
+            .is_some_and(|view| view.state(IDS[target]) == "down")
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
+        self.nodes.clear();
+        if let Some(directory) = &self.log_directory
+            && !std::thread::panicking()
+        {
+            let _ = fs::remove_dir_all(directory);
+        }
         for index in 0..NODES {
-            let _ = try_run(&["ip", "netns", "del", &self.space(index)]);
+            let _ = try_run(&["ip", "netns", "del", &self.namespace(index)]);
         }
         let _ = try_run(&["ip", "netns", "del", &self.hub()]);
     }
 }
 
-/// Returns all directions between two different nodes.
-pub fn all_ways() -> Vec<Way> {
-    let pairs = (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to)));
-    pairs.filter(|(from, to)| from != to).collect()
+/// Returns every direction between two of `count` nodes for which `filter(from, to)` is true.
+pub fn directions_where(count: usize, filter: impl Fn(usize, usize) -> bool) -> Vec<Way> {
+    (0..count)
+        .flat_map(|from| (0..count).map(move |to| (from, to)))
+        .filter(|&(from, to)| from != to && filter(from, to))
+        .collect()
 }
 
 /// Returns a node's address on the bridge.
@@ -234,13 +276,13 @@ fn ip(index: usize) -> String {
     format!("10.77.0.{}", index + 1)
 }
 
-/// Returns the name of the bridge's port for a node.
+/// Returns the name of the bridge port that a node is attached to.
 fn port(index: usize) -> String {
     format!("port{}", index + 1)
 }
 
-/// Deletes the namespaces of test processes that were killed.
-fn remove_left_overs() {
+/// Deletes namespaces left behind by test processes that were killed.
+fn remove_leftovers() {
     let list = try_run(&["ip", "netns", "list"]).unwrap_or_default();
     for name in list.lines().filter_map(|l| l.split_whitespace().next()) {
         let pid = name
@@ -253,14 +295,14 @@ fn remove_left_overs() {
     }
 }
 
-/// Runs a command, which must succeed, and returns its output.
+/// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-fn run(words: &[&str]) -> String {
-    try_run(words).unwrap_or_else(|why| panic!("{}: {why}", words.join(" ")))
+fn run(args: &[&str]) -> String {
+    try_run(args).unwrap_or_else(|reason| panic!("{}: {reason}", args.join(" ")))
 }
 
-fn try_run(words: &[&str]) -> Result<String, String> {
-    let output = Command::new(words[0]).args(&words[1..]).output();
+fn try_run(args: &[&str]) -> Result<String, String> {
+    let output = Command::new(args[0]).args(&args[1..]).output();
     let output = output.map_err(|e| e.to_string())?;
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())

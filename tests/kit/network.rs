@@ -1,11 +1,14 @@
-//! A proxy in front of each node's peer address, which can break the way from one node to another. It needs no root: it
-//! asks Linux which process has made a connection.
+//! Injects faults between nodes through a TCP proxy in front of each peer port.
+//!
+//! All nodes connect from the same address, so the proxy asks the Linux kernel which process owns
+//! each incoming connection. Unlike [`namespaces`](crate::namespaces), this does not require root.
 
 use std::collections::HashMap;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use socket2::{Socket, Type};
@@ -14,34 +17,39 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::Cluster;
 use super::namespaces::Way;
+use super::{Cluster, PATIENCE};
 
-/// What happens to the connections on a way, both open and new ones.
+/// What happens to both existing and new connections in a broken direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// They are closed.
+    /// Connections are closed.
     Reject,
-    /// They stay open for ever, and carry nothing.
+    /// Connections stay open but never carry data again, even after the fault heals.
     Drop,
+    /// Connections stay open, and their data is held back until the fault heals, as with an
+    /// unplugged cable.
+    Stall,
 }
 
 #[derive(Default)]
 struct State {
-    /// The index of the node that each process is.
+    /// Node index by process ID.
     nodes: HashMap<u32, usize>,
     faults: HashMap<Way, Fault>,
     latency: Duration,
+    /// Total bytes forwarded.
+    bytes: AtomicU64,
 }
 
-/// The proxies of one cluster. They end when this is dropped.
+/// The proxies of one cluster, which shut down on drop.
 pub struct Network {
     state: Arc<watch::Sender<State>>,
     _runtime: Runtime,
 }
 
 impl Network {
-    /// Makes all nodes reach each other through proxies. The nodes must be started by [`Self::start`].
+    /// Routes all peer traffic through proxies. Start the nodes with [`Self::start`] afterwards.
     pub fn between(cluster: &mut Cluster) -> Self {
         let runtime = Runtime::new().expect("the runtime starts");
         let state = Arc::new(watch::Sender::default());
@@ -49,7 +57,7 @@ impl Network {
         for (to, node) in cluster.nodes.iter_mut().enumerate() {
             let listener = runtime.block_on(TcpListener::bind((node.peer.ip(), 0)));
             let listener = listener.expect("a free port");
-            let address = listener.local_addr().expect("it is bound");
+            let address = listener.local_addr().expect("the listener is bound");
             node.args.push(format!("--advertise-peer={address}"));
             seeds.push(address.to_string());
             let (state, target) = (Arc::clone(&state), node.peer);
@@ -68,32 +76,50 @@ impl Network {
         }
     }
 
-    /// Holds up the bytes of new connections for at least this time, in each direction.
+    /// Delays data on new connections by at least `latency` in each direction.
     pub fn set_latency(&self, latency: Duration) {
         self.state.send_modify(|state| state.latency = latency);
     }
 
-    /// Starts these nodes.
+    /// Starts the given nodes and registers their processes with the proxies.
     pub fn start(&self, cluster: &mut Cluster, nodes: &[usize]) {
-        // The ready line has the proxy's address, on which a restarted node must not listen.
-        let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
-        cluster.start_in_order(nodes);
-        for (node, peer) in cluster.nodes.iter_mut().zip(peers) {
-            node.peer = peer;
-        }
+        self.start_within(cluster, nodes, PATIENCE);
+    }
+
+    /// Like [`Self::start`], with a custom deadline for nodes that load a large data directory.
+    pub fn start_within(&self, cluster: &mut Cluster, nodes: &[usize], deadline: Duration) {
+        let outputs: Vec<_> = nodes
+            .iter()
+            .map(|&index| cluster.nodes[index].spawn())
+            .collect();
         let pids = nodes
             .iter()
             .map(|&index| (cluster.nodes[index].pid(), index));
         self.state.send_modify(|state| state.nodes.extend(pids));
+        for (&index, lines) in nodes.iter().zip(&outputs) {
+            // The ready line reports the proxy's address, which the next start must not bind.
+            let node = &mut cluster.nodes[index];
+            let peer = node.peer;
+            node.take_ready(lines, deadline);
+            node.peer = peer;
+        }
     }
 
-    /// Breaks these ways, and no others.
-    pub fn cut(&self, fault: Fault, ways: &[Way]) {
-        let faults = ways.iter().map(|way| (*way, fault)).collect();
+    /// Returns the total number of bytes forwarded between nodes.
+    pub fn bytes(&self) -> u64 {
+        self.state.borrow().bytes.load(Ordering::Relaxed)
+    }
+
+    /// Breaks connections opened in the given directions, replacing any previous faults.
+    pub fn cut(&self, fault: Fault, directions: &[Way]) {
+        let faults = directions
+            .iter()
+            .map(|direction| (*direction, fault))
+            .collect();
         self.state.send_modify(|state| state.faults = faults);
     }
 
-    /// Lets new connections pass on all ways.
+    /// Clears all faults.
     pub fn heal(&self) {
         self.state.send_modify(|state| state.faults.clear());
     }
@@ -105,8 +131,8 @@ async fn forward(
     target: SocketAddr,
     mut state: watch::Receiver<State>,
 ) -> Option<()> {
-    let socket = socket_at_other_end(&caller)?;
-    // A node makes its first calls before the test knows its process.
+    let socket = remote_socket(&caller)?;
+    // A node can connect before the test has registered its process.
     let mut from = None;
     let found = state.wait_for(|state| {
         let mut nodes = state.nodes.iter();
@@ -115,22 +141,26 @@ async fn forward(
     });
     let found = tokio::time::timeout(Duration::from_secs(2), found).await;
     found.ok()?.map(drop).ok()?;
-    let way = (from?, to);
-    let mut onward = TcpStream::connect(target).await.ok()?;
+    let direction = (from?, to);
+    wait_while_stalled(&mut state, direction).await;
+    let mut upstream = TcpStream::connect(target).await.ok()?;
     caller.set_nodelay(true).ok()?;
-    onward.set_nodelay(true).ok()?;
+    upstream.set_nodelay(true).ok()?;
     let latency = state.borrow().latency;
-    let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), onward.split());
-    let both_ways = async {
-        tokio::try_join!(
-            pass(from_caller, to_node, latency),
-            pass(from_node, to_caller, latency)
-        )
+    let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), upstream.split());
+    let requests = pump(from_caller, to_node, direction, latency, state.clone());
+    let responses = pump(from_node, to_caller, direction, latency, state.clone());
+    let transfer = async { tokio::try_join!(requests, responses) };
+    let is_broken = |state: &State| {
+        state
+            .faults
+            .get(&direction)
+            .is_some_and(|f| *f != Fault::Stall)
     };
     let fault = tokio::select! {
         biased;
-        state = state.wait_for(|state| state.faults.contains_key(&way)) => state.ok()?.faults[&way],
-        _ = both_ways => return None,
+        state = state.wait_for(is_broken) => state.ok()?.faults[&direction],
+        _ = transfer => return None,
     };
     if fault == Fault::Drop {
         std::future::pending::<()>().await;
@@ -138,28 +168,48 @@ async fn forward(
     None
 }
 
-/// Copies one direction of a connection until its end.
-async fn pass(
+/// Copies one half of a connection until EOF.
+async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
+    direction: Way,
     latency: Duration,
+    mut state: watch::Receiver<State>,
 ) -> std::io::Result<()> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     let mut buffer = Vec::with_capacity(256 * 1024);
-    while from.read_buf(&mut buffer).await? > 0 {
+    loop {
+        let read = from.read_buf(&mut buffer).await;
+        // A stall also holds back EOF and resets.
+        wait_while_stalled(&mut state, direction).await;
+        if read? == 0 {
+            return to.shutdown().await;
+        }
         if !latency.is_zero() {
             tokio::time::sleep(latency).await;
         }
         to.write_all(&buffer).await?;
+        state
+            .borrow()
+            .bytes
+            .fetch_add(buffer.len() as u64, Ordering::Relaxed);
         buffer.clear();
     }
-    to.shutdown().await
 }
 
-/// Returns the caller's socket as `/proc/PID/fd` names it. Asks the kernel for this one socket, as `man 7 sock_diag`
-/// describes: `/proc/net/tcp` takes too long on a busy machine.
-fn socket_at_other_end(stream: &TcpStream) -> Option<String> {
+async fn wait_while_stalled(state: &mut watch::Receiver<State>, direction: Way) {
+    // An error means that the network is shutting down.
+    let _ = state
+        .wait_for(|state| state.faults.get(&direction) != Some(&Fault::Stall))
+        .await;
+}
+
+/// Returns the connecting socket's name as it appears in `/proc/PID/fd`.
+///
+/// Uses `sock_diag(7)` to query that one socket, because reading `/proc/net/tcp` is too slow on a
+/// busy machine.
+fn remote_socket(stream: &TcpStream) -> Option<String> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -169,7 +219,7 @@ fn socket_at_other_end(stream: &TcpStream) -> Option<String> {
     const INODE_AT: usize = 84;
     let ends = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
     let (SocketAddr::V4(caller), SocketAddr::V4(proxy)) = ends else {
-        panic!("the clusters of tests use IPv4");
+        panic!("test clusters use IPv4");
     };
     let header = [
         &72_u32.to_ne_bytes()[..],
@@ -179,7 +229,7 @@ fn socket_at_other_end(stream: &TcpStream) -> Option<String> {
     ];
     let ports = [caller, proxy].map(|end| end.port().to_be_bytes());
     let addresses = [caller, proxy].map(|end| [&end.ip().octets()[..], &[0; 12]].concat());
-    // Any state, interface and cookie.
+    // Match any state, interface and cookie.
     let request = [
         header.concat(),
         [IPV4_AND_TCP, ANY].concat(),
@@ -194,10 +244,10 @@ fn socket_at_other_end(stream: &TcpStream) -> Option<String> {
     );
     let mut kernel = kernel.expect("the kernel has sock_diag");
     kernel.write_all(&request.concat()).ok()?;
-    let mut answer = [0; 256];
-    let length = kernel.read(&mut answer).ok()?;
-    let inode = u32::from_ne_bytes(*answer[..length].get(INODE_AT..)?.first_chunk()?);
-    (answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| format!("socket:[{inode}]"))
+    let mut response = [0; 256];
+    let length = kernel.read(&mut response).ok()?;
+    let inode = u32::from_ne_bytes(*response[..length].get(INODE_AT..)?.first_chunk()?);
+    (response[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then(|| format!("socket:[{inode}]"))
 }
 
 fn has_socket(pid: u32, socket: &str) -> bool {

@@ -1,16 +1,18 @@
-//! A `ringpost` process of a cluster.
+//! A single `ringpost serve` process.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::str::FromStr;
 use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use super::metrics::Metrics;
 use super::view::View;
 use super::wait::{PATIENCE, promised, wait_until};
 use super::{http, process};
@@ -22,13 +24,13 @@ pub fn built_binary() -> &'static str {
     &PATH
 }
 
-/// Returns the program that nodes run: [`built_binary`], or the one in `RINGPOST_BIN`. So a benchmark that is quick to build can
-/// measure the program that we ship.
+/// Returns the binary that nodes run: `RINGPOST_BIN` if set, otherwise [`built_binary`]. The
+/// override lets a quickly built benchmark measure the release artifact.
 pub fn program() -> String {
     std::env::var("RINGPOST_BIN").unwrap_or_else(|_| built_binary().to_owned())
 }
 
-/// A signal to a process.
+/// A Unix signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     Kill,
@@ -50,26 +52,31 @@ impl Signal {
     }
 }
 
-/// A node: its addresses, its command line, and its process while it runs.
+/// A node's addresses and command line, plus its process while it is running. Changes to the public
+/// fields take effect at the next start.
 #[derive(Debug)]
 pub struct Node {
     pub id: String,
     pub listen: SocketAddr,
     pub peer: SocketAddr,
     pub admin: SocketAddr,
-    /// Peer addresses for `--seeds`. Like `args`, they take effect at the next start.
+    /// The value of `--seeds`.
     pub seeds: String,
     pub args: Vec<String>,
-    /// A program with arguments that runs the node, for example `ip netns exec …`.
+    /// Settings passed as environment variables, which `args` can override. By default, they lift
+    /// the rate limits, disable load shedding, and replace lost replicas immediately.
+    pub env: Vec<(&'static str, String)>,
+    /// A command prefix that wraps the node, such as `ip netns exec …`.
     pub runner: Vec<String>,
-    /// [`program`], unless another build is to run.
+    /// Path of the binary to run.
     pub program: String,
     pub log: PathBuf,
     child: Option<Child>,
 }
 
 impl Node {
-    /// Creates a node with these three addresses and a log file in this directory. Does not start it.
+    /// Creates a stopped node with the given client, peer and admin addresses that logs to a file
+    /// in `directory`.
     pub fn new(id: &str, addresses: [SocketAddr; 3], directory: &Path) -> Self {
         let [listen, peer, admin] = addresses;
         Self {
@@ -79,6 +86,12 @@ impl Node {
             admin,
             seeds: String::new(),
             args: Vec::new(),
+            env: vec![
+                ("RINGPOST_MESSAGE_RATE", "1000000".to_owned()),
+                ("RINGPOST_MESSAGE_BURST", "1000000".to_owned()),
+                ("RINGPOST_OVERLOAD_DELAY", "0s".to_owned()),
+                ("RINGPOST_REPAIR_AFTER", "0s".to_owned()),
+            ],
             runner: Vec::new(),
             program: program(),
             log: directory.join(format!("{id}.log")),
@@ -86,7 +99,7 @@ impl Node {
         }
     }
 
-    /// Returns the command line: `ringpost serve` with all flags.
+    /// Builds the `ringpost serve` command.
     pub fn command(&self) -> Command {
         let mut words = self.runner.iter().chain([&self.program]);
         let mut command = Command::new(words.next().expect("the command line has a program"));
@@ -100,42 +113,38 @@ impl Node {
         }
         command.args(&self.args);
         clean_environment(&mut command);
-        // Tests send as fast as possible. Flags override these variables.
-        command.env("RINGPOST_MESSAGE_RATE", "1000000");
-        command.env("RINGPOST_MESSAGE_BURST", "1000000");
-        command.env("RINGPOST_OVERLOAD_DELAY", "0s");
-        // Most tests that kill a node wait for the new copies.
-        command.env("RINGPOST_REPAIR_AFTER", "0s");
-        // A node must ignore these. If it did not, each test with a backend or a provider would fail.
+        command.envs(self.env.clone());
+        // Nodes must ignore proxy variables. If they did not, this dead proxy would fail every test
+        // that involves a backend or an identity provider.
         command.env("ALL_PROXY", "http://127.0.0.1:1");
         command.env_remove("NO_PROXY").env_remove("no_proxy");
         command
     }
 
-    /// Starts the process and waits for its ready line. Returns the time of that line.
+    /// Starts the process and waits for its ready line. Returns when that line arrived.
     ///
     /// # Panics
-    /// If the process prints no valid ready line within [`PATIENCE`].
+    /// If no valid ready line arrives within [`PATIENCE`].
     #[track_caller]
     pub fn start(&mut self) -> Instant {
         self.start_within(PATIENCE)
     }
 
-    /// Like [`Self::start`], for a node that has much to read from its disk.
+    /// Like [`Self::start`], with a custom deadline for nodes that load a large data directory.
     #[track_caller]
     pub fn start_within(&mut self, deadline: Duration) -> Instant {
         let ready = self.spawn();
         self.take_ready(&ready, deadline)
     }
 
-    /// Starts the process. The channel returns its lines, beginning with the ready line.
+    /// Spawns the process, and returns its timestamped stdout lines. The first is the ready line.
     pub(super) fn spawn(&mut self) -> mpsc::Receiver<(Instant, String)> {
         assert!(self.child.is_none(), "{} is already running", self.id);
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.expect("the log can be opened");
         let mut command = self.command();
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut child = command.stderr(log).spawn().expect("the program starts");
+        let mut child = command.stderr(log).spawn().expect("ringpost starts");
         let stdout = child.stdout.take().expect("standard output is a pipe");
         self.child = Some(child);
         let (sender, receiver) = mpsc::channel();
@@ -161,7 +170,7 @@ impl Node {
         assert_eq!(ready["ready"], true, "{line}");
         assert_eq!(ready["id"], self.id.as_str(), "{line}");
         if self.listen.port() == 0 {
-            // With a fixed port, the URL may be that of a load balancer.
+            // Only trust the URL for port 0. With a fixed port, it may point at a load balancer.
             self.listen = address(&ready["url"]);
         }
         self.peer = address(&ready["peer"]);
@@ -170,20 +179,21 @@ impl Node {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the node runs").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
     pub fn is_started(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Sends a signal to the process. After [`Signal::Kill`], waits for its end.
+    /// Sends a signal. For [`Signal::Kill`] and [`Signal::Stop`], also waits until it has taken
+    /// effect.
     pub fn signal(&mut self, signal: Signal) {
         let command = format!("kill -{} {}", signal.name(), self.pid());
         let status = Command::new("sh").args(["-c", &command]).status();
         assert!(status.expect("the shell starts").success(), "{command}");
         if signal == Signal::Kill {
-            let mut child = self.child.take().expect("the node runs");
+            let mut child = self.child.take().expect("the node is running");
             child.wait().expect("the process can be waited for");
         }
         if signal == Signal::Stop {
@@ -194,10 +204,10 @@ impl Node {
         }
     }
 
-    /// Waits until the process ends by itself, and returns its status.
+    /// Waits for the process to exit on its own.
     #[track_caller]
     pub fn wait_exit(&mut self, deadline: Duration) -> ExitStatus {
-        let child = self.child.as_mut().expect("the node runs");
+        let child = self.child.as_mut().expect("the node is running");
         let mut status = None;
         wait_until(deadline, &format!("{} has exited", self.id), || {
             status = child.try_wait().expect("the process can be waited for");
@@ -207,35 +217,49 @@ impl Node {
         status.expect("the process has exited")
     }
 
-    /// Returns the URL at which a user connects. The user must be URL-encoded.
-    pub fn url(&self, query_user: &str) -> String {
-        format!("ws://{}/ws?user={query_user}", self.listen)
+    /// Returns the WebSocket URL for a user, whose ID must be URL-encoded.
+    pub fn url(&self, encoded_user: &str) -> String {
+        format!("ws://{}/ws?user={encoded_user}", self.listen)
     }
 
-    /// Sends a `GET` request to the client address.
+    /// Sends a `GET` request to the client port.
     #[track_caller]
     pub fn get(&self, target: &str) -> http::Response {
         let response = http::get(self.listen, target);
         response.unwrap_or_else(|e| panic!("{} {target}: {e}", self.id))
     }
 
-    /// Sends a `GET` request to the admin address.
+    /// Sends a `GET` request to the admin port.
     #[track_caller]
     pub fn get_admin(&self, target: &str) -> http::Response {
         let response = http::get(self.admin, target);
         response.unwrap_or_else(|e| panic!("{} {target}: {e}", self.id))
     }
 
-    /// Calls the admin address, and returns the JSON of the answer, which must have the status 200.
+    /// Sends a request to the admin port, asserts a 200, and returns the JSON body.
     #[track_caller]
-    pub fn call_admin(&self, method: &str, target: &str, body: &str) -> serde_json::Value {
-        let answer = http::call(self.admin, (method, target), &[], body.as_bytes());
-        let answer = answer.expect("the node answers");
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.json()
+    pub fn call_admin(&self, method: &str, target: &str, body: &str) -> Value {
+        let response = http::call(self.admin, (method, target), &[], body.as_bytes());
+        let response = response.expect("the node responds");
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.json()
     }
 
-    /// Waits until the node is ready for clients. After a map in doubt, that takes the 15 s in which old leases end.
+    /// Queries `/readyz`. The error explains why the node is not ready.
+    pub fn check_ready(&self) -> Result<(), String> {
+        match http::get(self.admin, "/readyz") {
+            Ok(response) if response.status == 200 => Ok(()),
+            Ok(response) => Err(format!("{} is not ready: {}", self.id, response.text())),
+            Err(error) => Err(format!("{} does not respond: {error}", self.id)),
+        }
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.check_ready().is_ok()
+    }
+
+    /// Waits until the node is ready for clients. After a bootstrap that may have lost map changes,
+    /// this includes 15 s for old leases to expire.
     #[track_caller]
     pub fn wait_ready(&self) {
         let what = format!("{} is ready", self.id);
@@ -244,86 +268,94 @@ impl Node {
         });
     }
 
-    /// Waits until the node is not ready because it has no majority.
+    /// Waits until the node reports that it is not ready because it lacks a quorum.
     #[track_caller]
     pub fn wait_cut_off(&self) {
-        let what = format!("{} has no majority", self.id);
+        let what = format!("{} has no quorum", self.id);
         wait_until(promised(3 * PATIENCE), &what, || {
             let ready = self.get_admin("/readyz");
             ready.status == 503 && ready.text().contains("no majority")
         });
     }
 
-    /// Returns the user's owner, as this node sees it. The user must be URL-encoded.
+    /// Returns the ID of a user's owner, according to this node. The user ID must be URL-encoded.
     #[track_caller]
-    pub fn locate(&self, query_user: &str) -> String {
-        let response = self.get(&format!("/locate?user={query_user}"));
+    pub fn locate(&self, encoded_user: &str) -> String {
+        let response = self.get(&format!("/locate?user={encoded_user}"));
         assert_eq!(response.status, 200, "{response:?}");
-        let answer = response.json();
-        answer["node"].as_str().expect("a node id").to_owned()
+        let located = response.json();
+        located["node"].as_str().expect("a node ID").to_owned()
     }
 
-    /// Returns the node's view of the cluster, or `None` if it does not answer.
+    /// Returns the node's view of the cluster, or `None` if it does not respond.
     pub fn view(&self) -> Option<View> {
         let response = http::get(self.admin, "/v1/cluster").ok()?;
         (response.status == 200).then(|| View(response.json()))
     }
 
-    /// Returns the value of a metric, by its full name with labels.
+    /// Returns the value of an integer metric, given its full name including labels.
     #[track_caller]
     pub fn metric(&self, name: &str) -> u64 {
-        self.sample(name).parse().expect("a whole number")
+        self.sample(name)
     }
 
-    /// Like [`Self::metric`], for one with fractions.
+    /// Like [`Self::metric`], for fractional values.
     #[track_caller]
     pub fn reading(&self, name: &str) -> f64 {
-        self.sample(name).parse().expect("a number")
+        self.sample(name)
     }
 
-    /// Sends messages of the user `ann`, each with its number as the id and the body. All must be accepted.
+    /// Sends one message from `ann` per number, with the number as both ID and body, and asserts
+    /// that all are accepted.
     #[track_caller]
-    pub fn post_numbered(&self, to: &serde_json::Value, numbers: std::ops::Range<u64>) {
+    pub fn post_numbered(&self, to: &Value, numbers: std::ops::Range<u64>) {
         let message =
             |n: u64| serde_json::json!({"from": "ann", "to": to, "id": n.to_string(), "body": n});
-        for list in numbers.map(message).collect::<Vec<_>>().chunks(500) {
+        for batch in numbers.map(message).collect::<Vec<_>>().chunks(500) {
             let receipts =
-                self.call_admin("POST", "/v1/send", &serde_json::json!(list).to_string());
+                self.call_admin("POST", "/v1/send", &serde_json::json!(batch).to_string());
             assert!(!receipts.to_string().contains("failed"), "{receipts}");
         }
     }
 
     #[track_caller]
-    fn sample(&self, name: &str) -> String {
-        let text = self.get_admin("/metrics").text();
-        let mut lines = text.lines();
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        let value = value.unwrap_or_else(|| panic!("{}: no {name} in {text}", self.id));
-        value.to_owned()
+    fn sample<T: FromStr>(&self, name: &str) -> T {
+        let metrics = self.metrics();
+        let Some(value) = metrics.get(name) else {
+            panic!("{}: no valid {name} in {}", self.id, metrics.0);
+        };
+        value
+    }
+
+    /// Scrapes the node's metrics.
+    #[track_caller]
+    pub fn metrics(&self) -> Metrics {
+        Metrics(self.get_admin("/metrics").text())
     }
 
     pub fn log_text(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until the log has these words, and returns it. A node may write a line after its event shows.
+    /// Waits until the log contains `text`, and returns the whole log. A log line can lag behind
+    /// the event that it describes.
     #[track_caller]
-    pub fn log_with(&self, words: &str) -> String {
-        let what = format!("the log of {} has: {words}", self.id);
-        wait_until(PATIENCE, &what, || self.log_text().contains(words));
+    pub fn log_with(&self, text: &str) -> String {
+        let what = format!("{} logs {text:?}", self.id);
+        wait_until(PATIENCE, &what, || self.log_text().contains(text));
         self.log_text()
     }
 
-    /// Returns the resident memory of the process in KiB.
+    /// Returns the resident set size in KiB. Linux only.
     pub fn resident_kib(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid()));
-        let status = status.expect("the process runs");
+        let status = status.expect("the process is running");
         let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"));
         let number = line.and_then(|l| l.split_whitespace().next());
         number.and_then(|n| n.parse().ok()).expect("a number")
     }
 
-    /// Returns the CPU time that the process has used, to 10 ms. Linux only.
+    /// Returns the CPU time used so far, with 10 ms resolution. Linux only.
     pub fn cpu_time(&self) -> Duration {
         process::cpu_time(self.pid())
     }
@@ -339,27 +371,27 @@ impl Drop for Node {
             let log = self.log_text();
             let lines: Vec<_> = log.lines().collect();
             let last = &lines[lines.len().saturating_sub(60)..];
-            eprintln!("--- the end of {}'s log\n{}", self.id, last.join("\n"));
+            eprintln!("--- tail of {}'s log\n{}", self.id, last.join("\n"));
         }
     }
 }
 
-/// Runs the program to its end. Returns its standard output, and whether it succeeded.
+/// Runs `ringpost` to completion. Returns its stdout and whether it succeeded.
 pub fn run(args: &[&str]) -> (String, bool) {
     let mut command = Command::new(built_binary());
     clean_environment(command.args(args));
-    let output = command.output().expect("the program starts");
+    let output = command.output().expect("ringpost starts");
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     (stdout, output.status.success())
 }
 
-/// Returns a [`Node::runner`] under which the wall clock is behind by this time. Without faketime, prints that the test is
-/// skipped.
+/// Returns a [`Node::runner`] that sets the wall clock back. Skips the test if faketime is not
+/// installed.
 pub fn runner_with_late_clock(behind: Duration) -> Option<Vec<String>> {
-    // The node uses the library directly, because the program `faketime` would run the node as a child process.
-    let asked = ["-f", "+0d", "printenv", "LD_PRELOAD"];
-    let Ok(library) = Command::new("faketime").args(asked).output() else {
+    // Preload the library directly. The `faketime` wrapper would run the node as a child process.
+    let args = ["-f", "+0d", "printenv", "LD_PRELOAD"];
+    let Ok(library) = Command::new("faketime").args(args).output() else {
         super::skipped("faketime is not installed");
         return None;
     };
@@ -372,7 +404,7 @@ pub fn runner_with_late_clock(behind: Duration) -> Option<Vec<String>> {
     ])
 }
 
-/// Removes the settings of the test's own environment.
+/// Keeps the test's own `RINGPOST_*` variables from configuring the child.
 fn clean_environment(command: &mut Command) {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RINGPOST_")) {
         command.env_remove(name);
@@ -381,7 +413,7 @@ fn clean_environment(command: &mut Command) {
     command.env("RUST_LOG", log);
 }
 
-/// Parses an address in the ready line, with or without a scheme.
+/// Parses an address from the ready line, with or without a scheme.
 fn address(value: &Value) -> SocketAddr {
     let text = value.as_str().unwrap_or_default();
     let authority = text.rsplit("//").next().unwrap_or_default();
@@ -389,7 +421,7 @@ fn address(value: &Value) -> SocketAddr {
     address.unwrap_or_else(|e| panic!("no address in the ready line ({e}): {value}"))
 }
 
-/// Removes the data directory of a running node. An attempt fails if the node creates a file meanwhile.
+/// Deletes the data directory of a running node, retrying if the node creates a file concurrently.
 #[track_caller]
 pub fn remove_in_use(directory: &Path) {
     super::wait_until(super::PATIENCE, "the directory is removed", || {

@@ -1,30 +1,31 @@
-//! Draws values over time as SVG, in panels one below the other.
+//! Renders time series as an SVG with vertically stacked panels.
 
 use std::ops::Range;
 use std::time::Duration;
 
-/// The area of a panel's curves, and the distance between two panels, in pixels.
+/// Panel geometry in pixels: left margin, plot area, and vertical distance between panels.
 const LEFT: f64 = 60.0;
 const WIDTH: f64 = 820.0;
 const HEIGHT: f64 = 110.0;
 const PITCH: f64 = 160.0;
-/// Colours that people with a colour deficiency can tell apart (Okabe and Ito).
-const COLOURS: [&str; 3] = ["#0072b2", "#d55e00", "#009e73"];
-/// The time of a longer run is given in minutes.
-const SECONDS_UP_TO: Duration = Duration::from_secs(300);
+/// The colorblind-safe Okabe-Ito palette.
+const COLORS: [&str; 3] = ["#0072b2", "#d55e00", "#009e73"];
+/// Longer runs label the time axis in minutes.
+const SECONDS_AXIS_MAX: Duration = Duration::from_secs(300);
 
-/// Values over time. `None` interrupts the curve.
+/// A time series. A `None` value leaves a gap in the line.
 pub struct Series {
     pub name: String,
     pub points: Vec<(Duration, Option<f64>)>,
-    /// Each value is drawn as a dot, too.
+    /// Whether to mark each value with a dot.
     pub has_dots: bool,
 }
 
-/// Returns the plot of these panels, each of which has a title and up to three series. The times in `grey` are shaded.
+/// Renders panels that each consist of a title and up to three series, with the `shaded` time
+/// ranges highlighted.
 pub fn draw(
     panels: &[(&str, Vec<Series>)],
-    grey: &[Range<Duration>],
+    shaded: &[Range<Duration>],
     duration: Duration,
 ) -> String {
     let height = panels.iter().fold(10.0, |height, _| height + PITCH);
@@ -34,19 +35,19 @@ pub fn draw(
         ),
         format!(r#"<rect width="920" height="{height}" fill="white"/>"#),
     ];
-    for (place, (title, series)) in (0..).zip(panels) {
-        let top = 30.0 + PITCH * f64::from(place);
+    for (index, (title, series)) in (0..).zip(panels) {
+        let top = 30.0 + PITCH * f64::from(index);
         svg.push(format!(r#"<g transform="translate({LEFT} {top})">"#));
         svg.push(format!(r#"<text y="-8" font-weight="bold">{title}</text>"#));
-        svg.extend(panel(series, grey, duration));
+        svg.extend(panel(series, shaded, duration));
         svg.push("</g>".to_owned());
     }
     svg.push("</svg>\n".to_owned());
     svg.join("\n")
 }
 
-/// Returns the elements of one panel, whose origin is its upper left corner.
-fn panel(all: &[Series], grey: &[Range<Duration>], duration: Duration) -> Vec<String> {
+/// Returns the SVG elements of one panel, relative to its top left corner.
+fn panel(all: &[Series], shaded: &[Range<Duration>], duration: Duration) -> Vec<String> {
     let values = all
         .iter()
         .flat_map(|series| &series.points)
@@ -57,21 +58,21 @@ fn panel(all: &[Series], grey: &[Range<Duration>], duration: Duration) -> Vec<St
     let x = |at: Duration| WIDTH * at.div_duration_f64(duration);
     let y = |value: f64| HEIGHT * (1.0 - value / top);
     let mut svg = Vec::new();
-    for time in grey {
+    for time in shaded {
         let (left, width) = (x(time.start), x(time.end) - x(time.start));
         svg.push(format!(
             r##"<rect x="{left:.1}" width="{width:.1}" height="{HEIGHT}" fill="#eee"/>"##
         ));
     }
     for value in [0.0, top / 2.0, top] {
-        let (y, digits) = (y(value), usize::from(top < 10.0));
+        let (y, digits) = (y(value), usize::from(top < 10.0)); // One decimal for small values.
         svg.push(format!(r##"<path d="M0 {y}h{WIDTH}" stroke="#bbb"/>"##));
         svg.push(format!(
             r#"<text x="-6" y="{y}" dy="4" text-anchor="end">{value:.digits$}</text>"#
         ));
     }
     for at in (0..=3).map(|third| duration * third / 3) {
-        let label = if duration < SECONDS_UP_TO {
+        let label = if duration < SECONDS_AXIS_MAX {
             format!("{:.0} s", at.as_secs_f64())
         } else {
             format!("{} min", (at.as_secs_f64() / 6.0).round() / 10.0)
@@ -82,10 +83,10 @@ fn panel(all: &[Series], grey: &[Range<Duration>], duration: Duration) -> Vec<St
             r#"<text x="{x:.1}" y="{HEIGHT}" dy="15" text-anchor="middle">{label}</text>"#
         ));
     }
-    for ((series, colour), place) in all.iter().zip(COLOURS).zip(0..) {
-        let (name, left) = (&series.name, WIDTH - 260.0 + 90.0 * f64::from(place));
+    for ((series, color), index) in all.iter().zip(COLORS).zip(0..) {
+        let (name, left) = (&series.name, WIDTH - 260.0 + 90.0 * f64::from(index));
         svg.push(format!(
-            r#"<text x="{left}" y="-8" fill="{colour}">{name}</text>"#
+            r#"<text x="{left}" y="-8" fill="{color}">{name}</text>"#
         ));
         for run in series.points.split(|(_, value)| value.is_none()) {
             let points = run
@@ -98,12 +99,12 @@ fn panel(all: &[Series], grey: &[Range<Duration>], duration: Duration) -> Vec<St
             if !curve.is_empty() {
                 let curve = curve.join(" ");
                 svg.push(format!(
-                    r#"<polyline points="{curve}" fill="none" stroke="{colour}"/>"#
+                    r#"<polyline points="{curve}" fill="none" stroke="{color}"/>"#
                 ));
             }
             for (x, y) in points.filter(|_| series.has_dots) {
                 svg.push(format!(
-                    r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{colour}"/>"#
+                    r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{color}"/>"#
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! A real PostgreSQL in a temporary directory, and sessions of its own client `psql`.
+//! Runs a real PostgreSQL server in a temporary directory, and queries it through `psql`.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -11,33 +11,34 @@ use std::process::{ChildStdout, Command, Stdio};
 use super::cluster::free_addresses;
 use super::{Cluster, Killed, PATIENCE, skipped, wait_until};
 
-/// The password of the user `app`.
+/// Password of the database user `app`.
 pub const PASSWORD: &str = "s3cret-of-the-database";
-/// The user and the group `nobody`. PostgreSQL refuses to run as root.
+/// User and group ID of `nobody`. PostgreSQL will not run as root.
 const NOBODY: u32 = 65_534;
 
-/// A server. Dropping it ends the server and removes its files.
+/// A PostgreSQL server. Dropping it stops the server and deletes its files.
 pub struct Postgres {
     pub address: SocketAddr,
-    programs: PathBuf,
+    bin_dir: PathBuf,
     directory: PathBuf,
-    /// The user that runs the server, if the test runs as root.
+    /// The user to run the server as, if the test is running as root.
     user: Option<u32>,
 }
 
-/// Returns the directory with the server's programs: one in `PATH`, or Debian's.
-fn programs() -> Option<PathBuf> {
+/// Locates the server binaries, in `PATH` or in Debian's versioned directories.
+fn bin_dir() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
-    let of_debian = versions.flatten().map(|version| version.path().join("bin"));
-    let mut all = std::env::split_paths(&path).chain(of_debian);
+    let debian = versions.flatten().map(|version| version.path().join("bin"));
+    let mut all = std::env::split_paths(&path).chain(debian);
     all.find(|folder| folder.join("initdb").is_file() && folder.join("psql").is_file())
 }
 
 impl Postgres {
-    /// Creates a database at the address of a cluster, and does not start it. Without PostgreSQL the test is skipped.
+    /// Initializes a stopped database on the cluster's IP address. Skips the test if PostgreSQL is
+    /// not installed.
     pub fn beside(cluster: &Cluster) -> Option<Self> {
-        let Some(programs) = programs() else {
+        let Some(bin_dir) = bin_dir() else {
             skipped("PostgreSQL is not installed");
             return None;
         };
@@ -50,17 +51,20 @@ impl Postgres {
         chown(&directory, user, user).expect("the directory is ours");
         let server = Self {
             address,
-            programs,
+            bin_dir,
             directory,
             user,
         };
         server.write("password", PASSWORD);
-        server.run("initdb --username=app --pwfile=password --auth=scram-sha-256 --encoding=UTF8 --no-locale --no-sync");
+        server.run(
+            "initdb --username=app --pwfile=password --auth=scram-sha-256 \
+             --encoding=UTF8 --no-locale --no-sync",
+        );
         server.configure("");
         Some(server)
     }
 
-    /// Writes a file that only the server can read. Its settings find it as `../NAME`.
+    /// Writes a file that only the server can read. Settings can refer to it as `../NAME`.
     pub fn write(&self, name: &str, text: &str) {
         let path = self.directory.join(name);
         fs::write(&path, text).expect("the file can be written");
@@ -68,16 +72,17 @@ impl Postgres {
         chown(&path, self.user, self.user).expect("the file is ours");
     }
 
-    /// Sets lines of `postgresql.conf` for the next start.
+    /// Sets extra `postgresql.conf` lines for the next start.
     pub fn configure(&self, lines: &str) {
         let (ip, port) = (self.address.ip(), self.address.port());
-        let own = format!("listen_addresses = '{ip}'\nport = {port}\nunix_socket_directories = ''");
-        self.write("data/postgresql.auto.conf", &format!("{own}\n{lines}\n"));
+        let base =
+            format!("listen_addresses = '{ip}'\nport = {port}\nunix_socket_directories = ''");
+        self.write("data/postgresql.auto.conf", &format!("{base}\n{lines}\n"));
     }
 
     fn command(&self, line: &str) -> Command {
         let mut words = line.split(' ');
-        let mut command = Command::new(self.programs.join(words.next().expect("a program")));
+        let mut command = Command::new(self.bin_dir.join(words.next().expect("a program")));
         command.args(words).current_dir(&self.directory);
         command.env("PGDATA", "data").env("LC_ALL", "C");
         if let Some(user) = self.user {
@@ -88,22 +93,22 @@ impl Postgres {
 
     #[track_caller]
     fn run(&self, line: &str) {
-        let output = self.command(line).output().expect("the program starts");
+        let output = self.command(line).output().expect("the command starts");
         let log = fs::read_to_string(self.directory.join("log"));
         assert!(output.status.success(), "{output:?}\n{log:?}");
     }
 
-    /// Starts the server, and waits until it takes connections.
+    /// Starts the server and waits until it accepts connections.
     pub fn start(&self) {
         self.run("pg_ctl start --wait --timeout=180 --log=log");
     }
 
-    /// Ends the server without a checkpoint, so that it has to recover.
+    /// Stops the server without a checkpoint, forcing crash recovery at the next start.
     pub fn crash(&self) {
         self.run("pg_ctl stop --wait --mode=immediate");
     }
 
-    /// Copies the files of the running server, as a standby has them that lags from now on.
+    /// Takes a base backup, which stands for a standby that stops replicating at this point.
     pub fn take_copy(&self) {
         let url = self.url();
         self.run(&format!(
@@ -111,36 +116,37 @@ impl Postgres {
         ));
     }
 
-    /// Ends the server, and starts its copy as a standby in its place.
+    /// Crashes the server, and starts the base backup in its place as a standby.
     pub fn fall_back_to_copy(&self) {
         self.crash();
         let data = self.directory.join("data");
         fs::remove_dir_all(&data).expect("the files are ours");
-        fs::rename(self.directory.join("copy"), data).expect("there is a copy");
+        fs::rename(self.directory.join("copy"), data).expect("a base backup exists");
         self.write("data/standby.signal", "");
         self.start();
     }
 
-    /// Makes a standby the primary.
+    /// Promotes the standby to primary.
     pub fn promote(&self) {
         self.run("pg_ctl promote --wait --timeout=180");
     }
 
-    /// Starts a pooler in transaction mode with one session of the server. Returns it and its URL. Without `pgbouncer` the test
-    /// is skipped.
+    /// Starts `pgbouncer` in transaction mode with a single server connection, and returns the
+    /// process and its URL. Skips the test if it is not installed.
     pub fn pooler(&self) -> Option<(Killed, String)> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
-        let mut programs = directories.map(|directory| directory.join("pgbouncer"));
-        let Some(program) = programs.find(|program| program.is_file()) else {
+        let mut candidates = directories.map(|directory| directory.join("pgbouncer"));
+        let Some(program) = candidates.find(|program| program.is_file()) else {
             skipped("PgBouncer is not installed");
             return None;
         };
         let (ip, server_port) = (self.address.ip(), self.address.port());
         let [address, ..] = free_addresses(ip);
         let settings = format!(
-            "[databases]\npostgres = host={ip} port={server_port} user=app password={PASSWORD}\n[pgbouncer]\nlisten_addr = {ip}\n\
-             listen_port = {}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n",
+            "[databases]\npostgres = host={ip} port={server_port} user=app password={PASSWORD}\n\
+             [pgbouncer]\nlisten_addr = {ip}\nlisten_port = {}\nunix_socket_dir =\n\
+             auth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n",
             address.port()
         );
         self.write("pooler.ini", &settings);
@@ -152,31 +158,31 @@ impl Postgres {
         Some((pooler, format!("postgres://app@{address}/postgres")))
     }
 
-    /// Returns the URL of the database, without parameters.
+    /// Returns the connection URL, without query parameters.
     pub fn url(&self) -> String {
         format!("postgres://app:{PASSWORD}@{}/postgres", self.address)
     }
 
-    /// Gives the nodes of a cluster this database for `--outbox`.
+    /// Configures the cluster to use this database with `--outbox`.
     pub fn as_outbox_of(&self, cluster: Cluster, sslmode: &str) -> Cluster {
         self.as_database_of(cluster, sslmode).with(&["--outbox"])
     }
 
-    /// Gives the nodes of a cluster the URL of this database.
+    /// Configures the cluster to connect to this database.
     pub fn as_database_of(&self, cluster: Cluster, sslmode: &str) -> Cluster {
         with_url(cluster, &format!("{}?sslmode={sslmode}", self.url()))
     }
 
-    /// Opens a session.
+    /// Opens a session with a 60 s statement timeout.
     pub fn session(&self) -> Psql {
         let mut session = self.session_at(&self.url());
         session.run("SET statement_timeout = '60s'");
         session
     }
 
-    /// Opens a session with another URL, and sets nothing in it.
+    /// Opens a session at the given URL, with default settings.
     pub fn session_at(&self, url: &str) -> Psql {
-        let mut command = Command::new(self.programs.join("psql"));
+        let mut command = Command::new(self.bin_dir.join("psql"));
         command.args(["-XAtq", "--set=ON_ERROR_STOP=1", url]);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process = Killed(child.expect("psql starts"));
@@ -187,33 +193,33 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // The server may have ended already.
+        // The server may already be stopped.
         let _ = self.command("pg_ctl stop --wait --mode=immediate").output();
         let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
-/// Gives the nodes of a cluster the URL of a database.
+/// Configures the cluster to connect to the database at `url`.
 pub fn with_url(cluster: Cluster, url: &str) -> Cluster {
     let file = cluster.directory.join("postgres-url");
     fs::write(&file, format!("{url}\n")).expect("the file can be written");
     cluster.with(&["--postgres-url-file", &file.display().to_string()])
 }
 
-/// A session with the database.
+/// A `psql` session.
 pub struct Psql {
     process: Killed,
     output: BufReader<ChildStdout>,
 }
 
 impl Psql {
-    /// Runs statements, which must succeed. Returns their rows, with `|` between the columns.
+    /// Runs statements that must succeed. Returns the rows, with columns separated by `|`.
     #[track_caller]
     pub fn run(&mut self, statements: &str) -> Vec<String> {
         const END: &str = "end-of-rows";
         let input = self.process.0.stdin.as_mut().expect("a pipe");
         let lines = format!("{statements};\n\\echo {END}\n");
-        input.write_all(lines.as_bytes()).expect("psql runs");
+        input.write_all(lines.as_bytes()).expect("psql is running");
         let mut rows = Vec::new();
         for row in (&mut self.output).lines().map_while(Result::ok) {
             if row == END {
@@ -221,10 +227,10 @@ impl Psql {
             }
             rows.push(row);
         }
-        panic!("psql has ended at: {statements}");
+        panic!("psql exited during: {statements}");
     }
 
-    /// Waits until a statement returns these rows.
+    /// Waits until a statement returns exactly `rows`.
     #[track_caller]
     pub fn wait_for(&mut self, statement: &str, rows: &[&str]) {
         super::wait::within(6 * PATIENCE, || self.run(statement) == rows);
@@ -239,31 +245,33 @@ impl Psql {
         ));
     }
 
-    /// Waits until no message of the outbox is left to be sent.
+    /// Waits until the outbox is empty.
     #[track_caller]
     pub fn wait_sent(&mut self) {
-        let left = "SELECT id FROM ringpost_outbox UNION ALL SELECT id FROM ringpost_outbox_waiting LIMIT 1";
+        let remaining = "SELECT id FROM ringpost_outbox \
+                         UNION ALL SELECT id FROM ringpost_outbox_waiting LIMIT 1";
         wait_until(6 * PATIENCE, "the outbox is empty", || {
-            self.run(left).is_empty()
+            self.run(remaining).is_empty()
         });
     }
 }
 
-/// Waits until one of the running nodes sends the outbox, and returns its index.
+/// Waits until a running node is the outbox relay, and returns its index.
 #[track_caller]
 pub fn relay_of(cluster: &Cluster) -> usize {
     let mut relay = None;
-    wait_until(3 * PATIENCE, "a node sends the outbox", || {
+    wait_until(3 * PATIENCE, "a node relays the outbox", || {
         let mut nodes = cluster.nodes.iter();
         relay = nodes.position(|node| {
             node.is_started() && node.metric("ringpost_postgres_outbox_relay") == 1
         });
         relay.is_some()
     });
-    relay.expect("the wait has ended")
+    relay.expect("a relay was found")
 }
 
-/// Starts a database, and nodes that send its outbox. Without PostgreSQL the test is skipped.
+/// Starts a database and a cluster that relays its outbox. Skips the test if PostgreSQL is not
+/// installed.
 pub fn with_outbox(count: usize, args: &[&str]) -> Option<(Cluster, Postgres)> {
     let cluster = Cluster::reserve(count).with(args);
     let database = Postgres::beside(&cluster)?;
@@ -273,7 +281,8 @@ pub fn with_outbox(count: usize, args: &[&str]) -> Option<(Cluster, Postgres)> {
     Some((cluster, database))
 }
 
-/// Starts a database, and the nodes of a cluster with `--archive`. Without PostgreSQL the test is skipped.
+/// Starts a database, and then the cluster with `--archive`. Skips the test if PostgreSQL is not
+/// installed.
 pub fn with_archive(cluster: Cluster) -> Option<(Cluster, Postgres)> {
     let database = Postgres::beside(&cluster)?;
     database.start();
@@ -286,15 +295,16 @@ pub fn with_archive(cluster: Cluster) -> Option<(Cluster, Postgres)> {
     Some((cluster, database))
 }
 
-/// Waits until no running node has an event for the archive.
+/// Waits until every running node has flushed its events to the archive.
 #[track_caller]
 pub fn wait_archived(cluster: &Cluster) {
     let mut was_empty = false;
-    wait_until(6 * PATIENCE, "the archive has everything", || {
+    wait_until(6 * PATIENCE, "the archive has caught up", || {
         let is_empty = cluster
             .running()
             .all(|node| node.reading("ringpost_archive_lag_seconds") <= 0.0);
-        // An event has no lag in its first millisecond.
+        // Require two readings in a row, because an event reports no lag during its first
+        // millisecond.
         std::mem::replace(&mut was_empty, is_empty) && is_empty
     });
 }

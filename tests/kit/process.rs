@@ -1,4 +1,4 @@
-//! Processes that always end with the test, and their output.
+//! Helpers for child processes and their output.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read};
@@ -9,7 +9,7 @@ use std::{iter, thread};
 
 use super::wait::PATIENCE;
 
-/// A process that is killed and reaped on drop.
+/// A child process that is killed and reaped on drop.
 #[derive(Debug)]
 pub struct Killed(pub Child);
 
@@ -20,7 +20,7 @@ impl Drop for Killed {
     }
 }
 
-/// Returns the lines of an output. Ends with the output, or after a long time without a line.
+/// Iterates over the lines of `output`, until EOF or until it has been silent for 30 s.
 pub fn lines(output: impl Read + Send + 'static) -> impl Iterator<Item = String> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -33,7 +33,7 @@ pub fn lines(output: impl Read + Send + 'static) -> impl Iterator<Item = String>
     iter::from_fn(move || receiver.recv_timeout(3 * PATIENCE).ok())
 }
 
-/// Returns the first line of an output and closes it. The line is empty if none comes for a long time.
+/// Reads the first line of `output` and closes it. Returns an empty string after 30 s of silence.
 pub fn first_line(output: impl Read + Send + 'static) -> String {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
@@ -45,26 +45,27 @@ pub fn first_line(output: impl Read + Send + 'static) -> String {
     line.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Returns whether all threads of a process have stopped, which happens shortly after the signal. Without `/proc`,
-/// returns `true`.
+/// Returns whether every thread of a process has stopped, which happens shortly after SIGSTOP.
+/// Always returns `true` on systems without `/proc`.
 pub fn has_stopped(pid: u32) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return true;
     };
     threads.flatten().all(|thread| {
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        // The state comes after the name, which may contain any character.
+        // The state follows the command name, which may contain any character.
         stat.rsplit(')')
             .next()
             .is_none_or(|rest| rest.trim_start().starts_with('T'))
     })
 }
 
-/// Returns the CPU time that a process has used, to 10 ms. Linux only.
+/// Returns the CPU time that a process has used, with 10 ms resolution. Linux only.
 pub fn cpu_time(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"));
-    let stat = stat.expect("the process runs");
-    // proc_pid_stat(5): `utime` and `stime` are the 12th and 13th field after the name, in hundredths of a second.
+    let stat = stat.expect("the process is running");
+    // proc_pid_stat(5): `utime` and `stime` are the 12th and 13th fields after the command name, in
+    // units of 10 ms.
     let fields = stat.rsplit(')').next().unwrap_or_default();
     let ticks = fields.split_whitespace().skip(11).take(2);
     let ticks = ticks.map(|field| field.parse::<u64>().expect("a number"));

@@ -1,22 +1,23 @@
-//! Python client libraries that do not know Ringpost. The scripts in `tests/nodes/client/python_clients` run them.
+//! Runs the scripts in `tests/nodes/client/python_clients`, which connect with generic Python
+//! client libraries.
 //!
-//! `RINGPOST_PYTHON` selects an interpreter with these libraries. Default: `python3`.
+//! Set `RINGPOST_PYTHON` to an interpreter that has those libraries. The default is `python3`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
 
 use super::skipped;
 
-/// The script for a library, and an interpreter that has the library.
+/// The script for one library, and the interpreter to run it with.
 pub struct Script {
     python: String,
     path: PathBuf,
 }
 
 impl Script {
-    /// Returns the script for a module. If the module is missing, prints that the test is skipped.
+    /// Returns the script for a Python module. Skips the test if the module is not installed.
     pub fn with(module: &str) -> Option<Self> {
         let python = python_with(module)?;
         let path = format!("tests/nodes/client/python_clients/with_{module}.py");
@@ -24,7 +25,7 @@ impl Script {
         Some(Self { python, path })
     }
 
-    /// Runs the script and returns its output, which must be JSON.
+    /// Runs the script and parses its output as JSON.
     #[track_caller]
     pub fn run(&self, arguments: &[&str]) -> Value {
         let mut command = Command::new(&self.python);
@@ -37,7 +38,7 @@ impl Script {
     }
 }
 
-/// Returns an interpreter that has this module.
+/// Returns the interpreter, or skips the test if it cannot import `module`.
 pub fn python_with(module: &str) -> Option<String> {
     let python = std::env::var("RINGPOST_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let import = format!("import {module}; print({module}.__version__)");

@@ -1,30 +1,19 @@
-//! A raw WebSocket client over a blocking socket, for tests that violate the protocol.
+//! A raw, blocking WebSocket client for tests that deliberately violate the protocol.
 //!
-//! The client checks nothing that it sends. Of the received bytes, it checks only that they are frames.
-
-// Every test program compiles this module and uses a part of it.
-#![allow(dead_code)]
+//! Outgoing data is not validated at all. Incoming data only has to parse as frames.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-pub const CONTINUATION: u8 = 0x0;
-pub const TEXT: u8 = 0x1;
-pub const BINARY: u8 = 0x2;
-pub const CLOSE: u8 = 0x8;
-pub const PING: u8 = 0x9;
-pub const PONG: u8 = 0xa;
+use crate::client::{ACCEPT, KEY, is_timeout};
+pub use crate::frames::{BINARY, CLOSE, CONTINUATION, PING, PONG, TEXT};
 
-/// Deadline for any answer of a server. A debug build on a busy machine needs long to echo megabytes.
+/// Deadline for any server response. A debug build on a busy machine is slow to echo megabytes.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The example key of RFC 6455, section 1.3, and the matching answer.
-const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
-const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
-
-/// A frame to the server. By default it is final and masked, and has the shortest form of its length.
+/// An outgoing frame. By default it is final, masked, and uses the shortest length encoding.
 #[derive(Debug, Clone)]
 pub struct ClientFrame {
     pub fin: bool,
@@ -37,16 +26,16 @@ pub struct ClientFrame {
     pub payload: Vec<u8>,
 }
 
-/// The length in a frame's header.
+/// How the frame header encodes the payload length. The explicit forms need not match the payload.
 #[derive(Debug, Clone, Copy)]
 pub enum LengthForm {
-    /// The length of the payload, in the shortest form.
+    /// The actual length, in the shortest encoding.
     Shortest,
-    /// This number in 7 bits, even if it is wrong.
+    /// A 7-bit length.
     Bits7(u8),
-    /// This number in 16 bits, even if it is wrong.
+    /// A 16-bit extended length.
     Bits16(u16),
-    /// This number in 64 bits, even if it is wrong.
+    /// A 64-bit extended length.
     Bits64(u64),
 }
 
@@ -78,7 +67,7 @@ impl ClientFrame {
         Self::new(PONG, payload)
     }
 
-    /// The last frame of a fragmented message. [`Self::more`] makes it a frame in the middle.
+    /// The final fragment of a message. Chain [`Self::more`] for an intermediate fragment.
     pub fn continuation(payload: impl AsRef<[u8]>) -> Self {
         Self::new(CONTINUATION, payload)
     }
@@ -87,28 +76,32 @@ impl ClientFrame {
         Self::new(CLOSE, [&code.to_be_bytes()[..], reason.as_ref()].concat())
     }
 
-    /// Marks the frame as not the last one of its message.
+    /// Clears the FIN bit.
+    #[must_use]
     pub fn more(mut self) -> Self {
         self.fin = false;
         self
     }
 
+    #[must_use]
     pub fn rsv(mut self, rsv: u8) -> Self {
         self.rsv = rsv;
         self
     }
 
+    #[must_use]
     pub fn length(mut self, length: LengthForm) -> Self {
         self.length = length;
         self
     }
 
+    #[must_use]
     pub fn mask(mut self, mask: Option<[u8; 4]>) -> Self {
         self.mask = mask;
         self
     }
 
-    /// Returns the frame as bytes.
+    /// Encodes the frame.
     pub fn encode(&self) -> Vec<u8> {
         let form = match (self.length, self.payload.len()) {
             (LengthForm::Shortest, length @ 0..126) => {
@@ -135,7 +128,9 @@ impl ClientFrame {
             LengthForm::Shortest => unreachable!("resolved above"),
         }
         let mask = self.mask.unwrap_or_default();
-        bytes.extend(&mask[..if self.mask.is_some() { 4 } else { 0 }]);
+        if self.mask.is_some() {
+            bytes.extend(mask);
+        }
         bytes.extend(
             self.payload
                 .iter()
@@ -146,20 +141,20 @@ impl ClientFrame {
     }
 }
 
-/// A frame from the server.
+/// An incoming frame.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ServerFrame {
     pub fin: bool,
     pub rsv: u8,
     pub opcode: u8,
-    /// Must be `false` in frames of a server.
+    /// Always `false` if the server is conformant.
     pub masked: bool,
-    /// The payload as received, not unmasked.
+    /// The payload as received, without unmasking.
     pub payload: Vec<u8>,
 }
 
 impl ServerFrame {
-    /// Returns the code of a Close, if any.
+    /// Returns the status code of a Close frame, if it has one.
     pub fn close_code(&self) -> Option<u16> {
         let code = self.payload.first_chunk::<2>()?;
         Some(u16::from_be_bytes(*code))
@@ -182,31 +177,28 @@ impl fmt::Debug for ServerFrame {
     }
 }
 
-/// A connection after a successful handshake.
+/// An established WebSocket connection.
 #[derive(Debug)]
 pub struct RawWs {
     stream: TcpStream,
-    /// Received bytes. `received[read..]` has not been read as frames yet.
+    /// The receive buffer. `received[read..]` has not been parsed yet.
     received: Vec<u8>,
     read: usize,
-    /// Status line and headers of the server's response.
+    /// The status line and headers of the handshake response.
     pub response_head: String,
 }
 
 impl RawWs {
-    /// Connects to `host:port` and requests `path`, which includes the query.
+    /// Connects to `host:port` and performs the handshake for `path`, which includes the query.
     ///
     /// # Errors
-    /// An error of the socket, or a text with the status line if the response is not a valid 101.
+    /// Fails on I/O errors, or if the response is not a valid 101.
     pub fn connect(address: &str, path: &str) -> io::Result<Self> {
         Self::connect_with(address, path, &[])
     }
 
-    /// Like [`Self::connect`], with additional headers.
-    ///
-    /// # Errors
-    /// See [`Self::connect`].
-    pub fn connect_with(address: &str, path: &str, fields: &[(&str, &str)]) -> io::Result<Self> {
+    /// Like [`Self::connect`], with extra headers.
+    pub fn connect_with(address: &str, path: &str, headers: &[(&str, &str)]) -> io::Result<Self> {
         let to = address
             .to_socket_addrs()?
             .next()
@@ -224,7 +216,7 @@ impl RawWs {
             "GET {path} HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\n\
              Connection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {KEY}\r\n"
         );
-        for (name, value) in fields {
+        for (name, value) in headers {
             request.extend([name, ": ", value, "\r\n"]);
         }
         request.push_str("\r\n");
@@ -244,14 +236,14 @@ impl RawWs {
                 break at + 4;
             }
             if !self.receive(deadline)? {
-                return Err(other("the connection ended inside the handshake"));
+                return Err(other("the connection closed during the handshake"));
             }
         };
         self.read = end;
         self.response_head = String::from_utf8_lossy(&self.received[..end]).into_owned();
         let status = self.response_head.lines().next().unwrap_or_default();
         if !status.starts_with("HTTP/1.1 101 ") {
-            return Err(other(&format!("the handshake was answered {status:?}")));
+            return Err(other(&format!("unexpected handshake response {status:?}")));
         }
         if self.response_field("sec-websocket-accept") != Some(ACCEPT) {
             return Err(other("Sec-WebSocket-Accept is missing or wrong"));
@@ -259,7 +251,7 @@ impl RawWs {
         Ok(())
     }
 
-    /// Returns a header of the response.
+    /// Returns a header from the handshake response.
     pub fn response_field(&self, name: &str) -> Option<&str> {
         self.response_head.lines().find_map(|line| {
             let (field, value) = line.split_once(':')?;
@@ -269,18 +261,16 @@ impl RawWs {
         })
     }
 
-    /// Sends these bytes.
+    /// Writes raw bytes.
     ///
     /// # Errors
-    /// An error of the socket: [`ErrorKind::BrokenPipe`] or [`ErrorKind::ConnectionReset`] if the server has closed.
+    /// Fails with [`ErrorKind::BrokenPipe`] or [`ErrorKind::ConnectionReset`] if the server has
+    /// closed the connection.
     pub fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
-    /// Sends bytes in writes of `size`. TCP usually sends each write as a packet.
-    ///
-    /// # Errors
-    /// See [`Self::send_raw`].
+    /// Writes bytes in chunks of `size`, each of which usually becomes its own TCP segment.
     pub fn send_chopped(&mut self, bytes: &[u8], size: usize) -> io::Result<()> {
         bytes
             .chunks(size)
@@ -288,33 +278,25 @@ impl RawWs {
     }
 
     /// Sends a frame.
-    ///
-    /// # Errors
-    /// See [`Self::send_raw`].
     pub fn send(&mut self, frame: &ClientFrame) -> io::Result<()> {
         self.send_raw(&frame.encode())
     }
 
-    /// Closes the sending half of the connection.
-    ///
-    /// # Errors
-    /// An error of the socket.
+    /// Shuts down the write half of the connection.
     pub fn finish(&mut self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)
     }
 
-    /// Returns the server's next frame, or `None` at the end of the connection. Waits up to [`PATIENCE`].
+    /// Returns the next frame, or `None` at EOF. Waits for up to [`PATIENCE`].
     ///
     /// # Errors
-    /// [`ErrorKind::TimedOut`], [`ErrorKind::UnexpectedEof`] inside a frame, or another error of the socket.
+    /// Fails with [`ErrorKind::TimedOut`], with [`ErrorKind::UnexpectedEof`] on a truncated frame,
+    /// or with another I/O error.
     pub fn read_frame(&mut self) -> io::Result<Option<ServerFrame>> {
         self.read_frame_within(PATIENCE)
     }
 
-    /// Like [`Self::read_frame`], with another deadline.
-    ///
-    /// # Errors
-    /// See [`Self::read_frame`].
+    /// Like [`Self::read_frame`], with a custom timeout.
     pub fn read_frame_within(&mut self, time: Duration) -> io::Result<Option<ServerFrame>> {
         let deadline = Instant::now() + time;
         loop {
@@ -333,21 +315,20 @@ impl RawWs {
         }
     }
 
-    /// Reads a Close, which must be the next frame, and returns its code. Does not answer, and waits for the end of the
-    /// connection.
+    /// Expects a Close frame followed by EOF, without replying. Returns the close code.
     ///
     /// # Errors
-    /// A text that names what came instead.
+    /// The error describes what arrived instead.
     pub fn read_close(&mut self) -> io::Result<Option<u16>> {
         let code = self.read_close_frame()?;
         self.read_end()?;
         Ok(code)
     }
 
-    /// Reads a Close, which must be the next frame, and returns its code.
+    /// Expects a Close frame, and returns its code.
     ///
     /// # Errors
-    /// A text that names what came instead.
+    /// The error describes what arrived instead.
     pub fn read_close_frame(&mut self) -> io::Result<Option<u16>> {
         match self.read_frame()? {
             Some(frame) if frame.opcode == CLOSE => Ok(frame.close_code()),
@@ -356,11 +337,11 @@ impl RawWs {
         }
     }
 
-    /// Waits for the end of the connection. No frame may come before. A reset also counts as the end, because a server
-    /// causes one if it closes before it has read all bytes.
+    /// Expects EOF with no further frames. A reset also counts, because a server causes one by
+    /// closing a socket that has unread data.
     ///
     /// # Errors
-    /// A text that names what came instead.
+    /// The error describes what arrived instead.
     pub fn read_end(&mut self) -> io::Result<()> {
         match self.read_frame() {
             Ok(None) => Ok(()),
@@ -370,35 +351,31 @@ impl RawWs {
         }
     }
 
-    /// Receives more bytes. Returns `false` at the end of the connection.
+    /// Reads more bytes into the buffer. Returns `false` at EOF.
     fn receive(&mut self, deadline: Instant) -> io::Result<bool> {
         let mut buffer = [0; 8192];
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(ErrorKind::TimedOut.into());
             }
-            self.stream.set_read_timeout(Some(left))?;
+            self.stream.set_read_timeout(Some(remaining))?;
             match self.stream.read(&mut buffer) {
                 Ok(0) => return Ok(false),
                 Ok(length) => {
                     self.received.extend_from_slice(&buffer[..length]);
                     return Ok(true);
                 }
-                // On Unix, a read that times out returns `WouldBlock`. The loop then checks the deadline.
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
-                    ) => {}
+                // On Unix, a read timeout surfaces as `WouldBlock`. The loop rechecks the deadline.
+                Err(error) if is_timeout(&error) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 }
 
-/// Parses the first frame of `bytes`, if it is complete. Also returns its length in bytes.
-fn parse(bytes: &[u8]) -> Option<(ServerFrame, usize)> {
+/// Parses the first frame in `bytes`, if it is complete, and returns it with its encoded size.
+pub(crate) fn parse(bytes: &[u8]) -> Option<(ServerFrame, usize)> {
     let (&[first, second], rest) = bytes.split_first_chunk::<2>()?;
     let (length, rest) = match second & 0x7f {
         126 => {

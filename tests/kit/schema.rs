@@ -1,19 +1,21 @@
-//! Checks JSON against the descriptions in `api/`, from which the libraries for backends get their types.
+//! Validates JSON against the schemas in `api/`, from which the backend libraries derive their
+//! types.
 
 use std::sync::LazyLock;
 
 use jsonschema::Validator;
 use serde_json::{Value, json};
 
-/// Returns the validator for a schema of the OpenAPI document `root`.
+/// Compiles a validator for one schema in the OpenAPI document `root`.
 pub fn validator(root: &Value, schema: &Value) -> Validator {
-    // References lead into `components`.
+    // Include `components`, so that `$ref`s resolve.
     let mut schema = json!({"allOf": [schema], "components": root["components"]});
     forbid_other_fields(&mut schema);
     jsonschema::draft202012::new(&schema).expect("a valid schema")
 }
 
-/// Closes each object in a schema. The description leaves them open for later versions, but must list every field of this one.
+/// Sets `additionalProperties: false` on every object. The published schemas stay open for forward
+/// compatibility, but must list every field that this version sends.
 fn forbid_other_fields(schema: &mut Value) {
     match schema {
         Value::Object(keywords) => {
@@ -29,7 +31,7 @@ fn forbid_other_fields(schema: &mut Value) {
     }
 }
 
-/// Asserts that `api/webhooks.json` describes the events or the question that a node has posted.
+/// Asserts that a webhook or callback request body conforms to `api/webhooks.json`.
 #[track_caller]
 pub fn assert_post_is_described(body: &Value) {
     static POSTS: LazyLock<Validator> = LazyLock::new(|| {

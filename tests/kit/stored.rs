@@ -1,4 +1,4 @@
-//! Stored messages (qos 1) of clients: sending, receiving, acks and resuming.
+//! Client helpers for stored messages: sending, receiving, acknowledging and resuming.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::client::{Client, outcome};
 
-/// Deadline for the outcome of a message, even while nodes fail.
+/// Deadline for a receipt, long enough to cover a failover.
 pub const RECEIPT: Duration = Duration::from_secs(20);
 
-/// Returns a `send` request with the default qos. The body is sent unchanged.
+/// Builds a `send` request for a stored message. `body` is inserted verbatim.
 pub fn stored_text(user: &str, id: &str, body: &str) -> String {
     let (user, id) = (json!(user), json!(id));
     format!(r#"{{"type":"send","id":{id},"to":{{"user":{user}}},"body":{body}}}"#)
@@ -23,10 +23,10 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns the position in a `welcome`, a `receipt` or a stored `message`.
+    /// Extracts the position from a `welcome`, a `receipt` or a stored `message`.
     ///
     /// # Panics
-    /// If there is no position.
+    /// If it has none.
     #[track_caller]
     pub fn of(message: &Value) -> Self {
         let epoch = message["epoch"].as_str();
@@ -38,37 +38,37 @@ impl Position {
         }
     }
 
-    /// Returns whether both positions are in the same epoch, and this one is not before the other.
+    /// Returns whether this position is at or after `other` in the same epoch.
     pub fn covers(&self, other: &Self) -> bool {
         self.epoch == other.epoch && self.offset >= other.offset
     }
 
-    /// Returns the query parameters that resume at this position.
+    /// Returns the query parameters for resuming from this position.
     pub fn query(&self) -> String {
         format!("&epoch={}&offset={}", self.epoch, self.offset)
     }
 
-    /// Returns an `ack` of all messages up to this position.
+    /// Builds an `ack` for the inbox up to this position.
     pub fn ack(&self) -> Value {
         json!({"type":"ack","stream":"inbox","epoch":self.epoch,"offset":self.offset})
     }
 }
 
 impl Client {
-    /// Sends a message with the default qos. The body is sent unchanged.
+    /// Sends a stored message to a user. `body` is inserted verbatim.
     #[track_caller]
     pub fn send_stored(&mut self, user: &str, id: &str, body: &str) {
         self.send_text(&stored_text(user, id, body));
     }
 
-    /// Sends a message with the default qos and returns its receipt.
+    /// Sends a stored message and returns its receipt.
     #[track_caller]
     pub fn store(&mut self, user: &str, id: &str, body: &str) -> Value {
         self.send_stored(user, id, body);
         self.reply_to(id, RECEIPT)
     }
 
-    /// Sends a message, checks that it is accepted, and returns the number of its copies.
+    /// Sends a stored message, asserts that it is accepted, and returns the receipt's `copies`.
     #[track_caller]
     pub fn store_accepted(&mut self, user: &str, id: &str, body: &str) -> u64 {
         let receipt = self.store(user, id, body);
@@ -77,13 +77,13 @@ impl Client {
         copies.unwrap_or_else(|| panic!("no copies: {receipt}"))
     }
 
-    /// Acks all messages up to the position of this message or `welcome`.
+    /// Acknowledges everything up to the position of a `message` or `welcome`.
     #[track_caller]
     pub fn ack(&mut self, message: &Value) {
         self.send_json(&Position::of(message).ack());
     }
 
-    /// Returns the next messages and checks their ids. Any other frame is a failure.
+    /// Reads the next messages, asserting that they have exactly these IDs.
     #[track_caller]
     pub fn expect_messages(&mut self, ids: &[&str]) -> Vec<Value> {
         let messages = ids.iter().map(|id| {

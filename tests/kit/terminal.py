@@ -1,4 +1,4 @@
-"""Runs a command in a new terminal, and copies its output. Closes the terminal when stdin ends."""
+"""Runs a command in a pseudoterminal and relays its output. Hangs up when stdin closes."""
 
 import contextlib
 import os
@@ -9,7 +9,7 @@ import sys
 
 pid, terminal = pty.fork()
 if pid == 0:
-    # The tests themselves may run under nohup.
+    # Restore SIGHUP, which is ignored if the tests run under nohup.
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     os.execvp(sys.argv[1], sys.argv[1:])
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-/// A node's answer to `GET /v1/cluster`.
+/// The response to `GET /v1/cluster`.
 #[derive(Debug, Clone)]
 pub struct View(pub Value);
 
@@ -13,12 +13,20 @@ impl View {
         self.0["digest"].as_str().expect("the digest is a string")
     }
 
-    pub fn member(&self, id: &str) -> Option<&Value> {
-        let members = self.0["members"].as_array().expect("members");
-        members.iter().find(|member| member["id"] == id)
+    pub fn members(&self) -> impl Iterator<Item = &Value> {
+        self.0["members"].as_array().expect("a member list").iter()
     }
 
-    /// Returns `alive`, `suspect` or `down`. A node that is not listed is `down`.
+    pub fn member(&self, id: &str) -> Option<&Value> {
+        self.members().find(|member| member["id"] == id)
+    }
+
+    /// Returns whether no member reports under-replicated partitions.
+    pub fn is_replicated(&self) -> bool {
+        self.members().all(|member| member["under_replicated"] == 0)
+    }
+
+    /// Returns `alive`, `suspect` or `down`. Unlisted nodes count as `down`.
     pub fn state(&self, id: &str) -> &str {
         self.member(id).map_or("down", |member| {
             member["state"].as_str().expect("a state is a string")
@@ -29,7 +37,7 @@ impl View {
         self.member(id)?["generation"].as_u64()
     }
 
-    /// Returns whether the node takes users: it is listed, not down, not draining, and has a share.
+    /// Returns whether the node owns part of the ring and is neither down nor draining.
     pub fn on_ring(&self, id: &str) -> bool {
         self.member(id).is_some_and(|member| {
             member["state"] != "down"
@@ -38,17 +46,16 @@ impl View {
         })
     }
 
-    /// Returns the generations of all live members.
+    /// Returns the generation of each live member.
     fn alive(&self) -> BTreeMap<&str, u64> {
-        let members = self.0["members"].as_array().expect("members");
-        let alive = members.iter().filter(|member| member["state"] == "alive");
-        alive
+        self.members()
+            .filter(|member| member["state"] == "alive")
             .filter_map(|member| Some((member["id"].as_str()?, member["generation"].as_u64()?)))
             .collect()
     }
 }
 
-/// Returns whether all views have the same ring, and exactly these nodes as live members.
+/// Returns whether all views show the same ring, with exactly `ids` as the live members.
 pub fn agree(views: &[Option<View>], ids: &[&str]) -> bool {
     let Some(views) = views.iter().cloned().collect::<Option<Vec<View>>>() else {
         return false;

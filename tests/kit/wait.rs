@@ -1,14 +1,16 @@
-//! Waiting for conditions with a deadline, never for a fixed time.
+//! Deadline-based waiting, which tests use instead of fixed sleeps.
 
+use std::fmt::Display;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Deadline for conditions without a documented time limit. Long enough for a busy machine.
+/// Default deadline for conditions that have no documented time limit. It allows for a busy
+/// machine.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Returns a documented time limit, multiplied by `RINGPOST_TEST_SLACK`. Machines that run debug builds beside other
-/// work need more time.
+/// Scales a documented time limit by `RINGPOST_TEST_SLACK`, which gives slow or shared machines
+/// more time.
 ///
 /// # Panics
 /// If the variable is not a number.
@@ -17,29 +19,28 @@ pub fn promised(time: Duration) -> Duration {
 }
 
 fn slack() -> u32 {
-    let slack = std::env::var("RINGPOST_TEST_SLACK");
-    slack.map_or(1, |slack| {
-        slack.parse().expect("RINGPOST_TEST_SLACK is a number")
-    })
+    crate::env_or("RINGPOST_TEST_SLACK", 1)
 }
 
-/// Time between two checks of a condition: a twentieth of the wait so far, within these bounds. The checks take processor time
-/// from the nodes that they wait for.
+/// Bounds of the polling interval, which is otherwise 5% of the time waited so far. Polling backs
+/// off because it takes CPU time from the nodes.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(100);
 
-/// Number of running clusters in this process.
+/// Number of clusters running in this process.
 static RUNNING: Mutex<u32> = Mutex::new(0);
-static ENDED: Condvar = Condvar::new();
+static RELEASED: Condvar = Condvar::new();
 
-/// A running cluster, counted until dropped.
+/// A permit to run one cluster, released on drop.
 pub struct Turn(());
 
-/// Waits until another cluster may run. The deadlines assume a machine that is not overloaded, so only one cluster runs
-/// at a time, or up to three with longer deadlines (`RINGPOST_TEST_SLACK`).
+/// Blocks until another cluster may run.
+///
+/// Deadlines assume that the machine is not overloaded, so only one cluster runs at a time. With
+/// longer deadlines (`RINGPOST_TEST_SLACK`), up to three run concurrently.
 pub fn turn() -> Turn {
     let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-    let running = ENDED.wait_while(running, |running| *running >= slack().min(3));
+    let running = RELEASED.wait_while(running, |running| *running >= slack().min(3));
     *running.unwrap_or_else(PoisonError::into_inner) += 1;
     Turn(())
 }
@@ -47,41 +48,69 @@ pub fn turn() -> Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         *RUNNING.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
-        ENDED.notify_one();
+        RELEASED.notify_one();
     }
 }
 
-/// Waits until the condition holds. Returns the time that it took, or `None` after the deadline.
+/// Polls until `condition` holds. Returns the elapsed time, or `None` on timeout.
 pub fn within(deadline: Duration, mut condition: impl FnMut() -> bool) -> Option<Duration> {
     let start = Instant::now();
     loop {
         if condition() {
             return Some(start.elapsed());
         }
-        let left = deadline.checked_sub(start.elapsed())?;
-        thread::sleep((start.elapsed() / 20).clamp(POLL_MIN, POLL_MAX).min(left));
+        let remaining = deadline.checked_sub(start.elapsed())?;
+        thread::sleep(
+            (start.elapsed() / 20)
+                .clamp(POLL_MIN, POLL_MAX)
+                .min(remaining),
+        );
     }
 }
 
-/// Waits until the condition holds, and returns the time that it took. `what` describes the condition.
+/// Polls until `condition`, described by `what`, holds. Returns the elapsed time.
 ///
 /// # Panics
-/// After the deadline.
+/// On timeout.
 #[track_caller]
 pub fn wait_until(deadline: Duration, what: &str, condition: impl FnMut() -> bool) -> Duration {
-    let Some(after) = within(deadline, condition) else {
+    let Some(elapsed) = within(deadline, condition) else {
         panic!("timed out after {deadline:?}, expected: {what}");
     };
-    after
+    elapsed
 }
 
-/// Checks that a condition holds for the whole time. `what` describes the condition.
+/// Retries `attempt` at a fixed interval until it succeeds. Use this instead of [`wait_until`] if
+/// each attempt is expensive for the nodes.
 ///
 /// # Panics
-/// As soon as the condition does not hold.
+/// On timeout, with the last error.
+#[track_caller]
+pub fn retry<T, E: Display>(
+    interval: Duration,
+    deadline: Duration,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> T {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(
+                start.elapsed() < deadline,
+                "timed out after {deadline:?}: {error}"
+            ),
+        }
+        thread::sleep(interval);
+    }
+}
+
+/// Asserts that `condition`, described by `what`, stays true for the given time.
+///
+/// # Panics
+/// As soon as the condition is false.
 #[track_caller]
 pub fn holds_for(time: Duration, what: &str, mut condition: impl FnMut() -> bool) {
-    if let Some(after) = within(time, || !condition()) {
-        panic!("no longer true after {after:?}: {what}");
+    if let Some(elapsed) = within(time, || !condition()) {
+        panic!("no longer true after {elapsed:?}: {what}");
     }
 }
