@@ -1,4 +1,4 @@
-//! Limits a node to a quarter of a core, as Kubernetes does: it may run for 25 ms in each 100 ms.
+//! Limits a node to a quarter of a core the way Kubernetes does: 25 ms of CPU time per 100 ms.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 const CGROUPS: &str = "/sys/fs/cgroup";
 const PREFIX: &str = "ringpost-operations-";
 
-/// Enters the cgroup `$0`, and becomes the node.
-const ENTER: &str = r#"echo $$ > "$0/cgroup.procs" && exec "$@""#;
-/// Becomes the node. A second process stops it for three quarters of the time while the file `$0` exists, and ends with it.
-const STOP_IN_TURN: &str = r#"
+/// Joins the cgroup `$0`, then execs the node.
+const JOIN_CGROUP: &str = r#"echo $$ > "$0/cgroup.procs" && exec "$@""#;
+/// Execs the node. While the file `$0` exists, a background loop keeps the node stopped for three
+/// quarters of the time. The loop exits with the node.
+const THROTTLE_WITH_SIGNALS: &str = r#"
     while kill -0 $$; do
         if [ -e "$0" ]; then kill -STOP $$; sleep 0.075; kill -CONT $$; fi
         sleep 0.025
@@ -20,19 +21,20 @@ const STOP_IN_TURN: &str = r#"
 enum Method {
     CgroupV2,
     CgroupV1,
-    /// Needs no rights. It is harsher than a quota, because it also stops a node that has little to do.
+    /// Needs no privileges, but is harsher than a quota because it also stops a mostly idle node.
     Signals,
 }
 
-/// The limit of one node, for all its starts. Drop it after the node has ended.
+/// One node's limit, which persists across restarts. Drop it only after the node has exited.
 pub struct CpuLimit {
     method: Method,
-    /// The cgroup, or the file that turns the signals on.
+    /// The cgroup directory, or the file that enables the signal loop.
     path: PathBuf,
 }
 
 impl CpuLimit {
-    /// Creates a limit that is in force, by the best method that this user may use. `directory` is for a file.
+    /// Creates an active limit with the best method available to this user. The signal fallback
+    /// keeps its control file in `directory`.
     pub fn new(node: &str, directory: &Path) -> Self {
         let root = Path::new(CGROUPS);
         let (method, parent) = if root.join("cgroup.controllers").exists() {
@@ -56,28 +58,28 @@ impl CpuLimit {
 
     pub fn method(&self) -> &'static str {
         match self.method {
-            Method::CgroupV2 => "a quota of cgroup v2",
-            Method::CgroupV1 => "a quota of cgroup v1",
-            Method::Signals => "SIGSTOP and SIGCONT in turn, because no cgroup could be made",
+            Method::CgroupV2 => "a cgroup v2 quota",
+            Method::CgroupV1 => "a cgroup v1 quota",
+            Method::Signals => "SIGSTOP and SIGCONT, because cgroups are unavailable",
         }
     }
 
-    /// Returns the words before a command that put it under this limit. The command keeps the id of the process.
+    /// Returns a command prefix that applies the limit. The command keeps the wrapper's process ID.
     pub fn runner(&self) -> [String; 4] {
         let script = match self.method {
-            Method::CgroupV2 | Method::CgroupV1 => ENTER,
-            Method::Signals => STOP_IN_TURN,
+            Method::CgroupV2 | Method::CgroupV1 => JOIN_CGROUP,
+            Method::Signals => THROTTLE_WITH_SIGNALS,
         };
         ["sh", "-c", script, &self.path.to_string_lossy()].map(str::to_owned)
     }
 
-    /// Puts the limit in force, or lifts it.
+    /// Enables or lifts the limit.
     pub fn set(&self, is_limited: bool) {
         self.try_set(is_limited).expect("the limit can be changed");
     }
 
     fn try_set(&self, is_limited: bool) -> std::io::Result<()> {
-        // In microseconds. The period of a new cgroup is 100 ms.
+        // In microseconds. A new cgroup has a period of 100 ms.
         let quota = |unlimited| if is_limited { "25000" } else { unlimited };
         match self.method {
             Method::CgroupV2 => fs::write(self.path.join("cpu.max"), quota("max")),
@@ -96,7 +98,8 @@ impl Drop for CpuLimit {
     }
 }
 
-/// Removes the cgroups of runs that were interrupted. The kernel refuses that for one that still has a process.
+/// Removes cgroups left behind by interrupted runs. The kernel rejects the removal of any that
+/// still contain a process.
 fn remove_abandoned(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();

@@ -1,4 +1,4 @@
-//! The CPU time of a node that stores its share, and has no clients.
+//! Measures the CPU usage of nodes that hold data but have no clients.
 
 use std::thread;
 use std::time::Instant;
@@ -13,7 +13,7 @@ const PERCENT_MAX: f64 = 0.5;
 
 pub fn measure(settings: &Settings, report: &mut Report) {
     let deployment = Deployment::start("idle", settings, report);
-    // The nodes still write and compact what they were filled with.
+    // Let the nodes finish writing and compacting the preloaded data.
     thread::sleep(settings.seconds(15));
     let times = || -> Vec<_> { deployment.cluster.running().map(Node::cpu_time).collect() };
     let (before, start) = (times(), Instant::now());
@@ -25,14 +25,14 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let percents: Vec<_> = used
         .map(|time| 100.0 * time.div_duration_f64(start.elapsed()))
         .collect();
-    let figures: Vec<_> = percents
+    let formatted: Vec<_> = percents
         .iter()
-        .map(|percent| format!("{percent:.2} %"))
+        .map(|percent| format!("{percent:.2}%"))
         .collect();
     report.check(
-        "part of a core that each node uses",
-        figures.join(", "),
-        &format!("at most {PERCENT_MAX} %"),
+        "CPU usage per node",
+        formatted.join(", "),
+        &format!("at most {PERCENT_MAX}% of a core"),
         percents.iter().all(|percent| *percent <= PERCENT_MAX),
     );
 }

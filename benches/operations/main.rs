@@ -1,29 +1,30 @@
-//! What users notice of restarts, scaling and overload, on three nodes with a data directory and a quarter of a core each.
+//! Measures how restarts, scaling and overload affect users, on three durable nodes that are each
+//! limited to a quarter of a core. Linux only.
 //!
 //! ```text
-//! just operations             # all scenarios, about a quarter of an hour
-//! just operations overload    # the scenarios with these names
+//! just operations             # all scenarios, about 15 minutes
+//! just operations overload    # only the named scenarios
 //! ```
 //!
-//! | scenario | what happens |
+//! | Scenario | Description |
 //! | --- | --- |
-//! | `restart` | a rolling restart at half of the capacity |
-//! | `scaling` | 3, 6 and again 3 nodes under that load |
-//! | `overload` | three times the capacity for a minute |
-//! | `members` | 6,000 members of 50 rooms each connect at once, and then a node is killed |
-//! | `idle` | nothing |
+//! | `restart` | A rolling restart at half of capacity |
+//! | `scaling` | Scaling from three nodes to six and back under the same load |
+//! | `overload` | One minute at three times capacity |
+//! | `members` | 6,000 users with 50 rooms each connect simultaneously, then a node is killed |
+//! | `idle` | No clients |
 //!
-//! Each scenario fills a cluster of its own with conversations, measures its capacity if it needs that, and prints its figures
-//! beside their targets. The nodes have the default settings. The run fails at its end if a target was missed. With `--test` all
-//! sizes are small, and no target counts. Linux only.
+//! Each scenario preloads its own cluster with conversations, measures its capacity if needed, and
+//! prints each result next to its target. The nodes use the default settings. The run exits with an
+//! error if any target was missed. With `--test`, all sizes are small and targets are not enforced.
 //!
-//! | variable | default | meaning |
+//! | Variable | Default | Meaning |
 //! | --- | --- | --- |
-//! | `RINGPOST_BIN` | this build | the program that the nodes run |
-//! | `RINGPOST_OPERATIONS_MIB` | 200 | stored in each node at the start |
-//! | `RINGPOST_OPERATIONS_LOAD` | 50 | the normal load, in percent of the capacity |
-//! | `RINGPOST_OPERATIONS_SECONDS` | 60 | duration of the overload |
-//! | `RINGPOST_OPERATIONS_OUT` | `target/tmp/operations` | directory for the table, the plots and the nodes' logs |
+//! | `RINGPOST_BIN` | this build | The binary to run |
+//! | `RINGPOST_OPERATIONS_MIB` | 200 | Data preloaded per node |
+//! | `RINGPOST_OPERATIONS_LOAD` | 50 | Normal load, as a percentage of capacity |
+//! | `RINGPOST_OPERATIONS_SECONDS` | 60 | Duration of the overload |
+//! | `RINGPOST_OPERATIONS_OUT` | `target/tmp/operations` | Directory for results, plots and logs |
 
 // The counts are far too small to lose precision.
 #![allow(clippy::cast_precision_loss)]
@@ -31,24 +32,24 @@
 mod cpu_limit;
 mod deployment;
 mod idle;
-mod ledger;
 mod members;
-mod metrics;
 mod overload;
 mod report;
 mod restart;
 mod scaling;
 mod senders;
+mod summary;
 mod timeline;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::str::FromStr;
 use std::time::Duration;
 use std::{env, fs};
 
-use report::Report;
+use ringpost_testkit::env_or;
+
+use self::report::Report;
 
 type Scenario = fn(&Settings, &mut Report);
 
@@ -60,16 +61,16 @@ const SCENARIOS: [(&str, Scenario); 5] = [
     ("idle", idle::measure),
 ];
 
-/// The longest wait for anything. Nodes with a quarter of a core take minutes to copy all that they hold.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Deadline for every wait. A node with a quarter of a core needs minutes to transfer all its data.
+const WAIT_MAX: Duration = Duration::from_secs(300);
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// The parameters of a run.
 struct Settings {
-    /// The run only shows that the benchmark works.
+    /// Whether this is a smoke test that only checks that the benchmark runs.
     is_test: bool,
     stored_mib: usize,
-    /// The normal load, as a part of the capacity.
+    /// The normal load, as a fraction of capacity.
     load: f64,
     overload: Duration,
     out: PathBuf,
@@ -81,10 +82,10 @@ impl Settings {
         let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operations");
         Self {
             is_test,
-            stored_mib: variable("RINGPOST_OPERATIONS_MIB", stored_mib),
-            load: variable("RINGPOST_OPERATIONS_LOAD", 50.0) / 100.0,
-            overload: Duration::from_secs(variable("RINGPOST_OPERATIONS_SECONDS", seconds)),
-            out: variable("RINGPOST_OPERATIONS_OUT", out),
+            stored_mib: env_or("RINGPOST_OPERATIONS_MIB", stored_mib),
+            load: env_or("RINGPOST_OPERATIONS_LOAD", 50.0) / 100.0,
+            overload: Duration::from_secs(env_or("RINGPOST_OPERATIONS_SECONDS", seconds)),
+            out: env_or("RINGPOST_OPERATIONS_OUT", out),
         }
     }
 
@@ -92,18 +93,10 @@ impl Settings {
         if self.is_test { in_test } else { full }
     }
 
-    /// Returns the duration of a phase, which is short in a test.
+    /// Returns the duration of a phase, shortened for `--test`.
     fn seconds(&self, full: u64) -> Duration {
         self.pick(Duration::from_secs(full), Duration::from_millis(500))
     }
-}
-
-fn variable<T: FromStr>(name: &str, default: T) -> T {
-    env::var(name).map_or(default, |text| {
-        text.parse()
-            .ok()
-            .unwrap_or_else(|| panic!("{name} is not valid: {text}"))
-    })
 }
 
 fn main() -> ExitCode {
@@ -113,26 +106,23 @@ fn main() -> ExitCode {
     let settings = Settings::new(flags.iter().any(|flag| flag == "--test"));
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     if !SCENARIOS.iter().any(|(name, _)| is_chosen(name)) {
-        // No failure, because `cargo bench NAME` passes the name to all benchmarks.
+        // This is not an error, because `cargo bench NAME` passes the name to every benchmark.
         println!("the scenarios are {:?}", SCENARIOS.map(|(name, _)| name));
         return ExitCode::SUCCESS;
     }
-    rlimit::increase_nofile_limit(u64::MAX).expect("the limit of open files can be read");
+    rlimit::increase_nofile_limit(u64::MAX).expect("the open file limit can be raised");
     fs::create_dir_all(&settings.out).expect("the directory can be created");
     let table = settings.out.join("operations.md");
     let mut report = Report::new(!settings.is_test);
     for (name, measure) in SCENARIOS.into_iter().filter(|(name, _)| is_chosen(name)) {
         report.begin(name);
-        // One scenario that breaks off must not cost the figures of the others.
+        // A panic in one scenario must not lose the results of the others.
         if catch_unwind(AssertUnwindSafe(|| measure(&settings, &mut report))).is_err() {
-            report.broke_off();
+            report.record_panic();
         }
         fs::write(&table, report.markdown()).expect("the table can be written");
     }
-    println!(
-        "\nthe table and the plots are in {}",
-        settings.out.display()
-    );
+    println!("\nresults and plots are in {}", settings.out.display());
     let failed = report.failed_scenarios();
     if failed.is_empty() {
         return ExitCode::SUCCESS;

@@ -1,5 +1,6 @@
-//! A crowd of members connects at once and asks for its lists of conversations. Then a node is killed, and its part of the crowd
-//! comes to the other two. Meanwhile users who are in none of these rooms send messages.
+//! A reconnect storm. A crowd of members connects simultaneously and fetches their room lists. Then
+//! a node is killed, and its share of the crowd reconnects to the other two. Throughout,
+//! *bystanders* in unrelated rooms keep sending messages.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,37 +9,40 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost::client::{Client, Conversations, Event, Options};
-use ringpost_testkit::{Node, Signal, backend, within};
+use ringpost_testkit::{Node, Signal, backend, background_runtime, within};
 use tokio::task::JoinSet;
 
 use crate::Settings;
 use crate::deployment::{Deployment, poll, send_until_accepted};
 use crate::report::Report;
-use crate::senders::{one_thread, options_of};
+use crate::senders::client_options;
+use crate::summary::Summary;
 use crate::timeline::Timeline;
 
-const ROOMS_OF_A_MEMBER: usize = 50;
+const ROOMS_PER_MEMBER: usize = 50;
 
-/// The uninvolved senders on each of the two nodes that live on, and the messages a second of all.
-const UNINVOLVED_OF_A_NODE: usize = 5;
-const UNINVOLVED_RATE: f64 = 20.0;
-/// The index of the node that is killed.
+/// Number of bystanders on each surviving node, and their combined messages per second.
+const BYSTANDERS_PER_NODE: usize = 5;
+const BYSTANDER_RATE: f64 = 20.0;
+/// Index of the node to kill.
 const KILLED: usize = 2;
-/// A crowd that is not served by then is taken to be stuck.
+/// Deadline for the whole crowd to be served.
 const SERVED_MAX: Duration = Duration::from_secs(300);
-/// A member asks again this long after it has not got its whole list.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a member retries after an incomplete room list.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The members, and what they have got. There are as many rooms as members, and each member is in those that follow its number.
+/// The members and their progress. There are as many rooms as members, and member `n` belongs to
+/// the rooms from `n` onward, wrapping around.
 struct Crowd {
     members: usize,
-    /// For each member, the node that it is connected to, once it has got its whole list there.
+    /// For each member, the node that it is connected to, once that node has served its complete
+    /// list.
     served_by: Mutex<Vec<Option<String>>>,
-    /// Lists that lack a room, and do not say so.
+    /// Number of lists that silently omitted a room.
     wrong: AtomicUsize,
-    /// Lists that name rooms as unavailable.
+    /// Number of lists that reported rooms as unavailable.
     partial: AtomicUsize,
-    /// Requests for a list that have failed.
+    /// Number of failed list requests.
     failed: AtomicUsize,
 }
 
@@ -50,17 +54,17 @@ impl Crowd {
     }
 
     fn rooms_of(&self, member: usize) -> BTreeSet<String> {
-        let rooms = member..member + ROOMS_OF_A_MEMBER;
+        let rooms = member..member + ROOMS_PER_MEMBER;
         rooms
             .map(|room| format!("group-{}", room % self.members))
             .collect()
     }
 
-    /// Creates the rooms, each with a message.
+    /// Creates the rooms, with one message each.
     fn fill(&self, deployment: &Deployment) {
         deployment.call_for_each(self.members, |node, room| {
             let members =
-                (0..ROOMS_OF_A_MEMBER).map(|back| (room + self.members - back) % self.members);
+                (0..ROOMS_PER_MEMBER).map(|back| (room + self.members - back) % self.members);
             let members: Vec<_> = members.map(|member| format!("member-{member}")).collect();
             backend::add_members(node, &format!("group-{room}"), &members);
         });
@@ -70,50 +74,52 @@ impl Crowd {
         send_until_accepted(&deployment.cluster.nodes[0], &messages);
     }
 
-    /// Does what an app does: it asks for the list after each connect.
-    async fn attend(self: Arc<Self>, member: usize, url: String, options: Options) {
+    /// Behaves like an app, which fetches the room list after every connect.
+    async fn run_member(self: Arc<Self>, member: usize, url: String, options: Options) {
         let client = Client::connect(&url, options).await;
-        let client = client.expect("the client is not refused for good");
-        let mut asking = JoinSet::new();
+        let client = client.expect("the client is not permanently rejected");
+        let mut requests = JoinSet::new();
         while let Some(event) = client.next().await {
             if matches!(event, Event::Connected { .. } | Event::Disconnected { .. }) {
-                asking.shutdown().await;
+                requests.shutdown().await;
                 self.served_by()[member] = None;
             }
             if let Event::Connected { node, .. } = event {
-                asking.spawn(Arc::clone(&self).get_list(member, client.clone(), node));
+                requests.spawn(Arc::clone(&self).fetch_list(member, client.clone(), node));
             }
         }
     }
 
-    async fn get_list(self: Arc<Self>, member: usize, client: Client, node: String) {
+    async fn fetch_list(self: Arc<Self>, member: usize, client: Client, node: String) {
         loop {
-            let fault = match client.rooms(None, 1000).await {
-                Ok(list) if !self.names_all_rooms(member, &list) => &self.wrong,
+            let counter = match client.rooms(None, 1000).await {
+                Ok(list) if !self.covers_all_rooms(member, &list) => &self.wrong,
                 Ok(list) if !list.unavailable.is_empty() => &self.partial,
                 Ok(_) => break,
                 Err(_) => &self.failed,
             };
-            fault.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(PAUSE).await;
+            counter.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         self.served_by()[member] = Some(node);
     }
 
-    /// Returns whether the list has each of the member's rooms with its message, or names it as unavailable.
-    fn names_all_rooms(&self, member: usize, list: &Conversations) -> bool {
-        let whole = list
+    /// Returns whether each of the member's rooms is either listed with its message or reported as
+    /// unavailable.
+    fn covers_all_rooms(&self, member: usize, list: &Conversations) -> bool {
+        let complete = list
             .rooms
             .iter()
             .filter(|room| room.unread == 1 && room.last.is_some());
-        let named = whole.map(|room| &room.room).chain(&list.unavailable);
-        named
+        let covered = complete.map(|room| &room.room).chain(&list.unavailable);
+        covered
             .collect::<BTreeSet<_>>()
             .into_iter()
             .eq(&self.rooms_of(member))
     }
 
-    /// Waits until every member has got its list from a node other than `dead`, and reports how that went.
+    /// Waits until every member has received its list from a node other than `dead`, and reports
+    /// the results.
     fn wait_served(&self, phase: &str, since: Instant, dead: Option<&str>, report: &mut Report) {
         let served = || {
             let nodes = self.served_by();
@@ -139,7 +145,7 @@ impl Crowd {
             .map(|count| count.swap(0, Ordering::Relaxed));
         report.check(
             &format!("{phase}: incomplete lists"),
-            format!("{wrong} lack rooms silently, {partial} name unavailable ones; {failed} requests fail"),
+            format!("{wrong} silently incomplete, {partial} partial, {failed} failed requests"),
             "none",
             wrong + partial == 0,
         );
@@ -160,27 +166,27 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let users_of = |index| {
         deployment
             .cluster
-            .users_of(index, "quiet-", UNINVOLVED_OF_A_NODE)
+            .users_of(index, "quiet-", BYSTANDERS_PER_NODE)
     };
-    let mut uninvolved = deployment.connect_quiet((0..KILLED).flat_map(users_of).collect());
-    uninvolved.offer(UNINVOLVED_RATE);
+    let mut bystanders = deployment.connect_quiet((0..KILLED).flat_map(users_of).collect());
+    bystanders.offer(BYSTANDER_RATE);
     let mut timeline = Timeline::start(&deployment.cluster);
     thread::sleep(settings.seconds(5));
 
-    let (runtime, urls, start) = (one_thread(), deployment.urls(), Instant::now());
+    let (runtime, urls, start) = (background_runtime(), deployment.urls(), Instant::now());
     let cpu_times = deployment.cpu_times();
     for member in 0..members {
-        let (url, options) = options_of(&format!("member-{member}"), member, &urls);
-        runtime.spawn(Arc::clone(&crowd).attend(member, url, options));
+        let (url, options) = client_options(&format!("member-{member}"), member, &urls);
+        runtime.spawn(Arc::clone(&crowd).run_member(member, url, options));
     }
     crowd.wait_served("all connect", start, None, report);
     let connecting = timeline.shade(start);
     report.note("meanwhile", deployment.cpu_use_since(&cpu_times));
     thread::sleep(settings.seconds(5));
 
-    let (dead, killed) = (deployment.cluster.nodes[KILLED].id.clone(), Instant::now());
+    let (dead, killed_at) = (deployment.cluster.nodes[KILLED].id.clone(), Instant::now());
     deployment.cluster.nodes[KILLED].signal(Signal::Kill);
-    poll("the others have taken over", || {
+    poll("the failover is complete", || {
         let mut views = deployment.cluster.running().map(Node::view);
         views.all(|view| {
             view.is_some_and(|view| {
@@ -188,26 +194,34 @@ pub fn measure(settings: &Settings, report: &mut Report) {
             })
         })
     });
-    let taken_over = Instant::now();
-    crowd.wait_served("after kill -9", killed, Some(&dead), report);
+    let failed_over_at = Instant::now();
+    crowd.wait_served("after kill -9", killed_at, Some(&dead), report);
     thread::sleep(settings.seconds(1));
-    let returning = timeline.shade(killed);
+    let reconnecting = timeline.shade(killed_at);
     thread::sleep(settings.seconds(5));
-    let end = uninvolved.finish();
+    let end = bystanders.finish();
 
-    let ledger = &*uninvolved.ledger;
-    report.check_receipts(
-        "all connect: uninvolved receipts",
-        &ledger.summary(&connecting),
+    let ledger = &bystanders.ledger;
+    report.check_latency(
+        "all connect: bystander latency",
+        &Summary::of(ledger, &connecting),
     );
-    // Until the failover, a room with a copy on the dead node waits whether there is a crowd or not.
+    // Until the failover, a room with a replica on the dead node is blocked regardless of the
+    // crowd.
     let failover = format!(
-        "after kill -9: uninvolved receipts in the {:.1?} until the failover",
-        taken_over - killed
+        "after kill -9: bystander latency in the {:.1?} until the failover",
+        failed_over_at - killed_at
     );
-    report.note(&failover, ledger.summary(&(killed..taken_over)).times());
-    let sends = ledger.summary(&(taken_over..returning.end));
-    report.check_receipts("after kill -9: uninvolved receipts from then on", &sends);
-    let timed = ("Time until an uninvolved message is accepted, ms", ledger);
-    timeline.draw(end, &[ledger], timed, &settings.out.join("members.svg"));
+    report.note(
+        &failover,
+        Summary::of(ledger, &(killed_at..failed_over_at)).latencies(),
+    );
+    let sends = Summary::of(ledger, &(failed_over_at..reconnecting.end));
+    report.check_latency("after kill -9: bystander latency from then on", &sends);
+    timeline.draw(
+        end,
+        &[ledger],
+        "Bystander latency, ms",
+        &settings.out.join("members.svg"),
+    );
 }

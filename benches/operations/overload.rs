@@ -1,23 +1,25 @@
-//! Greedy senders offer three times the capacity, whatever the answers are. Quiet users go on as before, and their
-//! clients wait and repeat after a refusal.
+//! Greedy senders offer three times the cluster's capacity and ignore rejections. Quiet users keep
+//! their normal pace, and their clients back off and retry when rejected.
 
 use std::thread;
 use std::time::Instant;
 
+use ringpost_testkit::Node;
+
 use crate::Settings;
 use crate::deployment::Deployment;
-use crate::metrics::Metrics;
 use crate::report::Report;
 use crate::senders::Senders;
+use crate::summary::{Summary, accepted_in};
 use crate::timeline::Timeline;
 
 const OVERLOAD: f64 = 3.0;
 const ACCEPTED_PERCENT_MIN: f64 = 80.0;
-/// The quiet users, and the messages a second of each.
+/// Number of quiet users, and the messages per second of each.
 const QUIET_USERS: usize = 12;
 const QUIET_RATE: f64 = 1.0;
 
-/// Counters of all nodes together.
+/// Counters summed over all nodes.
 struct Counts {
     accepted: f64,
     rejected: f64,
@@ -28,7 +30,7 @@ struct Counts {
 
 impl Counts {
     fn of(deployment: &Deployment) -> Self {
-        let all: Vec<_> = deployment.cluster.running().map(Metrics::of).collect();
+        let all: Vec<_> = deployment.cluster.running().map(Node::metrics).collect();
         let sum = |name| all.iter().map(|metrics| metrics.sum(name)).sum();
         Self {
             accepted: sum("ringpost_accepted_total"),
@@ -54,9 +56,9 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let deployment = Deployment::start("overload", settings, report);
     let quiet = (0..QUIET_USERS).map(|number| format!("quiet-{number}"));
     let mut quiet = deployment.connect_quiet(quiet.collect());
-    let patient = Senders::connect(&deployment.urls(), &deployment.senders);
-    let capacity = deployment.capacity(&patient, settings, report);
-    drop(patient);
+    let calibration = Senders::connect(&deployment.urls(), &deployment.senders);
+    let capacity = deployment.capacity(&calibration, settings, report);
+    drop(calibration);
     let mut greedy = Senders::connect_greedy(&deployment.urls(), &deployment.senders);
     quiet.offer(QUIET_USERS as f64 * QUIET_RATE);
     greedy.offer(capacity * settings.load);
@@ -81,32 +83,29 @@ pub fn measure(settings: &Settings, report: &mut Report) {
 
     let seconds = (overload.end - overload.start).as_secs_f64();
     let of_capacity = |count: f64| count / seconds / capacity;
-    let flood = &*greedy.ledger;
-    let sends = flood.summary(&overload);
+    let flood = &greedy.ledger;
+    let sends = Summary::of(flood, &overload);
     report.note(
         "offered",
         format!(
-            "{:.1} times the capacity to the clients; the nodes answer {:.1} times the capacity; {cpu}",
+            "{:.1}x capacity, of which {:.1}x got a response from the nodes; {cpu}",
             of_capacity(sends.sends as f64),
             of_capacity(during.accepted + during.rejected),
         ),
     );
-    let rejected = format!("{:.0}, and {:.0} were shed", during.rejected, during.shed);
-    report.note("requests that the nodes refuse", rejected);
-    report.note("greedy sends that are not accepted", sends.failures());
-    let accepted = (flood.accepted_in(&overload) + quiet.ledger.accepted_in(&overload)) as f64;
+    let rejected = format!("{:.0}, with {:.0} shed", during.rejected, during.shed);
+    report.note("requests rejected by the nodes", rejected);
+    report.note("failed greedy sends", sends.failures());
+    let accepted = (accepted_in(flood, &overload) + accepted_in(&quiet.ledger, &overload)) as f64;
     let percent = 100.0 * of_capacity(accepted);
     report.check(
         "accepted",
-        format!(
-            "{:.0} a second, {percent:.0} % of the capacity",
-            accepted / seconds
-        ),
-        &format!("at least {ACCEPTED_PERCENT_MIN} %"),
+        format!("{:.0}/s, {percent:.0}% of capacity", accepted / seconds),
+        &format!("at least {ACCEPTED_PERCENT_MIN}%"),
         percent >= ACCEPTED_PERCENT_MIN,
     );
-    let (counts, ledgers) = (at_end.since(&before), [flood, &quiet.ledger]);
-    let unknown = ledgers.map(|ledger| ledger.summary(&(start..end)).failed_with("unknown"));
+    let (counts, ledgers) = (at_end.since(&before), [&quiet.ledger, flood]);
+    let unknown = ledgers.map(|ledger| Summary::of(ledger, &(start..end)).failed_with("unknown"));
     let unknown: usize = unknown.iter().sum();
     report.check(
         "`unknown`",
@@ -117,22 +116,26 @@ pub fn measure(settings: &Settings, report: &mut Report) {
         "none",
         unknown == 0 && counts.unknown < 1.0,
     );
-    let deaths = deployment.deaths();
-    let figure = format!("{deaths} times, with {:.0} suspicions", counts.suspicions);
-    report.check("a node is taken for dead", figure, "never", deaths == 0);
-    report.check_receipts(
-        "the quiet users' receipts",
-        &quiet.ledger.summary(&overload),
+    let down_reports = deployment.down_reports();
+    let result = format!(
+        "{down_reports} times, with {:.0} suspicions",
+        counts.suspicions
+    );
+    report.check("nodes declared down", result, "never", down_reports == 0);
+    report.check_latency(
+        "quiet users' latency",
+        &Summary::of(&quiet.ledger, &overload),
     );
 
-    let after = flood.summary(&(recovered..end));
-    report.check_no_failures("failed sends from 10 s after the end", &after);
-    report.check_receipts("receipts from then on", &after);
+    let after = Summary::of(flood, &(recovered..end));
+    report.check_no_failures("failed sends from 10 s after the overload", &after);
+    report.check_latency("latency from then on", &after);
     let rejected = at_end.since(&at_recovery).rejected;
-    report.check("refusals from then on", rejected, "none", rejected < 1.0);
-    let timed = (
-        "Time until a quiet user's message is accepted, ms",
-        &*quiet.ledger,
+    report.check("rejections from then on", rejected, "none", rejected < 1.0);
+    timeline.draw(
+        end,
+        &ledgers,
+        "Quiet users' latency, ms",
+        &settings.out.join("overload.svg"),
     );
-    timeline.draw(end, &ledgers, timed, &settings.out.join("overload.svg"));
 }

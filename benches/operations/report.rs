@@ -1,17 +1,18 @@
-//! The figures of a run beside their targets, printed as they come and as a table in Markdown.
+//! Collects results and their targets, printing each immediately and as a Markdown table at the
+//! end.
 
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::ledger::Summary;
+use crate::summary::Summary;
 
-/// The time within which 99 % of the receipts are to come.
-const RECEIPT_MAX: Duration = Duration::from_secs(1);
+/// The target for p99 latency.
+const LATENCY_MAX: Duration = Duration::from_secs(1);
 
 struct Row {
     scenario: &'static str,
     what: String,
-    figure: String,
+    result: String,
     target: String,
     verdict: &'static str,
 }
@@ -20,40 +21,40 @@ const MET: &str = "met";
 const MISSED: &str = "MISSED";
 
 pub struct Report {
-    /// False if the sizes are too small for the targets to mean anything.
-    gives_verdicts: bool,
+    /// `false` if the run is too small for the targets to be meaningful.
+    enforces_targets: bool,
     scenario: &'static str,
     rows: Vec<Row>,
 }
 
 impl Report {
-    pub fn new(gives_verdicts: bool) -> Self {
+    pub fn new(enforces_targets: bool) -> Self {
         Self {
-            gives_verdicts,
+            enforces_targets,
             scenario: "",
             rows: Vec::new(),
         }
     }
 
-    /// Makes the following figures those of this scenario.
+    /// Attributes subsequent results to `scenario`.
     pub fn begin(&mut self, scenario: &'static str) {
         println!("\n== {scenario}");
         self.scenario = scenario;
     }
 
-    /// Adds a figure without a target.
-    pub fn note(&mut self, what: &str, figure: impl Display) {
-        self.add(what, figure, "", "");
+    /// Records a result that has no target.
+    pub fn note(&mut self, what: &str, result: impl Display) {
+        self.add(what, result, "", "");
     }
 
-    /// Adds a figure with its target.
-    pub fn check(&mut self, what: &str, figure: impl Display, target: &str, is_met: bool) {
-        let verdict = match (self.gives_verdicts, is_met) {
+    /// Records a result and whether it meets its target.
+    pub fn check(&mut self, what: &str, result: impl Display, target: &str, is_met: bool) {
+        let verdict = match (self.enforces_targets, is_met) {
             (false, _) => "",
             (true, true) => MET,
             (true, false) => MISSED,
         };
-        self.add(what, figure, target, verdict);
+        self.add(what, result, target, verdict);
     }
 
     /// Checks that all sends were accepted.
@@ -61,27 +62,27 @@ impl Report {
         self.check(what, sends.failures(), "none", sends.are_all_accepted());
     }
 
-    /// Checks that 99 % of the sends were accepted within [`RECEIPT_MAX`].
-    pub fn check_receipts(&mut self, what: &str, sends: &Summary) {
-        let is_met = sends.percentile(99).is_some_and(|time| time <= RECEIPT_MAX);
-        self.check(what, sends.times(), "99 % within 1 s", is_met);
+    /// Checks that 99% of the sends were accepted within [`LATENCY_MAX`].
+    pub fn check_latency(&mut self, what: &str, sends: &Summary) {
+        let is_met = sends.percentile(99).is_some_and(|time| time <= LATENCY_MAX);
+        self.check(what, sends.latencies(), "p99 at most 1 s", is_met);
     }
 
-    /// Records that the scenario has not come to its end. That counts in a test, too.
-    pub fn broke_off(&mut self) {
-        self.add("the scenario", "broke off", "runs to its end", MISSED);
+    /// Records that the scenario panicked. This fails the run even with `--test`.
+    pub fn record_panic(&mut self) {
+        self.add("the scenario", "aborted", "completes", MISSED);
     }
 
-    fn add(&mut self, what: &str, figure: impl Display, target: &str, verdict: &'static str) {
+    fn add(&mut self, what: &str, result: impl Display, target: &str, verdict: &'static str) {
         if target.is_empty() {
-            println!("{verdict:7}{what}: {figure}");
+            println!("{verdict:7}{what}: {result}");
         } else {
-            println!("{verdict:7}{what}: {figure} (target: {target})");
+            println!("{verdict:7}{what}: {result} (target: {target})");
         }
         self.rows.push(Row {
             scenario: self.scenario,
             what: what.to_owned(),
-            figure: figure.to_string(),
+            result: result.to_string(),
             target: target.to_owned(),
             verdict,
         });
@@ -103,7 +104,7 @@ impl Report {
             [
                 row.scenario,
                 &row.what,
-                &row.figure,
+                &row.result,
                 &row.target,
                 row.verdict,
             ]

@@ -1,19 +1,18 @@
-//! A rolling restart of all nodes at half of the capacity.
+//! A rolling restart of all nodes at half of capacity.
 
 use std::thread;
 use std::time::Instant;
 
-use ringpost_testkit::Signal;
+use ringpost_testkit::ledger::SharedLedger;
 
-use crate::deployment::{COPIES, Deployment, NODES, is_ready, poll, wait_for_copies};
-use crate::ledger::Ledger;
-use crate::metrics::Metrics;
+use crate::deployment::{Deployment, FETCHED_BYTES, NODES, REPLICAS, poll, wait_replicated};
 use crate::report::Report;
 use crate::senders::{MESSAGE_BYTES, Senders};
+use crate::summary::{Summary, accepted_in};
 use crate::timeline::Timeline;
-use crate::{MIB, PATIENCE, Settings};
+use crate::{MIB, Settings, WAIT_MAX};
 
-/// What a node may fetch besides twice what it has missed.
+/// How much a node may fetch beyond twice what it missed.
 const ALLOWANCE_MIB: f64 = 10.0;
 
 pub fn measure(settings: &Settings, report: &mut Report) {
@@ -25,57 +24,60 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     thread::sleep(settings.seconds(10));
     let first_signal = Instant::now();
     for index in 0..NODES {
-        let signalled = Instant::now();
+        let signaled_at = Instant::now();
         restart(&mut deployment, index, &senders.ledger, report);
-        timeline.shade(signalled);
+        timeline.shade(signaled_at);
     }
     thread::sleep(settings.seconds(10));
     let end = senders.finish();
 
-    let ledger = &*senders.ledger;
-    let before = ledger.summary(&(timeline.start..first_signal));
-    report.note("receipts before the first restart", before.times());
-    let sends = ledger.summary(&(first_signal..end));
+    let ledger = &senders.ledger;
+    let before = Summary::of(ledger, &(timeline.start..first_signal));
+    report.note("latency before the first restart", before.latencies());
+    let sends = Summary::of(ledger, &(first_signal..end));
     report.check_no_failures("failed sends", &sends);
-    report.check_receipts("receipts", &sends);
-    let timed = ("Time until a message is accepted, ms", ledger);
-    timeline.draw(end, &[ledger], timed, &settings.out.join("restart.svg"));
+    report.check_latency("latency", &sends);
+    timeline.draw(
+        end,
+        &[ledger],
+        "Latency, ms",
+        &settings.out.join("restart.svg"),
+    );
 }
 
-/// Restarts one node, and waits until the next one may follow.
-fn restart(deployment: &mut Deployment, index: usize, ledger: &Ledger, report: &mut Report) {
-    let own = Metrics::of(&deployment.cluster.nodes[index]).fetched_bytes();
-    let others_before = deployment.sum(Metrics::fetched_bytes) - own;
+/// Restarts one node, and waits until it is safe to restart the next.
+fn restart(deployment: &mut Deployment, index: usize, ledger: &SharedLedger, report: &mut Report) {
+    let own = deployment.cluster.nodes[index].metrics().sum(FETCHED_BYTES);
+    let others_before = deployment.sum(FETCHED_BYTES) - own;
+    let signaled_at = Instant::now();
+    let exited = deployment.cluster.drain(&[index], WAIT_MAX);
     let node = &mut deployment.cluster.nodes[index];
-    let (id, signalled) = (node.id.clone(), Instant::now());
-    node.signal(Signal::Terminate);
-    assert!(node.wait_exit(PATIENCE).success(), "{id} ends with 0");
-    let exited = signalled.elapsed();
-    node.start_within(PATIENCE);
-    poll("the node is ready", || is_ready(node));
+    let id = node.id.clone();
+    node.start_within(WAIT_MAX);
+    poll("the node is ready", || node.is_ready());
     let ready = Instant::now();
-    wait_for_copies(node);
+    wait_replicated(node);
     report.note(
         &format!("{id} after SIGTERM"),
         format!(
-            "has ended after {exited:.1?}, is ready after {:.1?}, and all have their copies after {:.1?}",
-            ready - signalled,
-            signalled.elapsed(),
+            "exited after {exited:.1?}, ready after {:.1?}, fully replicated after {:.1?}",
+            ready - signaled_at,
+            signaled_at.elapsed(),
         ),
     );
 
-    let fetched = Metrics::of(node).fetched_bytes() / MIB;
-    let messages = ledger.accepted_in(&(signalled..ready));
-    let missed = (messages * MESSAGE_BYTES * COPIES / NODES) as f64 / MIB;
+    let fetched = node.metrics().sum(FETCHED_BYTES) / MIB;
+    let messages = accepted_in(ledger, &(signaled_at..ready));
+    let missed = (messages * MESSAGE_BYTES * REPLICAS / NODES) as f64 / MIB;
     report.check(
-        &format!("{id} fetches"),
+        &format!("fetched by {id}"),
         format!("{fetched:.1} MiB, having missed {missed:.1} MiB"),
-        &format!("at most twice that, and {ALLOWANCE_MIB} MiB"),
+        &format!("at most twice that plus {ALLOWANCE_MIB} MiB"),
         fetched <= 2.0 * missed + ALLOWANCE_MIB,
     );
-    let others = (deployment.sum(Metrics::fetched_bytes) - others_before) / MIB - fetched;
+    let others = (deployment.sum(FETCHED_BYTES) - others_before) / MIB - fetched;
     report.check(
-        "the other two fetch meanwhile",
+        "fetched by the other two",
         format!("{:.1} MiB", others.abs()),
         &format!("at most {ALLOWANCE_MIB} MiB each"),
         others <= 2.0 * ALLOWANCE_MIB,

@@ -1,22 +1,25 @@
-//! From three nodes to six and back, at half of the capacity of three.
+//! Scales from three nodes to six and back, at half the capacity of three nodes.
 
 use std::ops::Range;
 use std::thread;
 use std::time::Instant;
 
+use ringpost_testkit::ledger::SharedLedger;
 use ringpost_testkit::node;
 
-use crate::deployment::{COPIES, Deployment, NODES, NODES_MAX, poll, wait_for_copies};
-use crate::ledger::Ledger;
-use crate::metrics::Metrics;
+use crate::deployment::{
+    Deployment, FETCHED_BYTES, NODES, NODES_MAX, REPLICAS, STORED_BYTES, poll, wait_replicated,
+};
 use crate::report::Report;
 use crate::senders::{MESSAGE_BYTES, Senders};
+use crate::summary::{Summary, accepted_in};
 use crate::timeline::Timeline;
-use crate::{MIB, PATIENCE, Settings};
+use crate::{MIB, Settings, WAIT_MAX};
 
+/// The target for the ratio of bytes fetched to bytes that had to move.
 const EXCESS_MAX: f64 = 1.3;
 
-/// The bytes that the nodes have fetched for a change, and those that had to move for it.
+/// The bytes fetched during a membership change, and the minimum that had to move.
 #[derive(Default)]
 struct Moved {
     fetched: f64,
@@ -29,12 +32,12 @@ impl Moved {
         report.check(
             what,
             format!(
-                "{:.0} MiB in {:.0?}, which is {excess:.2} times the {:.0} MiB that have to move",
+                "{:.0} MiB in {:.0?}, {excess:.2}x the {:.0} MiB that had to move",
                 self.fetched / MIB,
                 time.end - time.start,
                 self.needed / MIB,
             ),
-            &format!("at most {EXCESS_MAX} times"),
+            &format!("at most {EXCESS_MAX}x"),
             excess <= EXCESS_MAX,
         );
     }
@@ -47,21 +50,21 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let capacity = deployment.capacity(&senders, settings, report);
     senders.offer(capacity * settings.load);
     let mut timeline = Timeline::start(&deployment.cluster);
-    let data = Data {
-        old_bytes: deployment.old_bytes,
+    let volume = Volume {
+        preloaded_bytes: deployment.preloaded_bytes,
         ledger: &senders.ledger,
         created,
     };
     thread::sleep(settings.seconds(10));
 
     let start = Instant::now();
-    let moved = grow(&mut deployment, &data);
+    let moved = grow(&mut deployment, &volume);
     moved.check("moved for 3 → 6 nodes", &timeline.shade(start), report);
     thread::sleep(settings.seconds(10));
 
     let (start, mut moved) = (Instant::now(), Moved::default());
     for index in (NODES..NODES_MAX).rev() {
-        let step = remove(&mut deployment, index, &data);
+        let step = remove(&mut deployment, index, &volume);
         moved.fetched += step.fetched;
         moved.needed += step.needed;
     }
@@ -73,63 +76,71 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     thread::sleep(settings.seconds(10));
     let end = senders.finish();
 
-    let ledger = &*senders.ledger;
-    let sends = ledger.summary(&(timeline.start..end));
+    let ledger = &senders.ledger;
+    let sends = Summary::of(ledger, &(timeline.start..end));
     report.check_no_failures("failed sends", &sends);
-    report.note("receipts", sends.times());
-    let timed = ("Time until a message is accepted, ms", ledger);
-    timeline.draw(end, &[ledger], timed, &settings.out.join("scaling.svg"));
+    report.note("latency", sends.latencies());
+    timeline.draw(
+        end,
+        &[ledger],
+        "Latency, ms",
+        &settings.out.join("scaling.svg"),
+    );
 }
 
-/// All that was sent to the cluster. The nodes' own count of it is no measure for a transfer, because it includes their indexes.
-struct Data<'a> {
-    old_bytes: usize,
-    ledger: &'a Ledger,
+/// Estimates the data volume from what was sent. The nodes' own memory metrics would overstate a
+/// transfer, because they include indexes.
+struct Volume<'a> {
+    preloaded_bytes: usize,
+    ledger: &'a SharedLedger,
     created: Instant,
 }
 
-impl Data<'_> {
-    /// Returns the bytes of all copies in the middle of the time since `start`. They grow while a change goes on, and a partition
-    /// takes along what it has when its turn comes.
+impl Volume<'_> {
+    /// Returns the size of all replicas halfway between `start` and now. The data keeps growing
+    /// during a change, and each partition moves with whatever it holds at that point.
     fn bytes_since(&self, start: Instant) -> f64 {
         let middle = start + start.elapsed() / 2;
-        let new_bytes = self.ledger.accepted_in(&(self.created..middle)) * MESSAGE_BYTES;
-        ((self.old_bytes + new_bytes) * COPIES) as f64
+        let new_bytes = accepted_in(self.ledger, &(self.created..middle)) * MESSAGE_BYTES;
+        ((self.preloaded_bytes + new_bytes) * REPLICAS) as f64
     }
 }
 
-/// Returns the part of all copies that these nodes hold.
-fn share_of(deployment: &Deployment, indexes: Range<usize>) -> f64 {
+/// Returns the fraction of all stored data that these nodes hold.
+fn fraction_on(deployment: &Deployment, indexes: Range<usize>) -> f64 {
     let nodes = deployment.cluster.nodes[indexes].iter();
-    let held: f64 = nodes.map(|node| Metrics::of(node).stored_bytes()).sum();
-    held / deployment.sum(Metrics::stored_bytes)
+    let held: f64 = nodes.map(|node| node.metrics().sum(STORED_BYTES)).sum();
+    held / deployment.sum(STORED_BYTES)
 }
 
-/// Starts all further nodes at once. What they hold in the end had to move.
-fn grow(deployment: &mut Deployment, data: &Data) -> Moved {
-    let (before, start) = (deployment.sum(Metrics::fetched_bytes), Instant::now());
+/// Starts all additional nodes together. Whatever they end up holding had to move.
+fn grow(deployment: &mut Deployment, volume: &Volume) -> Moved {
+    let (before, start) = (deployment.sum(FETCHED_BYTES), Instant::now());
     let cluster = &mut deployment.cluster;
     cluster.start_in_order(&(NODES..NODES_MAX).collect::<Vec<_>>());
     poll("six nodes have settled", || cluster.settled());
     Moved {
-        fetched: deployment.sum(Metrics::fetched_bytes) - before,
-        needed: share_of(deployment, NODES..NODES_MAX) * data.bytes_since(start),
+        fetched: deployment.sum(FETCHED_BYTES) - before,
+        needed: fraction_on(deployment, NODES..NODES_MAX) * volume.bytes_since(start),
     }
 }
 
-/// Takes a node out with `ringpost remove`. What it holds has to move.
-fn remove(deployment: &mut Deployment, index: usize, data: &Data) -> Moved {
-    let share = share_of(deployment, index..index + 1);
-    let own = Metrics::of(&deployment.cluster.nodes[index]).fetched_bytes();
-    let (before, start) = (deployment.sum(Metrics::fetched_bytes) - own, Instant::now());
+/// Removes a node with `ringpost remove`. Whatever it holds has to move.
+fn remove(deployment: &mut Deployment, index: usize, volume: &Volume) -> Moved {
+    let fraction = fraction_on(deployment, index..index + 1);
+    let own = deployment.cluster.nodes[index].metrics().sum(FETCHED_BYTES);
+    let (before, start) = (deployment.sum(FETCHED_BYTES) - own, Instant::now());
     let admin = format!("http://{}", deployment.cluster.nodes[0].admin);
     let leaving = &mut deployment.cluster.nodes[index];
     let (output, is_removed) = node::run(&["remove", "--node", &admin, &leaving.id]);
     assert!(is_removed, "{} was not removed: {output}", leaving.id);
-    assert!(leaving.wait_exit(PATIENCE).success(), "it ends with 0");
-    deployment.cluster.running().for_each(wait_for_copies);
+    assert!(
+        leaving.wait_exit(WAIT_MAX).success(),
+        "the node exits cleanly"
+    );
+    deployment.cluster.running().for_each(wait_replicated);
     Moved {
-        fetched: deployment.sum(Metrics::fetched_bytes) - before,
-        needed: share * data.bytes_since(start),
+        fetched: deployment.sum(FETCHED_BYTES) - before,
+        needed: fraction * volume.bytes_since(start),
     }
 }

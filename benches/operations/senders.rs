@@ -1,98 +1,140 @@
-//! Users who send messages to their conversations with the Rust client, and read those of others.
+//! The load generator: users who send to their own conversations with the Rust client, and read
+//! those of others.
+//!
+//! Only sends and receipts are recorded in the ledger. Deliveries are consumed but not checked.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringpost::client::{Client, Options, Recipient, SendOptions};
-use ringpost_testkit::within;
+use ringpost::client::{Client, Options, Recipient, SendError, SendOptions};
+use ringpost_testkit::ledger::{SharedLedger, Stream, User};
+use ringpost_testkit::{background_runtime, within};
 use serde_json::value::{RawValue, to_raw_value};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{self, MissedTickBehavior};
 
-use crate::PATIENCE;
-use crate::ledger::Ledger;
+use crate::WAIT_MAX;
+use crate::summary::{HELD_BACK, accepted_in};
 
 const BODY_BYTES: usize = 300;
-/// What a copy of a message cannot do without: its body, a random id, and the names of its sender and its room.
+/// The minimum size of one replica of a message: its body, a random ID, and the sender and room
+/// names.
 pub const MESSAGE_BYTES: usize = BODY_BYTES + 40;
-/// The messages that have become due are sent together this often, which saves the load generator wake-ups.
+/// Due messages are sent in batches at this interval, to reduce the load generator's wakeups.
 const TICK: Duration = Duration::from_millis(5);
-/// Longer than `--request-timeout`, after which a node answers every request.
-const LAST_ANSWER: Duration = Duration::from_secs(20);
+/// Deadline for the final receipts. It exceeds `--request-timeout`, within which a node responds to
+/// every request.
+const FINAL_RECEIPTS: Duration = Duration::from_secs(20);
 
-/// A user, and the rooms to which it sends.
+/// A user and the rooms that it sends to.
 pub struct Sender {
     pub user: String,
     pub rooms: Vec<String>,
 }
 
-/// A sender with its client.
+/// A connected sender.
 struct Connected {
+    user: User,
     client: Client,
     rooms: Vec<Recipient>,
     body: Box<RawValue>,
-    /// Has a permit for each send that the client takes without waiting. Without one, a message is held back for good.
+    /// One permit per send that the client can take without blocking. A message that finds no
+    /// permit is never sent.
     outstanding: Semaphore,
-    ledger: Arc<Ledger>,
+    ledger: SharedLedger,
 }
 
 impl Connected {
-    /// Sends to the room whose `turn` it is, and records the answer.
-    async fn send(&self, turn: usize, due: Instant) {
+    /// Sends to the sender's rooms in round-robin order, and records the outcome.
+    async fn send(&self, round: usize, due: Instant) {
+        let number = self
+            .ledger
+            .lock()
+            .send(self.user, Stream::Room(self.user), due)
+            .number;
         let Ok(_permit) = self.outstanding.try_acquire() else {
-            return self.ledger.held_back(due);
+            self.ledger
+                .lock()
+                .fail(number, HELD_BACK, true, Instant::now());
+            return;
         };
-        let number = self.ledger.sent(due);
-        let room = &self.rooms[turn % self.rooms.len()];
+        let room = &self.rooms[round % self.rooms.len()];
         let options = SendOptions::default().without_echo();
-        let answer = self.client.send(room, &self.body, options).await;
-        self.ledger.answered(number, answer.err().as_ref());
+        match self.client.send(room, &self.body, options).await {
+            Ok(_) => self.ledger.lock().accept(number, Instant::now()),
+            Err(error) => {
+                let reason = classify(&error);
+                self.ledger
+                    .lock()
+                    .fail(number, reason, error.is_definite(), Instant::now());
+            }
+        }
     }
 }
 
-/// Connected senders. They have a thread of their own, so that other clients do not delay them. Dropping them ends their
-/// connections.
+/// Returns the reason under which to count an error, and prints the first error for each reason.
+fn classify(error: &SendError) -> &str {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let reason = match error {
+        SendError::Failed(failure) => failure.code.as_str(),
+        _ if error.is_definite() => "not sent",
+        _ => "unknown",
+    };
+    if PRINTED
+        .lock()
+        .expect("not poisoned")
+        .insert(reason.to_owned())
+    {
+        println!("       (a send failed: {error})");
+    }
+    reason
+}
+
+/// A group of connected senders, on a dedicated thread so that other clients cannot delay them.
+/// Dropping it closes the connections.
 pub struct Senders {
-    pub ledger: Arc<Ledger>,
+    pub ledger: SharedLedger,
     connected: Arc<[Arc<Connected>]>,
     offering: Option<JoinHandle<()>>,
     runtime: Runtime,
 }
 
 impl Senders {
-    /// Returns when all are connected. They send nothing yet.
+    /// Connects all senders, without sending anything yet.
     pub fn connect(urls: &[String], senders: &[Sender]) -> Self {
         Self::connect_with(urls, senders, |_| ())
     }
 
-    /// Like [`Self::connect`], for senders who neither wait after a refusal nor repeat it. Only with these does all that is
-    /// offered reach the nodes.
+    /// Like [`Self::connect`], for senders that neither back off nor retry when rejected. This is
+    /// the only way for the entire offered load to reach the nodes.
     pub fn connect_greedy(urls: &[String], senders: &[Sender]) -> Self {
         Self::connect_with(urls, senders, |options| options.wait_out_overload = false)
     }
 
     fn connect_with(urls: &[String], senders: &[Sender], adjust: fn(&mut Options)) -> Self {
-        let (runtime, ledger) = (one_thread(), Arc::new(Ledger::default()));
+        let (runtime, ledger) = (background_runtime(), SharedLedger::default());
         let mut connecting = JoinSet::new();
         for (number, sender) in senders.iter().enumerate() {
-            let (url, mut options) = options_of(&sender.user, number, urls);
+            let (url, mut options) = client_options(&sender.user, number, urls);
             adjust(&mut options);
             let rooms = sender
                 .rooms
                 .iter()
                 .map(|room| Recipient::room(room))
                 .collect();
-            let ledger = Arc::clone(&ledger);
+            let ledger = ledger.clone();
             let connect = async move {
                 let outstanding = Semaphore::new(options.outstanding_max);
                 let client = Client::connect(&url, options).await;
-                let client = client.expect("the client is not refused for good");
+                let client = client.expect("the client is not permanently rejected");
                 let reader = client.clone();
                 tokio::spawn(async move { while reader.next().await.is_some() {} });
                 let body = to_raw_value(&"x".repeat(BODY_BYTES)).expect("a string is JSON");
                 Arc::new(Connected {
+                    user: number,
                     client,
                     rooms,
                     body,
@@ -103,7 +145,7 @@ impl Senders {
             connecting.spawn_on(connect, runtime.handle());
         }
         let connected =
-            runtime.block_on(async { time::timeout(PATIENCE, connecting.join_all()).await });
+            runtime.block_on(async { time::timeout(WAIT_MAX, connecting.join_all()).await });
         Self {
             ledger,
             connected: connected.expect("all senders connect").into(),
@@ -112,18 +154,19 @@ impl Senders {
         }
     }
 
-    /// Lets each sender keep `window` sends outstanding. Returns the good receipts a second in `time`, after `warm_up`.
+    /// Runs a closed loop with `window` sends in flight per sender. Returns the accepted messages
+    /// per second over `time`, measured after `warm_up`.
     pub fn saturate(&self, window: usize, warm_up: Duration, time: Duration) -> f64 {
         let start = Instant::now() + warm_up;
         let end = start + time;
         let mut loops = JoinSet::new();
         for sender in &*self.connected {
-            for mut turn in 0..window {
+            for mut round in 0..window {
                 let sender = Arc::clone(sender);
                 let send_until_end = async move {
                     while Instant::now() < end {
-                        sender.send(turn, Instant::now()).await;
-                        turn += 1;
+                        sender.send(round, Instant::now()).await;
+                        round += 1;
                     }
                 };
                 loops.spawn_on(send_until_end, self.runtime.handle());
@@ -131,12 +174,13 @@ impl Senders {
         }
         let ended = self
             .runtime
-            .block_on(async { time::timeout(PATIENCE, loops.join_all()).await });
-        ended.expect("all sends are answered");
-        self.ledger.accepted_in(&(start..end)) as f64 / time.as_secs_f64()
+            .block_on(async { time::timeout(WAIT_MAX, loops.join_all()).await });
+        ended.expect("all sends get a receipt");
+        accepted_in(&self.ledger, &(start..end)) as f64 / time.as_secs_f64()
     }
 
-    /// From now on the senders take turns to send `rate` messages a second in all, whatever the answers are.
+    /// Starts an open loop in which the senders take turns to send a total of `rate` messages per
+    /// second, regardless of receipts.
     pub fn offer(&mut self, rate: f64) {
         self.stop_offering();
         let (connected, start) = (Arc::clone(&self.connected), Instant::now());
@@ -149,9 +193,9 @@ impl Senders {
                     ticks.tick().await;
                 }
                 let sender = Arc::clone(&connected[number % connected.len()]);
-                let turn = number / connected.len();
-                tokio::spawn(async move { sender.send(turn, due).await });
-                // The clients must get their turn even if this loop never catches up.
+                let round = number / connected.len();
+                tokio::spawn(async move { sender.send(round, due).await });
+                // Yield to the clients even if this loop never catches up.
                 tokio::task::coop::consume_budget().await;
             }
         }));
@@ -163,28 +207,21 @@ impl Senders {
         }
     }
 
-    /// Stops sending, and waits for the outstanding answers. Returns when the sending stopped.
+    /// Stops sending and waits for outstanding receipts. Returns when sending stopped.
     pub fn finish(&mut self) -> Instant {
         let end = Instant::now();
         self.stop_offering();
         let permits = Options::default().outstanding_max;
         let is_done = |sender: &Arc<Connected>| sender.outstanding.available_permits() == permits;
-        // The ledger shows those that never come.
-        let _ = within(LAST_ANSWER, || self.connected.iter().all(is_done));
+        // Receipts that never arrive remain pending in the ledger.
+        let _ = within(FINAL_RECEIPTS, || self.connected.iter().all(is_done));
         end
     }
 }
 
-/// Returns a runtime whose tasks run in one thread of their own.
-pub fn one_thread() -> Runtime {
-    let mut builder = Builder::new_multi_thread();
-    let runtime = builder.worker_threads(1).enable_all().build();
-    runtime.expect("the runtime starts")
-}
-
-/// Returns the first address and the options of a client. Clients with successive numbers begin at different nodes, as
-/// behind a load balancer.
-pub fn options_of(user: &str, number: usize, urls: &[String]) -> (String, Options) {
+/// Returns a client's initial URL and options. Consecutive clients start at different nodes, as
+/// they would behind a load balancer.
+pub fn client_options(user: &str, number: usize, urls: &[String]) -> (String, Options) {
     let mut options = Options::for_user(user);
     options.keep_trying = true;
     options.also = urls.to_vec();

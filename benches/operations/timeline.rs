@@ -1,4 +1,4 @@
-//! Receipts and refusals over the time of a scenario, as a plot.
+//! Plots a scenario's throughput, rejections and latency over time.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -8,20 +8,21 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::Cluster;
+use ringpost_testkit::ledger::{Outcome, SharedLedger};
 use ringpost_testkit::plot::{self, Series};
+use ringpost_testkit::{Cluster, Metrics};
 
-use crate::ledger::Ledger;
-use crate::metrics::Metrics;
+use crate::summary::{HELD_BACK, Summary};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Something that has happened a number of times at about one moment.
+/// A number of events at roughly one instant.
 type Counted = (Instant, f64);
 
-/// Reads a node's refusals each second. The clients cannot count them, because they repeat a refused message by themselves.
+/// Samples a node's rejection counter once per second. The benchmark cannot count rejections on the
+/// client side, because the client library retries them internally.
 struct Watcher {
-    /// Dropping this ends the thread.
+    /// Dropping this stops the thread.
     running: mpsc::Sender<()>,
     thread: JoinHandle<Vec<Counted>>,
 }
@@ -30,15 +31,16 @@ impl Watcher {
     fn start(admin: SocketAddr) -> Self {
         let (running, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
-            let read = || Some(Metrics::at(admin)?.sum("ringpost_refusals_total"));
+            let read = || Some(Metrics::scrape(admin)?.sum("ringpost_refusals_total"));
             let (mut rejections, mut last) = (Vec::new(), read().unwrap_or(0.0));
             let mut next = Instant::now() + SECOND;
-            // Readings keep to the seconds of the plot, so that none of these gets two of them or none.
+            // Align samples with the plot's one-second buckets, so that each bucket gets exactly
+            // one.
             while stopped.recv_timeout(next.saturating_duration_since(Instant::now()))
                 == Err(RecvTimeoutError::Timeout)
             {
                 if let Some(total) = read() {
-                    // The counter of a node that was restarted begins again.
+                    // The counter resets when the node restarts.
                     let new = if total < last { total } else { total - last };
                     rejections.push((next.checked_sub(SECOND / 2).unwrap_or(next), new));
                     last = total;
@@ -59,7 +61,7 @@ impl Watcher {
 pub struct Timeline {
     pub start: Instant,
     watchers: Vec<Watcher>,
-    grey: Vec<Range<Duration>>,
+    shaded: Vec<Range<Duration>>,
 }
 
 impl Timeline {
@@ -68,19 +70,20 @@ impl Timeline {
         Self {
             start: Instant::now(),
             watchers: nodes.map(|node| Watcher::start(node.admin)).collect(),
-            grey: Vec::new(),
+            shaded: Vec::new(),
         }
     }
 
-    /// Shades the time from `since` until now, in which the cluster was disturbed. Returns that time.
+    /// Shades the period from `since` until now as a disturbance, and returns it.
     pub fn shade(&mut self, since: Instant) -> Range<Instant> {
         let now = Instant::now();
-        self.grey.push(since - self.start..now - self.start);
+        self.shaded.push(since - self.start..now - self.start);
         since..now
     }
 
-    /// Writes the plot up to `end`, with the answers in all `ledgers`. The times of receipts are those of `observed`, which has the title of their panel.
-    pub fn draw(self, end: Instant, ledgers: &[&Ledger], observed: (&str, &Ledger), file: &Path) {
+    /// Writes the plot up to `end`. Throughput covers all `ledgers`, while the latency panel,
+    /// labeled `title`, covers only the first.
+    pub fn draw(self, end: Instant, ledgers: &[&SharedLedger], title: &str, file: &Path) {
         let start = self.start;
         let seconds =
             (0_u32..).map(|second| start + SECOND * second..start + SECOND * (second + 1));
@@ -94,9 +97,9 @@ impl Timeline {
                 .collect(),
             has_dots: false,
         };
-        let rate = |name: &str, events: &mut dyn Iterator<Item = Counted>| {
+        let rate = |name: &str, events: Vec<Counted>| {
             let mut sums = vec![0.0; seconds.len()];
-            for (at, count) in events.filter(|(at, _)| *at >= start) {
+            for (at, count) in events.into_iter().filter(|(at, _)| *at >= start) {
                 if let Some(sum) = sums.get_mut(seconds.partition_point(|second| second.end <= at))
                 {
                     *sum += count;
@@ -104,38 +107,45 @@ impl Timeline {
             }
             series(name, sums.into_iter().map(Some).collect())
         };
-        let answers: Vec<_> = ledgers.iter().flat_map(|ledger| ledger.answers()).collect();
-        let answered = |is_good: bool| {
-            let alike = answers.iter().filter(move |answer| answer.1 == is_good);
-            alike.map(|(at, _)| (*at, 1.0))
-        };
-        let mut rejections = self.watchers.into_iter().flat_map(Watcher::finish);
-        let (title, ledger) = observed;
+        let (mut accepted, mut failed) = (Vec::new(), Vec::new());
+        for ledger in ledgers {
+            for entry in ledger.lock().entries() {
+                match &entry.outcome {
+                    Outcome::Accepted { at } => accepted.push((*at, 1.0)),
+                    Outcome::Failed { at, reason, .. } if reason != HELD_BACK => {
+                        failed.push((*at, 1.0));
+                    }
+                    Outcome::Failed { .. } | Outcome::Pending => {}
+                }
+            }
+        }
+        let rejections = self
+            .watchers
+            .into_iter()
+            .flat_map(Watcher::finish)
+            .collect();
         let summaries: Vec<_> = seconds
             .iter()
-            .map(|second| ledger.summary(second))
+            .map(|second| Summary::of(ledgers[0], second))
             .collect();
-        let times = |name, percent| {
-            let times = summaries
+        let latency = |name, percent| {
+            let latency = summaries
                 .iter()
                 .map(|sends| Some(1000.0 * sends.percentile(percent)?.as_secs_f64()));
-            series(name, times.collect())
+            series(name, latency.collect())
         };
         let panels = [
             (
-                "Receipts in a second",
-                vec![
-                    rate("accepted", &mut answered(true)),
-                    rate("failed", &mut answered(false)),
-                ],
+                "Receipts per second",
+                vec![rate("accepted", accepted), rate("failed", failed)],
             ),
             (
-                "Refusals by the nodes in a second, also of requests that the clients then repeat",
-                vec![rate("", &mut rejections)],
+                "Rejections per second, including requests that clients then retry",
+                vec![rate("", rejections)],
             ),
-            (title, vec![times("50 %", 50), times("99 %", 99)]),
+            (title, vec![latency("p50", 50), latency("p99", 99)]),
         ];
-        let svg = plot::draw(&panels, &self.grey, end - start);
+        let svg = plot::draw(&panels, &self.shaded, end - start);
         fs::write(file, svg).expect("the plot can be written");
     }
 }

@@ -1,5 +1,5 @@
-//! Starts, crashes, pauses, stops and restarts of real nodes, within the times that are promised for the default
-//! settings ([`promised`]).
+//! Cluster membership with real processes: starts, crashes, pauses, drains and restarts must take
+//! effect within the time limits documented for the default settings.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -13,22 +13,22 @@ use ringpost_testkit::{
     Client, Cluster, Node, PATIENCE, Signal, View, holds_for, promised, wait_until, within,
 };
 
-/// Maximum time after the last node listens until all nodes see each other.
-const CONVERGED: Duration = Duration::from_secs(2);
+/// Maximum time from the last node listening until all nodes see each other.
+const CONVERGENCE_TIME: Duration = Duration::from_secs(2);
 /// Maximum time until all other nodes report a killed node as down.
-const DETECTED: Duration = Duration::from_secs(5);
-/// Maximum time until a node that was asked to stop is off every ring.
-const LEFT: Duration = Duration::from_secs(1);
+const DETECTION_TIME: Duration = Duration::from_secs(5);
+/// Maximum time from SIGTERM until a node is off every ring.
+const LEAVE_TIME: Duration = Duration::from_secs(1);
 /// Maximum time until all nodes know the new generation of a restarted node.
-const RETURNED: Duration = Duration::from_secs(2);
+const REJOIN_TIME: Duration = Duration::from_secs(2);
 
 #[test]
 fn nodes_started_in_any_order_see_each_other_within_two_seconds() {
     for order in [vec![0, 1, 2], vec![2, 1, 0], vec![1, 4, 0, 3, 2]] {
         let mut cluster = Cluster::reserve(order.len());
         let listening = cluster.start_in_order(&order);
-        let left = promised(CONVERGED).saturating_sub(listening.elapsed());
-        cluster.wait_agreed(left);
+        let remaining = promised(CONVERGENCE_TIME).saturating_sub(listening.elapsed());
+        cluster.wait_agreed(remaining);
         println!("order {order:?}: agreed after {:?}", listening.elapsed());
     }
 }
@@ -38,25 +38,25 @@ fn nodes_started_one_after_another_see_each_other_within_two_seconds() {
     let mut cluster = Cluster::reserve(3);
     for index in [1, 2, 0] {
         cluster.nodes[index].start();
-        let took = cluster.wait_agreed(promised(CONVERGED));
+        let took = cluster.wait_agreed(promised(CONVERGENCE_TIME));
         println!("n{} joined in {took:?}", index + 1);
     }
 }
 
 #[test]
-fn the_cluster_document_describes_every_member() {
+fn the_cluster_endpoint_describes_every_member() {
     let cluster = Cluster::of(3, &[]);
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url("alice"));
     let owner = cluster.owner("alice");
     for node in &cluster.nodes {
         let mut view = None;
-        // On a busy machine, a member may be suspect for a moment.
+        // On a busy machine, a member may briefly be suspect.
         wait_until(PATIENCE, "every member is alive", || {
             view = node.view();
             let alive = |view: &View| cluster.nodes.iter().all(|n| view.state(&n.id) == "alive");
             view.as_ref().is_some_and(alive)
         });
-        let view = view.expect("the node answers");
+        let view = view.expect("the node responds");
         assert_eq!(view.0["node"], node.id.as_str());
         let sessions = view.0["sessions"].as_u64().expect("a number");
         assert_eq!(sessions, u64::from(cluster.nodes[owner].id == node.id));
@@ -90,14 +90,14 @@ fn a_killed_node_is_down_everywhere_within_five_seconds() {
     let mut cluster = Cluster::of(4, &[]);
     let users = cluster.users_of(1, "u", 20);
     cluster.nodes[1].signal(Signal::Kill);
-    let took = cluster.wait_down("n2", promised(DETECTED));
+    let took = cluster.wait_down("n2", promised(DETECTION_TIME));
     println!("n2 was down everywhere {took:?} after kill -9");
     cluster.wait_agreed(promised(Duration::from_secs(1)));
     for node in cluster.running() {
-        let view = node.view().expect("the node answers");
+        let view = node.view().expect("the node responds");
         assert!(!view.on_ring("n2"), "{view:?}");
         let log = node.log_with("n2 is down");
-        // The coordinator also gives it as the reason for its elections.
+        // Exclude the lines in which the coordinator cites the crash as its reason for an election.
         let reports = log.matches("n2 is down").count() - log.matches("n2 is down: n").count();
         assert_eq!(reports, 1, "{log}");
     }
@@ -108,11 +108,11 @@ fn a_killed_node_is_down_everywhere_within_five_seconds() {
     }
 }
 
-/// Pauses one of three nodes for a second. Returns the real length of the pause, and a change that should not have
-/// happened.
+/// Pauses one of three nodes for a second. Returns the actual duration of the pause, and any
+/// unexpected change in membership.
 fn pause(paused: usize) -> (Duration, Option<&'static str>) {
     let cluster = Cluster::of(3, &[]);
-    let before = cluster.nodes[0].view().expect("the node answers");
+    let before = cluster.nodes[0].view().expect("the node responds");
     let id = cluster.nodes[paused].id.clone();
     let unchanged = |node: &Node| {
         node.view().is_some_and(|view| {
@@ -121,14 +121,14 @@ fn pause(paused: usize) -> (Duration, Option<&'static str>) {
                 && view.generation(&id) == before.generation(&id)
         })
     };
-    // The pause has its own thread, so that slow requests do not make it longer.
+    // Pause from a separate thread, so that slow requests cannot prolong it.
     let pid = cluster.nodes[paused].pid();
     let pause = format!("kill -STOP {pid} && sleep 1; kill -CONT {pid}");
     let pause = thread::spawn(move || {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let paused = Command::new("sh").args(["-c", &pause]).status();
         assert!(paused.expect("there is a shell").success(), "not paused");
-        begun.elapsed()
+        started_at.elapsed()
     });
     let changed = within(Duration::from_secs(1), || {
         !cluster.running().filter(|n| n.id != id).all(unchanged)
@@ -150,7 +150,7 @@ fn a_pause_of_one_second_changes_nothing() {
     for paused in [2, 1] {
         for attempt in 1..=3 {
             let (took, change) = pause(paused);
-            // A busy machine may make the pause longer. Then nothing is promised.
+            // A busy machine may stretch the pause beyond what the guarantee covers.
             if took < Duration::from_millis(1250) || change.is_none() || attempt == 3 {
                 assert_eq!(change, None, "after a pause of {took:?}");
                 break;
@@ -164,20 +164,20 @@ fn a_pause_of_one_second_changes_nothing() {
 fn a_terminated_node_is_off_the_ring_within_a_second_and_exits_with_0() {
     let mut cluster = Cluster::of(3, &[]);
     cluster.nodes[2].signal(Signal::Terminate);
-    let gone = wait_until(promised(LEFT), "n3 is off every other ring", || {
+    let gone = wait_until(promised(LEAVE_TIME), "n3 is off every other ring", || {
         cluster.nodes[..2]
             .iter()
             .all(|n| n.view().is_some_and(|v| !v.on_ring("n3")))
     });
     println!("n3 was off every ring {gone:?} after SIGTERM");
-    // No client is connected to n3, so the drain ends at once.
+    // n3 has no clients, so its drain finishes immediately.
     let status = cluster.nodes[2].wait_exit(promised(Duration::from_secs(5)));
     assert_eq!(status.code(), Some(0));
-    cluster.wait_agreed(promised(LEFT));
+    cluster.wait_agreed(promised(LEAVE_TIME));
 }
 
 #[test]
-fn a_restarted_node_gets_a_new_generation_and_rejoins_at_once() {
+fn a_restarted_node_rejoins_immediately_with_a_new_generation() {
     let mut cluster = Cluster::of(3, &[]);
     for signal in [Signal::Kill, Signal::Terminate] {
         let before = cluster.nodes[0].view().and_then(|v| v.generation("n2"));
@@ -188,8 +188,8 @@ fn a_restarted_node_gets_a_new_generation_and_rejoins_at_once() {
         }
         let ready = node.start();
         let newer = |node: &Node| node.view().and_then(|v| v.generation("n2")) > before;
-        let left = promised(RETURNED).saturating_sub(ready.elapsed());
-        wait_until(left, "all know n2's new generation", || {
+        let remaining = promised(REJOIN_TIME).saturating_sub(ready.elapsed());
+        wait_until(remaining, "all know n2's new generation", || {
             cluster.nodes.iter().all(newer) && cluster.agreed()
         });
         println!("n2 was back {:?} after {signal:?}", ready.elapsed());
@@ -201,20 +201,22 @@ fn a_restarted_node_gets_a_new_generation_and_rejoins_at_once() {
 }
 
 #[test]
-fn a_node_with_another_cluster_name_is_rejected_and_the_log_says_why() {
+fn a_cluster_name_mismatch_is_rejected_and_logged() {
     let mut cluster = Cluster::reserve(3);
     for (node, name) in cluster.nodes.iter_mut().zip(["blue", "blue", "green"]) {
         node.args = vec!["--cluster".into(), name.into()];
     }
     cluster.start_in_order(&[2, 0, 1]);
     let sees = |node: &Node, count: usize| {
-        let members = node.view().map(|v| v.0["members"].clone());
-        members.is_some_and(|m| m.as_array().is_some_and(|m| m.len() == count))
+        node.view()
+            .is_some_and(|view| view.members().count() == count)
     };
     let nodes = &cluster.nodes;
-    wait_until(promised(CONVERGED), "the blue nodes see each other", || {
-        sees(&nodes[0], 2) && sees(&nodes[1], 2)
-    });
+    wait_until(
+        promised(CONVERGENCE_TIME),
+        "the blue nodes see each other",
+        || sees(&nodes[0], 2) && sees(&nodes[1], 2),
+    );
     wait_until(PATIENCE, "a log line names both clusters", || {
         nodes.iter().any(|node| {
             let log = node.log_text();
@@ -235,7 +237,7 @@ fn a_seed_may_be_a_host_name() {
         node.seeds.clone_from(&seed);
     }
     cluster.start_in_order(&[1, 0]);
-    cluster.wait_agreed(promised(CONVERGED));
+    cluster.wait_agreed(promised(CONVERGENCE_TIME));
 }
 
 #[test]
@@ -248,12 +250,12 @@ fn unreachable_seeds_are_retried_and_members_need_not_be_seeds() {
     cluster.start_in_order(&[0, 1]);
     // Long enough for the backoff to grow.
     holds_for(Duration::from_secs(6), "each node is alone", || {
-        let views = cluster.running().map(Node::view);
-        let alone = views.map(|v| v.is_some_and(|v| v.0["members"][1].is_null()));
-        alone.into_iter().all(|alone| alone)
+        cluster
+            .running()
+            .all(|node| node.view().is_some_and(|view| view.members().count() <= 1))
     });
     let listening = cluster.nodes[2].start();
-    cluster.wait_agreed(promised(CONVERGED).saturating_sub(listening.elapsed()));
+    cluster.wait_agreed(promised(CONVERGENCE_TIME).saturating_sub(listening.elapsed()));
     println!("agreed {:?} after the seed listened", listening.elapsed());
 }
 
@@ -261,7 +263,7 @@ fn unreachable_seeds_are_retried_and_members_need_not_be_seeds() {
 fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
     let mut cluster = Cluster::reserve(1);
     let node = &mut cluster.nodes[0];
-    // A closed port, an unknown host, and an address for clients instead of nodes.
+    // A closed port, an unknown host, and a client port instead of a peer port.
     let closed = node.admin.ip().to_string() + ":1";
     let seeds = [
         (closed.as_str(), "refused"),
@@ -275,7 +277,7 @@ fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
     let ready = node.get_admin("/readyz").text();
     assert!(
         !ready.contains(&closed),
-        "a public page names a seed: {ready}"
+        "a public endpoint reveals a seed: {ready}"
     );
     let status = ["status", "--node", &format!("http://{}", node.admin)];
     let (status, _) = run(&status);
@@ -284,8 +286,8 @@ fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
     for (seed, reason) in seeds {
         for text in [&log, &status] {
             let mut lines = text.lines();
-            let says_why = |line: &str| line.contains(seed) && line.contains(reason);
-            assert!(lines.any(says_why), "{seed}, {reason}: {text}");
+            let has_reason = |line: &str| line.contains(seed) && line.contains(reason);
+            assert!(lines.any(has_reason), "{seed}, {reason}: {text}");
         }
         let warned = log.matches(&format!("seed=\"{seed}\"")).count();
         assert_eq!(warned, 1, "{log}");
@@ -304,14 +306,14 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
     wait_until(PATIENCE, "n3 reports its wrong clock", || {
         cluster.nodes[2].get_admin("/readyz").text().contains(why)
     });
-    // Longer than a node without peers waits before it serves clients alone.
+    // Longer than a node without peers waits before it starts serving alone.
     holds_for(
         Duration::from_secs(6),
         "n3 serves no clients and is down for the others",
         || {
             let status = |index: usize| cluster.nodes[index].get_admin("/readyz").status;
             status(2) == 503 && cluster.nodes[2].get("/locate?user=a").status == 503 && {
-                let view = cluster.nodes[0].view().expect("the node answers");
+                let view = cluster.nodes[0].view().expect("the node responds");
                 view.state("n3") == "down"
             }
         },
@@ -326,7 +328,7 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
 }
 
 #[test]
-fn the_older_of_two_processes_with_the_same_id_ends_and_both_log_it() {
+fn the_older_of_two_processes_with_the_same_id_exits_and_both_log_it() {
     let mut cluster = Cluster::of(2, &[]);
     let new = cluster.add();
     cluster.nodes[new].id = "n1".into();
@@ -337,7 +339,7 @@ fn the_older_of_two_processes_with_the_same_id_ends_and_both_log_it() {
     cluster.wait_settled(3 * PATIENCE);
     for (index, other, word) in [
         (0, new, "this one is exiting"),
-        (new, 0, "started earlier, and ends"),
+        (new, 0, "started earlier and will exit"),
     ] {
         let log = cluster.nodes[index].log_text();
         let other = cluster.nodes[other].peer.to_string();
@@ -350,7 +352,7 @@ fn the_older_of_two_processes_with_the_same_id_ends_and_both_log_it() {
 }
 
 #[test]
-fn port_0_takes_a_free_port_and_advertises_it() {
+fn port_0_binds_and_advertises_a_free_port() {
     let mut cluster = Cluster::of(1, &[]);
     let index = cluster.add();
     let node = &mut cluster.nodes[index];
@@ -360,8 +362,8 @@ fn port_0_takes_a_free_port_and_advertises_it() {
     node.start();
     let ports = [node.listen, node.peer, node.admin].map(|a| a.port());
     assert!(!ports.contains(&0), "{ports:?}");
-    cluster.wait_agreed(promised(CONVERGED));
-    let view = cluster.nodes[0].view().expect("the node answers");
+    cluster.wait_agreed(promised(CONVERGENCE_TIME));
+    let view = cluster.nodes[0].view().expect("the node responds");
     let member = view.member("n2").expect("a listed node");
     assert_eq!(
         member["url"],
@@ -371,12 +373,12 @@ fn port_0_takes_a_free_port_and_advertises_it() {
 }
 
 #[test]
-fn a_draining_node_is_not_ready_and_a_second_signal_ends_it_at_once() {
+fn a_draining_node_is_not_ready_and_exits_immediately_on_a_second_signal() {
     let mut cluster = Cluster::of(3, &["--drain-timeout", "30s"]);
     let user = cluster.user_of(1, "u");
     let (mut client, _) = Client::welcomed(&cluster.nodes[1].url(&user));
     cluster.nodes[1].signal(Signal::Terminate);
-    wait_until(promised(LEFT), "others see that n2 drains", || {
+    wait_until(promised(LEAVE_TIME), "others see that n2 drains", || {
         [0, 2].iter().all(|&index| {
             let view = cluster.nodes[index].view();
             view.is_some_and(|v| {
@@ -384,7 +386,7 @@ fn a_draining_node_is_not_ready_and_a_second_signal_ends_it_at_once() {
             })
         })
     });
-    wait_until(promised(LEFT), "a draining node is not ready", || {
+    wait_until(promised(LEAVE_TIME), "a draining node is not ready", || {
         cluster.nodes[1].get_admin("/readyz").status == 503
     });
     assert_eq!(cluster.nodes[1].get_admin("/healthz").status, 200);
@@ -402,30 +404,30 @@ fn a_draining_node_is_not_ready_and_a_second_signal_ends_it_at_once() {
 fn a_node_becomes_ready_with_min_members_and_then_stays_ready() {
     let mut cluster = Cluster::reserve(3).with(&["--min-members", "3"]);
     cluster.start_in_order(&[0, 1]);
-    let says = |node: &Node, status: u16, what: &str| {
-        let answer = node.get_admin("/readyz");
-        answer.status == status && String::from_utf8_lossy(&answer.body).contains(what)
+    let readyz_is = |node: &Node, status: u16, what: &str| {
+        let response = node.get_admin("/readyz");
+        response.status == status && String::from_utf8_lossy(&response.body).contains(what)
     };
     wait_until(PATIENCE, "the node waits for members", || {
-        says(&cluster.nodes[0], 503, "--min-members")
+        readyz_is(&cluster.nodes[0], 503, "--min-members")
     });
     cluster.start_in_order(&[2]);
     cluster.wait_settled(3 * PATIENCE);
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", promised(DETECTED));
-    assert!(says(&cluster.nodes[0], 200, ""), "no longer ready");
+    cluster.wait_down("n2", promised(DETECTION_TIME));
+    assert!(readyz_is(&cluster.nodes[0], 200, ""), "no longer ready");
 }
 
 #[test]
 fn an_invalid_configuration_is_rejected_at_start_with_a_reason() {
     let cluster = Cluster::reserve(1);
     let node = &cluster.nodes[0];
-    let rejected = |command: &mut Command, naming: &[&str]| {
-        let output = command.output().expect("the program starts");
+    let rejected = |command: &mut Command, expected: &[&str]| {
+        let output = command.output().expect("ringpost starts");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{command:?}");
         assert!(output.stdout.is_empty(), "{output:?}");
-        for name in naming {
+        for name in expected {
             assert!(stderr.contains(name), "{name} is not in: {stderr}");
         }
     };
@@ -454,7 +456,7 @@ fn an_invalid_configuration_is_rejected_at_start_with_a_reason() {
     writeln!(config, "no_such_key = 1").expect("a writable file");
     rejected(node.command().arg("--config").arg(&file), &["no_such_key"]);
     let check = node.command().arg("--check").output();
-    let check = check.expect("the program starts");
+    let check = check.expect("ringpost starts");
     assert!(check.status.success(), "{check:?}");
 }
 
@@ -472,7 +474,7 @@ fn the_commands_work_with_a_running_cluster() {
     let (text, ok) = run(&["status", "--json", "--node", &admin]);
     assert!(ok, "{text}");
     let status: serde_json::Value = serde_json::from_str(&text).expect("valid JSON");
-    let view = cluster.nodes[0].view().expect("the node answers");
+    let view = cluster.nodes[0].view().expect("the node responds");
     assert_eq!(status["digest"], view.digest());
 
     let (mut client, _) = Client::welcomed(&cluster.nodes[0].url(&user));
@@ -492,19 +494,20 @@ fn the_commands_work_with_a_running_cluster() {
 }
 
 #[test]
-fn a_node_that_crashes_after_each_start_does_not_stop_the_others() {
-    /// Maximum time to connect and send a message. Without the crashes it takes some milliseconds. If the node was the
-    /// coordinator, a message of which it had a copy waits for an election of 1.5 s.
-    const CONNECTED: Duration = Duration::from_secs(3);
+fn a_crash_looping_node_does_not_stall_the_others() {
+    /// Maximum time to connect and send a message, which normally takes milliseconds. If the
+    /// crashed node was the coordinator, a message to one of its partitions waits for a 1.5 s
+    /// election.
+    const CONNECT_TIME: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::of(3, &[]);
     let users = [1, 2].map(|owner| cluster.user_of(owner, "bob"));
     let urls = [1, 2].map(|n: usize| cluster.nodes[n].url(&users[n - 1]));
-    let (ended, served) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (is_done, served) = (AtomicBool::new(false), AtomicUsize::new(0));
     let longest = thread::scope(|scope| {
         let connects = scope.spawn(|| {
             let mut longest = Duration::ZERO;
             for number in 0.. {
-                if ended.load(Ordering::Relaxed) {
+                if is_done.load(Ordering::Relaxed) {
                     break;
                 }
                 for (url, user) in urls.iter().zip(&users) {
@@ -525,9 +528,9 @@ fn a_node_that_crashes_after_each_start_does_not_stop_the_others() {
                 served.load(Ordering::Relaxed) >= before + 10
             });
         }
-        ended.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         connects.join().expect("every client is served")
     });
     println!("the longest connect took {longest:?}");
-    assert!(longest < promised(CONNECTED), "{longest:?}");
+    assert!(longest < promised(CONNECT_TIME), "{longest:?}");
 }

@@ -2,18 +2,18 @@
 //!
 //! Two properties are checked from the outside:
 //!
-//! - **Safety** ([`ledger`]). Unless an operator has accepted its loss, an accepted message is
+//! - **Safety** ([`inboxes`]). Unless an operator has accepted its loss, an accepted message is
 //!   either served or reported unavailable. It is served again once the directories are back.
-//! - **Liveness** ([`rig::Rig::assert_live`]). A healthy majority accepts writes while the fault
-//!   lasts, and a node that reports ready can serve.
+//! - **Liveness** ([`scenario::Scenario::assert_live`]). A healthy majority accepts writes while
+//!   the fault lasts, and a node that reports ready can serve.
 //!
-//! [`seeded`] combines faults at random. The other tests show one rule each. A failed test keeps
-//! its logs and data directories, and prints their path.
+//! [`seeded`] combines faults at random. The other tests each demonstrate one rule. A failed test
+//! keeps its logs and data directories, and prints their path.
 #![cfg(target_os = "linux")]
 
 mod directories;
 mod identity;
-mod ledger;
+mod inboxes;
 mod liveness;
-mod rig;
+mod scenario;
 mod seeded;

@@ -1,7 +1,7 @@
-//! The archive: a real PostgreSQL, whose rows are compared with the ledgers.
+//! Checks the rows of the PostgreSQL archive.
 //!
-//! An hour of the load would fill more than 10 GB. So its rows expire soon, and each is checked as it goes. The rows of a
-//! conversation stay until its room is erased.
+//! An hour of steady load would fill more than 10 GB, so its rows expire quickly and each is
+//! checked as it is deleted. A conversation's rows remain until its room is erased.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,23 +9,32 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost::client::{MessageState, Recipient};
+use ringpost_testkit::ledger::{Message, Scope, SharedLedger, Sink};
 use ringpost_testkit::postgres::{Postgres, Psql};
 use ringpost_testkit::{Cluster, promised, within};
 
-use crate::ledger::{FEED_TIME, Message, Scope, SharedLedger, Sink};
+use crate::FEED_TIME;
 use crate::load::{BODY_BYTES, Load, Names, message, stream};
 
-/// Time between two rounds of expiry.
+/// Interval between expiry passes.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Age at which a row of the load expires. Until then a removal finds it.
+/// Age at which a row from the steady load expires. Until then, an erasure can still hit it.
 const AGE: Duration = Duration::from_secs(30);
-/// The database never crashes, and shares its disk with the nodes. Vacuum has to keep up with the expiry.
-const SETTINGS: &str = "fsync = off\nfull_page_writes = off\nwal_level = minimal\nmax_wal_senders = 0\n\
-    shared_buffers = 512MB\nautovacuum_naptime = 30s\nautovacuum_vacuum_cost_delay = 0";
-/// What is read of a row of the load.
+/// The database never crashes and shares its disk with the nodes, so trade durability for speed.
+/// Autovacuum must keep up with the expiry.
+const SETTINGS: &str = "\
+fsync = off
+full_page_writes = off
+wal_level = minimal
+max_wal_senders = 0
+shared_buffers = 512MB
+autovacuum_naptime = 30s
+autovacuum_vacuum_cost_delay = 0";
+/// The columns that [`parse`] expects.
 const COLUMNS: &str = "stream, sender, id, octet_length(body)";
 
-/// Starts a database for the archive of a cluster. Without PostgreSQL the test is skipped.
+/// Starts a database and configures it as the cluster's archive. Skips the test if PostgreSQL is
+/// not installed.
 pub fn beside(cluster: Cluster) -> Option<(Cluster, Postgres)> {
     let database = Postgres::beside(&cluster)?;
     database.configure(SETTINGS);
@@ -34,35 +43,40 @@ pub fn beside(cluster: Cluster) -> Option<(Cluster, Postgres)> {
     Some((cluster, database))
 }
 
-/// The id, the text and the state of an archived message.
+/// The ID, text and state of an archived message.
 pub type Row = (String, Option<String>, Option<MessageState>);
 
-/// Reads the rows of conversations, one room at a time.
+/// Reads the archived messages of conversations.
 #[derive(Clone)]
 pub struct RoomReader(Arc<Mutex<Psql>>);
 
 impl RoomReader {
-    /// Waits until the nodes have created the tables.
+    /// Opens a session, and waits until the nodes have created the tables.
     pub fn new(database: &Postgres) -> Self {
         let mut session = database.session();
         session.wait_for("SELECT to_regclass('ringpost_messages') IS NULL", &["f"]);
         Self(Arc::new(Mutex::new(session)))
     }
 
-    /// Returns the rows of a room, the oldest first.
+    /// Returns a room's rows, oldest first.
     pub async fn rows(&self, room: &str) -> Vec<Row> {
         let session = Arc::clone(&self.0);
         let query = format!(
-            "SELECT json_build_array(id, body::json, state) FROM ringpost_messages WHERE stream = 'room:{room}' ORDER BY version"
+            "SELECT json_build_array(id, body::json, state) FROM ringpost_messages \
+             WHERE stream = 'room:{room}' ORDER BY version"
         );
         let run = move || session.lock().expect("no query has failed").run(&query);
         let rows = tokio::task::spawn_blocking(run).await;
-        let parse = |row: &String| serde_json::from_str(row).expect("the row is documented");
-        rows.expect("the query works").iter().map(parse).collect()
+        let parse =
+            |row: &String| serde_json::from_str(row).expect("the row has the documented format");
+        rows.expect("the query succeeds")
+            .iter()
+            .map(parse)
+            .collect()
     }
 }
 
-/// Expires the rows of the load, and reports them to the ledger.
+/// Expires the rows of the steady load and reports them to the ledger.
 pub struct Expiry {
     session: Psql,
     names: Arc<Names>,
@@ -70,7 +84,6 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Opens a session for the messages of these users.
     pub fn new(database: &Postgres, load: &Load) -> Self {
         Self {
             session: database.session(),
@@ -79,61 +92,67 @@ impl Expiry {
         }
     }
 
-    /// Expires rows until the run is over.
-    pub fn run(&mut self, is_over: &AtomicBool) {
-        while !is_over.load(Ordering::Relaxed) {
+    /// Expires rows periodically until the run stops.
+    pub fn run(&mut self, is_stopped: &AtomicBool) {
+        while !is_stopped.load(Ordering::Relaxed) {
             thread::sleep(INTERVAL);
             self.expire(AGE, Instant::now().checked_sub(FEED_TIME));
         }
     }
 
-    /// Waits until the nodes have deleted the rows of the last removals.
-    pub fn wait_for_removals(&mut self) {
-        let covered = self.covered_since(None);
+    /// Waits until the nodes have deleted the rows covered by the final erasures.
+    pub fn wait_for_erasures(&mut self) {
+        let covered = self.erased_since(None);
         let query = format!("SELECT {COLUMNS} FROM ringpost_messages WHERE {covered}");
-        // The next expiry reports the rows that are left.
+        // On timeout, the next expiry pass reports the remaining rows.
         within(promised(FEED_TIME), || {
             let rows = self.session.run(&query);
             let ledger = self.ledger.lock();
             rows.iter()
-                .all(|row| ledger.removed_at(parse(row).0).is_none())
+                .all(|row| ledger.erased_at(parse(row).0).is_none())
         });
     }
 
-    /// Expires all rows. None of them may belong to a removed message.
+    /// Expires all rows, none of which may belong to an erased message.
     pub fn expire_all(&mut self) {
         self.expire(Duration::ZERO, Some(Instant::now()));
     }
 
-    /// Expires the rows of this age. The nodes must have carried out the removals before `due`. The streams and senders of
-    /// later ones are left alone, because the expiry would hide that the nodes fail to delete their rows.
+    /// Expires the rows older than `age`, checking that erasures confirmed before `due` have been
+    /// applied.
+    ///
+    /// Streams and senders with a more recent erasure are skipped. Expiring their rows would hide a
+    /// node's failure to delete them.
     fn expire(&mut self, age: Duration, due: Option<Instant>) {
-        let (seconds, spared) = (age.as_secs(), self.covered_since(due));
-        // Waiting for a row that a node has locked could end in a deadlock.
+        let (seconds, skipped) = (age.as_secs(), self.erased_since(due));
+        // Skip locked rows, because waiting for a node's lock could deadlock.
         let rows = self.session.run(&format!(
-            "DELETE FROM ringpost_messages WHERE ctid = ANY (ARRAY(SELECT ctid FROM ringpost_messages \
-             WHERE sender LIKE 'u%' AND ts < now() - interval '{seconds} s' AND NOT ({spared}) FOR UPDATE SKIP LOCKED)) \
+            "DELETE FROM ringpost_messages WHERE ctid = ANY (ARRAY(\
+             SELECT ctid FROM ringpost_messages \
+             WHERE sender LIKE 'u%' AND ts < now() - interval '{seconds} s' AND NOT ({skipped}) \
+             FOR UPDATE SKIP LOCKED)) \
              RETURNING {COLUMNS}"
         ));
         for (message, has_body) in rows.iter().map(|row| parse(row)) {
             let mut ledger = self.ledger.lock();
-            ledger.reach(message.number, Sink::Archive, has_body);
+            ledger.deliver_to_sink(message.number, Sink::Archive, has_body);
             if let Some(due) = due {
-                ledger.find_stored(message, due, "the archive");
+                ledger.check_erased(message, due, "the archive");
             }
         }
     }
 
-    /// Returns the condition for the rows in the scopes of all removals since this time, or ever.
-    fn covered_since(&self, time: Option<Instant>) -> String {
+    /// Returns an SQL condition matching the scopes of all erasures since `time`, or ever if it is
+    /// `None`.
+    fn erased_since(&self, time: Option<Instant>) -> String {
         let (mut streams, mut senders) = (Vec::new(), Vec::new());
-        for scope in self.ledger.lock().removals_since(time) {
+        for scope in self.ledger.lock().erasures_since(time) {
             match scope {
                 Scope::SentBy(user) => senders.push(self.names.user(user)),
                 Scope::AllIn(stream) => streams.push(match self.names.recipient(stream) {
                     Recipient::User(user) => format!("inbox:{user}"),
                     Recipient::Room(room) => format!("room:{room}"),
-                    Recipient::Everyone => unreachable!("a stream has a name"),
+                    Recipient::Everyone => unreachable!("the load sends no broadcasts"),
                 }),
             }
         }
@@ -142,10 +161,10 @@ impl Expiry {
     }
 }
 
-/// Returns the message of a row with the [`COLUMNS`], and whether its body is complete.
+/// Parses a row into its message and whether the body is intact.
 fn parse(row: &str) -> (Message, bool) {
     let [name, sender, id, length] = row.split('|').collect::<Vec<_>>()[..] else {
-        panic!("not four columns: {row}");
+        panic!("expected four columns: {row}");
     };
     let has_body = length.parse() == Ok(BODY_BYTES);
     (message(sender, id, stream(name)), has_body)

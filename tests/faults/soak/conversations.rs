@@ -1,7 +1,9 @@
-//! The conversations: users of their own, and a backend, act on rooms with members, and compare the cluster with each
-//! room's [ledger](crate::room).
+//! The conversation workload: a separate set of users and a backend act on rooms with members, and
+//! compare the cluster with each room's [model](crate::room).
 //!
-//! A *desk* is a task that has one room at a time. It erases the room after a while, and begins the next one.
+//! A *driver* is a task that works on one room at a time. After a random number of actions, it
+//! erases the room and starts a new one. It audits the room after each fault, every [`AUDIT_STEPS`]
+//! actions, and at the end of the run.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,135 +12,151 @@ use std::time::{Duration, Instant};
 use hyper::Request;
 use ringpost::client::{Change, ChangeOptions, Changed, Client, Event, Failure, Members};
 use ringpost::client::{Message, Recipient, SendError, SendOptions, Target, http};
-use ringpost_testkit::{Cluster, promised};
+use ringpost_testkit::ledger::{Findings, SharedLedger, User, may_be_in_flight};
+use ringpost_testkit::{Cluster, Rng, background_runtime, promised, violations};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::archive::RoomReader;
-use crate::ledger::{Connection, FEED_TIME, SharedLedger, User};
-use crate::room::{Action, Author, CANCEL_TIME, Checks, Delivery, Listed, Room, Shown, Step};
-use crate::{NODES, login, webhook};
+use crate::room::{
+    Action, Author, Checks, Delivery, ListEntry, MessageView, OPEN_TIMEOUT, Room, Step,
+    WRONG_MEMBERS, WRONG_UNREAD,
+};
+use crate::{FEED_TIME, NODES, login, webhook};
 
-/// Time between two actions of a desk.
+/// Interval between a driver's actions.
 const PACE: Duration = Duration::from_millis(500);
-/// Messages a second of the main load for each desk and each user. With [`PACE`] the actions are a tenth of that load.
-const RATE_PER_DESK: usize = 20;
-/// Number of users that a desk chooses its members from. Each user is one of them at as many desks.
-const USERS_PER_DESK: usize = 6;
-/// `--max-rooms-per-user`. It is so low that entries which stay in a user's index soon cause refusals.
-pub const ROOMS_PER_USER: usize = 3 * USERS_PER_DESK;
-/// Least and greatest number of actions in a room.
+/// There is one driver and one user per this many messages per second of steady load. Given
+/// [`PACE`], the actions add a tenth to that load.
+const RATE_PER_DRIVER: usize = 20;
+/// Size of the pool from which a driver picks members. Each user is in as many pools.
+const POOL_SIZE: usize = 6;
+/// `--max-rooms-per-user`: three times what a user needs, so that leaked room list entries soon
+/// cause rejections.
+pub const ROOMS_PER_USER: usize = 3 * POOL_SIZE;
+/// Range of the number of actions in a room's lifetime.
 const LIFETIME: std::ops::Range<Step> = 20..400;
-/// Number of actions between two audits of a room.
+/// Number of actions between audits.
 const AUDIT_STEPS: Step = 25;
-/// Time between two tries of an action.
-const RETRY: Duration = Duration::from_millis(300);
-/// Time in which a client gets what it lacks, outside faults. After a fault it may wait 5 s to repeat a request.
+/// Delay before retrying an action.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Deadline for a client to catch up outside faults. After a fault, it may wait 5 s before retrying
+/// a request.
 const CATCH_UP_TIME: Duration = Duration::from_secs(8);
-/// Time between two looks at the screens of a room's members.
-const POLL: Duration = Duration::from_millis(20);
-/// Time between two looks at the archive.
+/// Polling interval for the members' transcripts.
+const TRANSCRIPT_POLL: Duration = Duration::from_millis(20);
+/// Polling interval for the archive.
 const FEED_POLL: Duration = Duration::from_millis(250);
-/// Time in which the desks end their last actions and audits, apart from waiting for the feed.
+/// Deadline for the drivers' last actions and audits, excluding the wait for the feed.
 const FINISH_TIME: Duration = Duration::from_secs(120);
 const ASSISTANT: &str = "assistant";
 
-/// A request that has failed.
+/// A failed request.
 #[derive(Debug)]
 struct Rejection {
-    why: String,
+    reason: String,
 }
 
 impl From<SendError> for Rejection {
     fn from(error: SendError) -> Self {
         Self {
-            why: error.to_string(),
+            reason: error.to_string(),
         }
     }
 }
 
-/// All that one audit has read about a room.
+/// Everything that one audit has read about a room.
 struct Audit {
     members: Vec<User>,
-    history: Vec<Shown>,
-    /// For each user of the desk, the rooms of the desk in its list.
-    lists: Vec<Vec<(String, Listed)>>,
+    history: Vec<MessageView>,
+    /// For each user in the pool, the entries in their room list that belong to this driver.
+    lists: Vec<Vec<(String, ListEntry)>>,
 }
 
-/// What all desks and users share.
-pub struct Office {
+/// State shared by all drivers and users.
+pub struct Context {
     admins: Vec<Target>,
     clients: Vec<Client>,
-    /// The present room of each desk. Lock it before the ledger.
+    /// Each driver's current room. The lock order is room, then `checks`, then `ledger`.
     rooms: Vec<Mutex<Room>>,
-    ledger: SharedLedger,
+    checks: Mutex<Checks>,
+    pub ledger: SharedLedger,
     archive: RoomReader,
-    is_over: CancellationToken,
+    rng: Rng,
+    stop: CancellationToken,
 }
 
-/// All conversations, on a thread of their own. They end when this is dropped.
+/// All conversations, running on a dedicated thread until this is dropped.
 pub struct Conversations {
-    pub office: Arc<Office>,
-    desks: JoinSet<()>,
+    pub context: Arc<Context>,
+    drivers: JoinSet<()>,
     runtime: Runtime,
 }
 
 impl Conversations {
-    /// Connects the users, and starts the desks beside a main load of `rate` messages a second.
-    pub fn start(cluster: &Cluster, ledger: &SharedLedger, archive: RoomReader, rate: u32) -> Self {
-        let mut builder = Builder::new_multi_thread();
-        let runtime = builder.worker_threads(1).enable_all().build();
-        let runtime = runtime.expect("the runtime starts");
-        let count = (rate as usize / RATE_PER_DESK).max(2 * USERS_PER_DESK);
-        let nodes = cluster.nodes.iter();
-        let urls: Vec<_> = nodes
-            .clone()
-            .map(|node| format!("ws://{}", node.listen))
-            .collect();
-        let admins = nodes.map(|node| node.admin.to_string().parse().expect("an address"));
-        let not_before = Instant::now();
-        let office = Arc::new(Office {
+    /// Connects the users and starts the drivers, sized for a steady load of `rate` messages per
+    /// second.
+    pub fn start(
+        cluster: &Cluster,
+        ledger: &SharedLedger,
+        archive: RoomReader,
+        rate: u32,
+        rng: Rng,
+    ) -> Self {
+        let runtime = background_runtime();
+        let count = (rate as usize / RATE_PER_DRIVER).max(2 * POOL_SIZE);
+        let urls = cluster.client_urls();
+        let admins = cluster
+            .nodes
+            .iter()
+            .map(|node| node.admin.to_string().parse().expect("an address"));
+        let connected_at = Instant::now();
+        let context = Arc::new(Context {
             admins: admins.collect(),
             clients: (0..count)
                 .map(|user| runtime.block_on(connect(&urls, user)))
                 .collect(),
             rooms: (0..count)
-                .map(|desk| Mutex::new(new_room(desk, 0)))
+                .map(|driver| Mutex::new(new_room(driver, 0, &rng)))
                 .collect(),
+            checks: Mutex::default(),
             ledger: ledger.clone(),
             archive,
-            is_over: CancellationToken::new(),
+            rng,
+            stop: CancellationToken::new(),
         });
-        let mut desks = JoinSet::new();
+        let mut drivers = JoinSet::new();
         for number in 0..count {
-            runtime.spawn(Arc::clone(&office).listen(number, not_before));
-            let desk = Desk {
-                office: Arc::clone(&office),
+            runtime.spawn(Arc::clone(&context).listen(number, connected_at));
+            let driver = Driver {
+                context: Arc::clone(&context),
+                rng: context.rng.fork(),
                 number,
-                users: std::array::from_fn(|place| (number + place) % count),
+                users: std::array::from_fn(|offset| (number + offset) % count),
                 erased: 0,
-                audited: not_before,
+                audited_at: connected_at,
             };
-            desks.spawn_on(desk.run(), runtime.handle());
+            drivers.spawn_on(driver.run(), runtime.handle());
         }
         Self {
-            office,
-            desks,
+            context,
+            drivers,
             runtime,
         }
     }
 
-    /// Ends the actions, and audits all rooms that there are or have been. Returns false if a desk hangs or has panicked.
+    /// Stops the drivers, and audits all current and erased rooms. Returns `false` if a driver
+    /// hangs or has panicked.
     pub fn finish(&mut self) -> bool {
-        self.office.is_over.cancel();
+        self.context.stop.cancel();
         let all = async {
-            while let Some(ended) = self.desks.join_next().await {
+            while let Some(ended) = self.drivers.join_next().await {
                 ended.ok()?;
             }
             Some(())
@@ -152,172 +170,202 @@ fn user_name(user: User) -> String {
     format!("member-{user}")
 }
 
-fn room_name(desk: usize, generation: usize) -> String {
-    format!("desk-{desk}-{generation}")
+fn room_name(driver: usize, generation: usize) -> String {
+    format!("conversation-{driver}-{generation}")
 }
 
-/// Returns the first number in the name of a user or a room.
+/// Parses the first number in a user or room name.
 fn number_in(name: &str) -> usize {
     let number = name
         .split('-')
         .nth(1)
         .and_then(|digits| digits.parse().ok());
-    number.expect("the name is one of ours")
+    number.expect("the name was generated by this test")
 }
 
-/// Returns the id of a step's request. A sender must not use the same id in two rooms.
+/// Returns the request ID for a step. It includes the room, because a sender's IDs must be unique
+/// across rooms.
 fn request_id(room: &str, step: Step) -> String {
     format!("{room}/{step}")
 }
 
 fn step_of(id: &str) -> Step {
     let step = id.split_once('/').and_then(|(_, step)| step.parse().ok());
-    step.expect("the id is one of ours")
+    step.expect("the ID was generated by this test")
 }
 
-fn new_room(desk: usize, generation: usize) -> Room {
-    Room::new(room_name(desk, generation), rand::random())
+fn new_room(driver: usize, generation: usize, rng: &Rng) -> Room {
+    Room::new(room_name(driver, generation), rng.chance(0.5))
 }
 
-fn shown(message: &Message) -> Shown {
-    Shown {
+fn view_of(message: &Message) -> MessageView {
+    MessageView {
         id: step_of(&message.id),
-        text: message.json().expect("the body is a text or null"),
+        text: message.json().expect("the body is a string or null"),
         state: message.state,
     }
 }
 
 async fn connect(urls: &[String], user: User) -> Client {
-    // Memberships are its only rights.
+    // The token grants no permissions, so all access comes from membership.
     let mut options = login::options(&json!({"sub": user_name(user)}));
     options.also = urls.to_vec();
     options.keep_trying = true;
     options.backoff_max = Duration::from_secs(2);
-    // Deleted text that comes again must be seen.
+    // Disable client-side deduplication, which would hide deleted text that reappears.
     options.seen_max = 0;
     let connected = Client::connect(&urls[user % NODES], options).await;
     connected.expect("the client keeps trying")
 }
 
-impl Office {
-    fn room(&self, desk: usize) -> MutexGuard<'_, Room> {
-        self.rooms[desk]
+impl Context {
+    fn room(&self, driver: usize) -> MutexGuard<'_, Room> {
+        self.rooms[driver]
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands an event `message` or `changed` of the webhook to the ledger of its room, unless that is erased.
-    pub fn take_event(&self, event: webhook::Event) {
+    fn checks(&self) -> MutexGuard<'_, Checks> {
+        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the findings of both workloads, and how often each conversation check ran.
+    pub fn findings(&self) -> (Findings, Checks) {
+        let checks = self.checks().clone();
+        let mut findings = self.ledger.lock().findings.clone();
+        findings.violations.0.extend(checks.violations.0.clone());
+        (findings, checks)
+    }
+
+    /// Passes a `message` or `changed` webhook event to its room's model, unless the room has been
+    /// erased.
+    pub fn on_webhook_event(&self, event: webhook::Event) {
         let stream = event.stream.expect("a message has a stream");
         let mut room = self.room(number_in(&stream));
         if stream.strip_prefix("room:") == Some(&room.name) {
-            let shown = Shown {
-                id: step_of(&event.message_id.expect("a message has an id")),
+            let view = MessageView {
+                id: step_of(&event.message_id.expect("a message has an ID")),
                 text: event.body,
                 state: event.state,
             };
-            room.take_event(event.id, event.version.expect("it has a version"), shown);
+            room.on_webhook_event(
+                event.id,
+                event.version.expect("a message has a version"),
+                view,
+            );
         }
     }
 
-    /// Returns the archived messages of a room, the oldest first.
-    async fn archived(&self, room: &str) -> Vec<Shown> {
+    /// Returns a room's archived messages, oldest first.
+    async fn archived(&self, room: &str) -> Vec<MessageView> {
         let rows = self.archive.rows(room).await.into_iter();
-        let shown = rows.map(|(id, text, state)| Shown {
+        let view = rows.map(|(id, text, state)| MessageView {
             id: step_of(&id),
             text,
             state,
         });
-        shown.collect()
+        view.collect()
     }
 
-    /// Checks all that reaches a user, for ever.
-    async fn listen(self: Arc<Self>, user: User, not_before: Instant) {
-        let on = Connection { not_before };
+    /// Checks every event that a user receives, until the client terminates.
+    async fn listen(self: Arc<Self>, user: User, connected_at: Instant) {
         while let Some(event) = self.clients[user].next().await {
             match event {
                 Event::Message(message) => {
-                    let Shown { id, text, .. } = shown(&message);
+                    let MessageView { id, text, .. } = view_of(&message);
                     let what = Delivery::Message(text.as_deref());
-                    self.deliver(user, on, &message.stream, id, what);
+                    self.deliver(user, connected_at, &message.stream, id, what);
                 }
                 Event::Changed(Changed { message, .. }) => {
-                    let Shown { id, text, .. } = shown(&message);
+                    let MessageView { id, text, .. } = view_of(&message);
                     let what = Delivery::Changed(text.as_deref());
-                    self.deliver(user, on, &message.stream, id, what);
+                    self.deliver(user, connected_at, &message.stream, id, what);
                 }
                 Event::Appended(appended) => {
                     let id = step_of(&appended.target);
                     self.deliver(
                         user,
-                        on,
+                        connected_at,
                         &appended.stream,
                         id,
                         Delivery::Appended(&appended.text),
                     );
                 }
                 Event::Connected { .. } => {
-                    (0..self.rooms.len()).for_each(|desk| self.room(desk).reconnected(user));
+                    (0..self.rooms.len()).for_each(|driver| self.room(driver).reconnected(user));
                 }
-                Event::RoomGap { room } => self.note_gap(user, &room),
+                Event::RoomGap { room } => self.on_gap(user, &room),
                 Event::Ended(error) => {
                     let what = format!("{}: {error}", user_name(user));
-                    self.ledger.lock().reject(Instant::now(), &what);
+                    self.ledger.lock().reject(Instant::now(), what);
                 }
                 _ => {}
             }
         }
     }
 
-    /// Excuses what one user lacks in one room, if a fault explains the gap. Otherwise the next audit finds what is missing.
-    fn note_gap(&self, user: User, name: &str) {
-        let (mut room, mut ledger) = (self.room(number_in(name)), self.ledger.lock());
+    /// Excuses a user's missing messages in one room if a recent fault explains the gap. Otherwise,
+    /// the next audit reports them.
+    fn on_gap(&self, user: User, name: &str) {
+        let mut room = self.room(number_in(name));
         let since = Instant::now().checked_sub(CATCH_UP_TIME);
-        if room.name == name && since.is_some_and(|since| ledger.had_fault_since(since)) {
+        if room.name == name && since.is_some_and(|since| self.ledger.lock().had_fault_since(since))
+        {
             room.excuse_gap(user);
-            ledger.findings.conversations.gaps += 1;
+            self.checks().gaps += 1;
         }
     }
 
-    fn deliver(&self, user: User, on: Connection, stream: &str, id: Step, what: Delivery<'_>) {
+    fn deliver(
+        &self,
+        user: User,
+        connected_at: Instant,
+        stream: &str,
+        id: Step,
+        what: Delivery<'_>,
+    ) {
         let (mut room, now) = (self.room(number_in(stream)), Instant::now());
         let text = what.text();
-        // The ledger of an erased room is gone. The audits look for its messages.
+        // An erased room no longer has a model. The audits check that it stays empty.
         if stream.strip_prefix("room:") != Some(&room.name) {
             return;
         }
-        let mut ledger = self.ledger.lock();
-        room.deliver(user, id, what, &mut ledger.findings.conversations);
+        room.deliver(user, id, what, &mut self.checks());
         if let Some(deleted) = room.deleted_at(id).filter(|_| text.is_some())
-            && !on.may_still_bring(deleted, now)
+            && !may_be_in_flight(connected_at, deleted, now)
         {
-            let ago = now - deleted;
+            let delay = now - deleted;
             let example =
-                format!("{stream}: {text:?} reaches user {user} {ago:?} after its delete");
-            ledger.findings.returned.add(example);
+                format!("{stream}: user {user} received {text:?} {delay:?} after its deletion");
+            self.ledger.lock().report(violations::RESURRECTED, example);
         }
     }
 
-    /// Calls the API of a random node.
+    /// Sends an API request to a random node.
     async fn call<T: DeserializeOwned>(
         &self,
         method: &str,
         path: &str,
         body: Option<Value>,
     ) -> Result<T, Rejection> {
-        let node = &self.admins[rand::random_range(0..NODES)];
+        let node = self.rng.pick(&self.admins);
         let request = Request::builder().method(method).uri(path);
         let request = request.header("content-type", "application/json");
         let body = body.map(|body| body.to_string()).unwrap_or_default();
-        let answer = http::send(node, request, None, body.into(), usize::MAX).await;
-        let answer = answer.map_err(|error| Rejection {
-            why: format!("{method} {path}: {error}"),
+        let response = http::send(node, request, None, body.into(), usize::MAX).await;
+        let response = response.map_err(|error| Rejection {
+            reason: format!("{method} {path}: {error}"),
         })?;
-        Ok(serde_json::from_slice(&answer).expect("the answer has the documented form"))
+        Ok(serde_json::from_slice(&response).expect("the response has the documented format"))
     }
 
-    /// Sends a message or a change in the name of the assistant.
-    async fn assist(&self, room: &str, id: &str, mut message: Value) -> Result<(), Rejection> {
+    /// Sends a message or a change on behalf of the assistant.
+    async fn send_as_assistant(
+        &self,
+        room: &str,
+        id: &str,
+        mut message: Value,
+    ) -> Result<(), Rejection> {
         #[derive(Deserialize)]
         struct Receipt {
             error: Option<Failure>,
@@ -325,16 +373,15 @@ impl Office {
         (message["from"], message["id"]) = (ASSISTANT.into(), id.into());
         message["to"] = json!({ "room": room });
         let receipt: Receipt = self.call("POST", "/v1/send", Some(message)).await?;
-        receipt
-            .error
-            .map_or(Ok(()), |Failure { code, message, .. }| {
-                Err(Rejection {
-                    why: format!("{code}: {message}"),
-                })
-            })
+        match receipt.error {
+            None => Ok(()),
+            Some(Failure { code, message, .. }) => Err(Rejection {
+                reason: format!("{code}: {message}"),
+            }),
+        }
     }
 
-    /// Returns the members of a room, sorted.
+    /// Returns a room's members, sorted.
     async fn members(&self, room: &str) -> Result<Vec<User>, Rejection> {
         let path = format!("/v1/rooms/{room}/members");
         let page: Members = self.call("GET", &path, None).await?;
@@ -347,8 +394,8 @@ impl Office {
         Ok(users)
     }
 
-    /// Returns all stored messages of a room, the oldest first.
-    async fn history(&self, room: &str) -> Result<Vec<Shown>, Rejection> {
+    /// Returns a room's full history, oldest first.
+    async fn history(&self, room: &str) -> Result<Vec<MessageView>, Rejection> {
         #[derive(Deserialize)]
         struct Page {
             messages: Vec<Message>,
@@ -358,7 +405,7 @@ impl Office {
         loop {
             let path = format!("/v1/rooms/{room}/messages?limit=1000{before}");
             let Page { messages, more } = self.call("GET", &path, None).await?;
-            all.splice(..0, messages.iter().map(shown));
+            all.splice(..0, messages.iter().map(view_of));
             match messages
                 .first()
                 .and_then(|message| message.position.as_ref())
@@ -370,36 +417,37 @@ impl Office {
     }
 }
 
-/// The task that acts on one room at a time.
-struct Desk {
-    office: Arc<Office>,
+/// The task that drives one room at a time.
+struct Driver {
+    context: Arc<Context>,
+    rng: Rng,
     number: usize,
-    users: [User; USERS_PER_DESK],
-    /// Number of rooms that it has erased.
+    users: [User; POOL_SIZE],
+    /// Number of rooms that this driver has erased.
     erased: usize,
-    /// The time of the room's last audit, or of its start.
-    audited: Instant,
+    /// When the current room was last audited, or created.
+    audited_at: Instant,
 }
 
-impl Desk {
+impl Driver {
     fn room(&self) -> MutexGuard<'_, Room> {
-        self.office.room(self.number)
+        self.context.room(self.number)
     }
 
     async fn run(mut self) {
-        sleep(PACE.mul_f64(rand::random())).await;
+        sleep(self.rng.up_to(PACE)).await;
         let mut ticks = interval(PACE);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut lifetime = rand::random_range(LIFETIME);
-        while !self.office.is_over.is_cancelled() {
+        let mut lifetime = self.rng.range(LIFETIME);
+        while !self.context.stop.is_cancelled() {
             ticks.tick().await;
             let is_known = self.act().await;
             let step = self.room().step;
             let is_due = step.is_multiple_of(AUDIT_STEPS) || step >= lifetime;
-            if is_known && (is_due || self.had_fault_since(self.audited)) {
+            if is_known && (is_due || self.had_fault_since(self.audited_at)) {
                 self.audit().await;
                 if self.erased > 0 {
-                    self.audit_erased(rand::random_range(0..self.erased)).await;
+                    self.audit_erased(self.rng.range(0..self.erased)).await;
                 }
             }
             if is_known && step >= lifetime {
@@ -407,7 +455,7 @@ impl Desk {
             }
             if !is_known || step >= lifetime {
                 self.erase().await;
-                lifetime = rand::random_range(LIFETIME);
+                lifetime = self.rng.range(LIFETIME);
             }
         }
         self.audit().await;
@@ -418,78 +466,84 @@ impl Desk {
     }
 
     fn had_fault_since(&self, time: Instant) -> bool {
-        self.office.ledger.lock().had_fault_since(time)
+        self.context.ledger.lock().had_fault_since(time)
     }
 
-    /// Records a refusal. Returns true if a fault excuses it.
-    fn rejected(&self, asked: Instant, what: impl Debug, rejection: &Rejection) -> bool {
-        let what = format!("{}: {what:?}: {}", self.room().name, rejection.why);
-        let mut ledger = self.office.ledger.lock();
-        ledger.reject(asked, &what);
-        ledger.had_fault_since(asked)
+    /// Records a rejection, and returns whether a fault excuses it.
+    fn record_rejection(
+        &self,
+        requested_at: Instant,
+        what: impl Debug,
+        rejection: &Rejection,
+    ) -> bool {
+        let what = format!("{}: {what:?}: {}", self.room().name, rejection.reason);
+        let mut ledger = self.context.ledger.lock();
+        ledger.reject(requested_at, what);
+        ledger.had_fault_since(requested_at)
     }
 
-    /// Carries out the next action. Returns false if it was given up, so that the state of the room is unknown.
+    /// Performs the next action. Returns `false` if it had to be abandoned, leaving the room's
+    /// state unknown.
     async fn act(&self) -> bool {
-        let began = Instant::now();
-        let action = self.room().choose(&self.users, began);
+        let started_at = Instant::now();
+        let action = self.room().choose(&self.users, started_at, &self.rng);
         let step = self.room().begin(action);
         loop {
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             let Err(rejection) = self.attempt(action, step).await else {
-                self.room().complete(action, began..Instant::now());
-                self.office.ledger.lock().findings.conversations.actions += 1;
+                self.room().complete(action, started_at..Instant::now());
+                self.context.checks().actions += 1;
                 return true;
             };
-            let is_excused = self.rejected(asked, (step, action), &rejection);
-            sleep(RETRY).await;
+            let is_excused = self.record_rejection(requested_at, (step, action), &rejection);
+            sleep(RETRY_DELAY).await;
             if !is_excused || self.room().is_too_late(action, Instant::now()) {
-                self.office.ledger.lock().findings.conversations.given_up += 1;
+                self.context.checks().abandoned_rooms += 1;
                 return false;
             }
         }
     }
 
     async fn attempt(&self, action: Action, step: Step) -> Result<(), Rejection> {
-        let (office, text) = (&self.office, &step.to_string());
+        let (context, text) = (&self.context, &step.to_string());
         let (room, hides_history) = {
             let room = self.room();
             (&room.name.clone(), room.hides_history)
         };
         let (to, id) = (&Recipient::room(room), &request_id(room, step));
         let member = |user| format!("/v1/rooms/{room}/members/{}", user_name(user));
-        let body = &*to_raw_value(text).expect("a text is JSON");
+        let body = &*to_raw_value(text).expect("a string is valid JSON");
         let (user, target, change) = match action {
             Action::Add(user) => {
-                let terms = Some(json!({"history": !hides_history}));
-                return office
-                    .call("PUT", &member(user), terms)
+                let request = Some(json!({"history": !hides_history}));
+                return context
+                    .call("PUT", &member(user), request)
                     .await
                     .map(|IgnoredAny| ());
             }
             Action::Remove(user) => {
-                return office
+                return context
                     .call("DELETE", &member(user), None)
                     .await
                     .map(|IgnoredAny| ());
             }
             Action::Send(user) => {
-                office.clients[user]
+                context.clients[user]
                     .send(to, text, SendOptions::default().id(id))
                     .await?;
                 return Ok(());
             }
             Action::Read(user) => return self.read(user, room, step).await,
             Action::Open => {
-                return office
-                    .assist(room, id, json!({"body": text, "open": true}))
+                return context
+                    .send_as_assistant(room, id, json!({"body": text, "open": true}))
                     .await;
             }
             Action::Append { target, done } => {
                 let (target, text) = (request_id(room, target), format!(" {step}"));
                 let append =
                     json!({"type": "append", "target": target, "text": text, "done": done});
-                return office.assist(room, id, append).await;
+                return context.send_as_assistant(room, id, append).await;
             }
             Action::Edit {
                 author: Author::Assistant,
@@ -497,26 +551,22 @@ impl Desk {
             } => {
                 let edit =
                     json!({"type": "edit", "target": request_id(room, target), "body": text});
-                return office.assist(room, id, edit).await;
+                return context.send_as_assistant(room, id, edit).await;
             }
             Action::Delete {
                 author: Author::Assistant,
                 target,
             } => {
                 let delete = json!({"type": "delete", "target": request_id(room, target)});
-                return office.assist(room, id, delete).await;
+                return context.send_as_assistant(room, id, delete).await;
             }
             Action::Edit {
                 author: Author::User(user),
                 target,
-            } => (
-                user,
-                target,
-                Change::Edit {
-                    body,
-                    mentions: None,
-                },
-            ),
+            } => {
+                let mentions = None;
+                (user, target, Change::Edit { body, mentions })
+            }
             Action::Delete {
                 author: Author::User(user),
                 target,
@@ -524,20 +574,21 @@ impl Desk {
             Action::Cancel { by, target } => (by, target, Change::Cancel { author: ASSISTANT }),
         };
         let (target, options) = (request_id(room, target), ChangeOptions::default().id(id));
-        let receipt = office.clients[user].start_change(to, &target, change, options);
+        let receipt = context.clients[user].start_change(to, &target, change, options);
         receipt.await?.await?;
         Ok(())
     }
 
-    /// Lets a member read all but the last zero to two messages. Each try of a step leaves out as many.
+    /// Has a member read all but the last zero to two messages. Every attempt of a step leaves the
+    /// same number unread.
     async fn read(&self, user: User, room: &str, step: Step) -> Result<(), Rejection> {
-        let (client, stream) = (&self.office.clients[user], format!("room:{room}"));
+        let (client, stream) = (&self.context.clients[user], format!("room:{room}"));
         let page = client.history(&stream, None, [1, 2, 3][step % 3]).await?;
         let Some(last) = page.messages.first() else {
             return Ok(());
         };
-        // Before the request, which may fail and still count.
-        self.room().read(user, shown(last).id);
+        // Update the model first, because the request may take effect even if it fails.
+        self.room().read(user, view_of(last).id);
         let position = last.position.as_ref().expect("the message is stored");
         Ok(client.read(room, position).await?)
     }
@@ -545,89 +596,92 @@ impl Desk {
     async fn erase(&mut self) {
         let path = format!("/v1/rooms/{}", self.room().name);
         loop {
-            let asked = Instant::now();
-            match self.office.call("DELETE", &path, None).await {
+            let requested_at = Instant::now();
+            match self.context.call("DELETE", &path, None).await {
                 Ok(IgnoredAny) => break,
-                Err(rejection) => self.rejected(asked, "erase", &rejection),
+                Err(rejection) => self.record_rejection(requested_at, "erase", &rejection),
             };
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
-        (self.erased, self.audited) = (self.erased + 1, Instant::now());
-        *self.room() = new_room(self.number, self.erased);
+        (self.erased, self.audited_at) = (self.erased + 1, Instant::now());
+        *self.room() = new_room(self.number, self.erased, &self.rng);
         self.audit_erased(self.erased - 1).await;
     }
 
-    /// Returns the result of queries that no fault has touched. In a fault, screens and lists may be behind.
+    /// Runs queries, and returns their result only if no fault overlapped them. During a fault,
+    /// transcripts and room lists may lag.
     async fn outside_faults<T>(
         &self,
         queries: impl Future<Output = Result<T, Rejection>>,
-        asked: Instant,
+        requested_at: Instant,
     ) -> Option<T> {
-        let is_calm = || !self.had_fault_since(asked);
+        let is_calm = || !self.had_fault_since(requested_at);
         if !is_calm() {
             return None;
         }
         let found = queries
             .await
-            .map_err(|rejection| self.rejected(asked, "audit", &rejection));
+            .map_err(|rejection| self.record_rejection(requested_at, "audit", &rejection));
         found.ok().filter(|_| is_calm())
     }
 
-    /// Compares the members, the history, and the lists and screens of all users of the desk with the ledger.
+    /// Compares the member list, the history, and each pool user's room list and transcript with
+    /// the model.
     async fn audit(&mut self) {
-        let asked = Instant::now();
-        let Some(found) = self.outside_faults(self.query_room(), asked).await else {
+        let requested_at = Instant::now();
+        let Some(found) = self.outside_faults(self.query_room(), requested_at).await else {
             return;
         };
-        let audited = std::mem::replace(&mut self.audited, asked);
-        let follows_fault = self.had_fault_since(audited);
-        let (room, mut ledger) = (self.room(), self.office.ledger.lock());
-        let calm_from = asked.checked_sub(CANCEL_TIME.end);
-        let was_calm = calm_from.is_some_and(|from| !ledger.had_fault_since(from));
-        let checks: &mut Checks = &mut ledger.findings.conversations;
-        checks.audits_after_faults += usize::from(follows_fault);
-        room.check_screens(checks);
+        let audited_at = std::mem::replace(&mut self.audited_at, requested_at);
+        let follows_fault = self.had_fault_since(audited_at);
+        let calm_from = requested_at.checked_sub(OPEN_TIMEOUT.end);
+        let was_calm = calm_from.is_some_and(|from| !self.had_fault_since(from));
+        let room = self.room();
+        let checks = &mut *self.context.checks();
+        if follows_fault {
+            checks.audits_after_faults += 1;
+        }
+        room.check_transcripts(checks);
         room.check_members(&found.members, checks);
-        room.check_history(&found.history, &(asked..Instant::now()), was_calm, checks);
+        room.check_history(
+            &found.history,
+            &(requested_at..Instant::now()),
+            was_calm,
+            checks,
+        );
         for (&user, list) in self.users.iter().zip(found.lists) {
             let (present, erased): (Vec<_>, Vec<_>) =
                 list.into_iter().partition(|(name, _)| *name == room.name);
             if present.len() > 1 || !erased.is_empty() {
-                let example = format!("user {user} lists {erased:?} beside {present:?}");
-                checks.wrong_members.add(example);
+                let example = format!("user {user} lists {erased:?} in addition to {present:?}");
+                checks.violations.add(WRONG_MEMBERS, example);
             }
-            let listed = present.first().map(|(_, listed)| listed);
-            room.check_listed(user, listed, found.history.last(), checks);
+            let entry = present.first().map(|(_, entry)| entry);
+            room.check_list_entry(user, entry, found.history.last(), checks);
         }
     }
 
     async fn query_room(&self) -> Result<Audit, Rejection> {
         let deadline = Instant::now() + promised(CATCH_UP_TIME);
-        while self.room().screen_difference().is_some() && Instant::now() < deadline {
-            sleep(POLL).await;
+        while self.room().transcript_difference().is_some() && Instant::now() < deadline {
+            sleep(TRANSCRIPT_POLL).await;
         }
         let room = self.room().name.clone();
         let mut found = Audit {
-            members: self.office.members(&room).await?,
-            history: self.office.history(&room).await?,
+            members: self.context.members(&room).await?,
+            history: self.context.history(&room).await?,
             lists: Vec::new(),
         };
         for user in self.users {
-            let page = self.office.clients[user].rooms(None, 1000).await?;
+            let page = self.context.clients[user].rooms(None, 1000).await?;
             if !page.unavailable.is_empty() {
-                let why = format!("{:?} are unavailable", page.unavailable);
-                return Err(Rejection { why });
+                let reason = format!("{:?} are unavailable", page.unavailable);
+                return Err(Rejection { reason });
             }
-            if page.unread
-                != page
-                    .rooms
-                    .iter()
-                    .map(|conversation| conversation.unread)
-                    .sum::<u64>()
-            {
-                let example = format!("user {user} has a wrong sum: {page:?}");
-                let findings = &mut self.office.ledger.lock().findings;
-                findings.conversations.wrong_unread.add(example);
+            let total: u64 = page.rooms.iter().map(|room| room.unread).sum();
+            if page.unread != total {
+                let example = format!("user {user} has a wrong unread total: {page:?}");
+                self.context.checks().violations.add(WRONG_UNREAD, example);
             }
             let own = page
                 .rooms
@@ -635,33 +689,31 @@ impl Desk {
                 .filter(|conversation| number_in(&conversation.room) == self.number);
             let own = own.map(|conversation| {
                 let unread = usize::try_from(conversation.unread).unwrap_or(usize::MAX);
-                let last = conversation.last.as_ref().map(shown);
-                (conversation.room, Listed { unread, last })
+                let last = conversation.last.as_ref().map(view_of);
+                (conversation.room, ListEntry { unread, last })
             });
             found.lists.push(own.collect());
         }
         Ok(found)
     }
 
-    /// Waits until the webhook and the archive have all messages of the room in their last form. Faults excuse nothing here.
+    /// Waits until the webhook and the archive have the final state of every message in the room.
+    /// Faults are no excuse here.
     async fn audit_feed(&self) {
-        let (name, deadline) = (
-            self.room().name.clone(),
-            Instant::now() + promised(FEED_TIME),
-        );
+        let name = self.room().name.clone();
+        let deadline = Instant::now() + promised(FEED_TIME);
         loop {
-            let rows = self.office.archived(&name).await;
+            let rows = self.context.archived(&name).await;
             let differences = {
                 let room = self.room();
                 [&room.at_webhook(), &rows].map(|found| room.feed_difference(found))
             };
             if differences == [None, None] || Instant::now() > deadline {
-                let findings = &mut self.office.ledger.lock().findings;
-                findings.conversations.in_feed += rows.len();
-                let violations = [&mut findings.not_at_webhook, &mut findings.not_archived];
-                for (violations, difference) in violations.into_iter().zip(differences) {
+                self.context.checks().in_feed += rows.len();
+                let kinds = [violations::WEBHOOK, violations::ARCHIVE];
+                for (kind, difference) in kinds.into_iter().zip(differences) {
                     if let Some(example) = difference {
-                        violations.add(example);
+                        self.context.ledger.lock().report(kind, example);
                     }
                 }
                 return;
@@ -670,25 +722,27 @@ impl Desk {
         }
     }
 
-    /// Checks that an erased room has no members and no messages, and waits until it has no rows in the archive.
+    /// Checks that an erased room has no members or messages, and that its archive rows disappear.
     async fn audit_erased(&self, generation: usize) {
-        let (office, room) = (&self.office, room_name(self.number, generation));
-        let queries = async { Ok((office.members(&room).await?, office.history(&room).await?)) };
+        let (context, room) = (&self.context, room_name(self.number, generation));
+        let queries = async { Ok((context.members(&room).await?, context.history(&room).await?)) };
         let Some((members, history)) = self.outside_faults(queries, Instant::now()).await else {
             return;
         };
         let deadline = Instant::now() + promised(FEED_TIME);
-        let mut rows = office.archived(&room).await;
+        let mut rows = context.archived(&room).await;
         while !rows.is_empty() && Instant::now() < deadline {
             sleep(FEED_POLL).await;
-            rows = office.archived(&room).await;
+            rows = context.archived(&room).await;
         }
-        let findings = &mut office.ledger.lock().findings;
-        findings.conversations.erased_rooms += 1;
+        context.checks().erased_rooms += 1;
         if !members.is_empty() || !history.is_empty() || !rows.is_empty() {
             let example =
-                format!("{room} is erased, and has {members:?}, {history:?} and the rows {rows:?}");
-            findings.returned.add(example);
+                format!("{room} was erased but has {members:?}, {history:?} and rows {rows:?}");
+            context
+                .ledger
+                .lock()
+                .report(violations::RESURRECTED, example);
         }
     }
 }

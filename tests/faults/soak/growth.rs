@@ -1,6 +1,7 @@
-//! Compares the last third of a run with the second. In the first one the nodes fill up.
+//! Detects unbounded growth by comparing the last third of a run with the middle third. The first
+//! third is warm-up, during which the nodes fill their budgets.
 //!
-//! Only bytes and counts are compared. Times vary with whatever else runs on the same cores.
+//! Only bytes and counts are compared. Timings depend on whatever else shares the cores.
 
 use std::time::Duration;
 
@@ -8,70 +9,77 @@ use crate::NODES;
 use crate::faults::{Fault, Kind, STEADY};
 use crate::samples::Sample;
 
-/// A figure of the last third may be this many times that of the second.
+/// Maximum ratio between a measurement in the last third and in the middle third.
 const GROWTH_MAX: f64 = 1.2;
-/// Number of faults of one kind that each third needs for a comparison. Single ones vary too much.
+/// Minimum number of faults of one kind in each third. A single fault is too noisy to compare.
 const FAULTS_MIN: usize = 2;
 
-/// One figure in both thirds.
+/// One measurement in the middle and last thirds.
 #[derive(Debug)]
 pub struct Comparison {
     pub name: String,
-    /// `None` if a third has too few measurements.
+    /// `None` if either third has too few data points.
     pub values: Option<[f64; 2]>,
-    /// Lower values of the second third count as this one.
-    resolution: f64,
+    /// The noise floor: a lower value in the middle third is rounded up to this.
+    noise_floor: f64,
 }
 
 impl Comparison {
-    /// Returns true if the figure has grown by more than is allowed.
+    /// Returns whether the measurement has grown by more than [`GROWTH_MAX`].
     pub fn has_grown(&self) -> bool {
-        let has_grown = |[second, last]: [f64; 2]| last > GROWTH_MAX * second.max(self.resolution);
+        let has_grown = |[middle, last]: [f64; 2]| last > GROWTH_MAX * middle.max(self.noise_floor);
         self.values.is_some_and(has_grown)
     }
 }
 
-/// Compares the highest memory, disk and number of marks, and the median bytes of the faults that end in a full repair.
+/// Compares peak memory, disk usage and tombstone count, and the median traffic of the faults that
+/// cause a full repair.
 pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<Comparison> {
-    type Figure = fn(&Sample) -> [Option<f64>; NODES];
+    type Measurement = fn(&Sample) -> [Option<f64>; NODES];
     let thirds = [duration / 3..duration * 2 / 3, duration * 2 / 3..duration];
-    let both = |[second, last]: [Option<f64>; 2]| Some([second?, last?]);
-    let figures: [(&str, Figure); 3] = [
-        ("highest resident memory, MiB", |sample| sample.memory),
-        ("largest data directory, MiB", |sample| sample.disk),
-        ("most marks of removal, thousands", |sample| sample.marks),
+    let both = |[middle, last]: [Option<f64>; 2]| Some([middle?, last?]);
+    let measurements: [(&str, Measurement); 3] = [
+        ("peak resident memory, MiB", |sample| sample.memory),
+        ("peak disk usage, MiB", |sample| sample.disk),
+        ("peak tombstones, thousands", |sample| sample.tombstones),
     ];
     let mut all = Vec::new();
-    // Apart, so that the peaks of a node that starts do not hide the slow growth of the one that never does.
-    for (nodes, is_steady) in [
-        ("the node that is never restarted", true),
-        ("the others", false),
-    ] {
-        for (name, figure) in figures {
-            let highest = thirds.each_ref().map(|third| {
+    // Compare the steady node separately, so that the others' startup peaks cannot hide its slow
+    // growth.
+    for (nodes, is_steady) in [("steady node", true), ("other nodes", false)] {
+        for (name, measurement) in measurements {
+            let peaks = thirds.each_ref().map(|third| {
                 let samples = samples.iter().filter(|sample| third.contains(&sample.at));
-                let values = samples.flat_map(|sample| figure(sample).into_iter().enumerate());
+                let values = samples.flat_map(|sample| measurement(sample).into_iter().enumerate());
                 let values = values.filter(|(node, _)| (*node == STEADY) == is_steady);
                 values.filter_map(|(_, value)| value).reduce(f64::max)
             });
             all.push(Comparison {
                 name: format!("{nodes}: {name}"),
-                values: both(highest),
-                resolution: 0.0,
+                values: both(peaks),
+                noise_floor: 0.0,
             });
         }
     }
-    // The bytes of a fault are a difference from the usual traffic, which itself varies by about that of a second.
-    let usual_mib = median(faults.iter().map(|fault| fault.usual_mib).collect());
-    // A node that restarts at once fetches what it has missed, so its bytes measure only how long it took to start.
-    for kind in [Kind::Kill, Kind::Split] {
+    // Repair traffic is measured against the baseline, so its error is about one second of baseline
+    // traffic.
+    let baseline_mib = median(faults.iter().map(|fault| fault.baseline_mib).collect());
+    // Restarts are left out. A restarted node fetches only what it missed, so its traffic merely
+    // reflects its downtime.
+    for kind in [Kind::Kill, Kind::Partition] {
         all.push(Comparison {
             name: format!("{}: MiB between nodes", kind.name()),
             values: both(thirds.each_ref().map(|third| {
-                let alike = |fault: &&Fault| fault.kind == kind && third.contains(&fault.at);
-                median(faults.iter().filter(alike).map(|fault| fault.mib).collect())
+                let matches = |fault: &&Fault| fault.kind == kind && third.contains(&fault.at);
+                median(
+                    faults
+                        .iter()
+                        .filter(matches)
+                        .map(|fault| fault.mib)
+                        .collect(),
+                )
             })),
-            resolution: usual_mib.unwrap_or(0.0),
+            noise_floor: baseline_mib.unwrap_or(0.0),
         });
     }
     all
@@ -89,27 +97,28 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// Returns the figures that have grown in an hour in which the disk of the steady node and the bytes of splits follow these functions.
-    fn grown(disk: fn(u32) -> f64, split_mib: fn(u32) -> f64) -> Vec<String> {
+    /// Simulates an hour in which the steady node's disk usage and the partition traffic follow the
+    /// given functions of the minute. Returns the measurements that have grown.
+    fn grown(disk: fn(u32) -> f64, partition_mib: fn(u32) -> f64) -> Vec<String> {
         let sample = |minute| Sample {
             at: MINUTE * minute,
             memory: [Some(100.0); NODES],
             disk: [Some(disk(minute)), None, Some(1000.0)],
-            marks: [Some(10.0); NODES],
+            tombstones: [Some(10.0); NODES],
             ..Sample::default()
         };
         let fault = |(minute, kind)| Fault {
             kind,
             victim: 0,
             at: MINUTE * minute,
-            away: MINUTE * minute,
+            downtime: MINUTE * minute,
             recovery: Duration::from_secs(5),
-            mib: if kind == Kind::Split {
-                split_mib(minute)
+            mib: if kind == Kind::Partition {
+                partition_mib(minute)
             } else {
                 900.0
             },
-            usual_mib: 5.0,
+            baseline_mib: 5.0,
         };
         let samples: Vec<_> = (0..60).map(sample).collect();
         let faults = (0..60).step_by(2).zip(Kind::ALL.into_iter().cycle());
@@ -124,13 +133,16 @@ mod tests {
     }
 
     #[test]
-    fn steady_growth_is_found_and_growth_in_the_first_third_is_not() {
+    fn detects_steady_growth_but_ignores_warm_up() {
         let levels_off = |minute: u32| f64::from(minute.min(20));
         assert_eq!(grown(levels_off, levels_off), [""; 0]);
         assert_eq!(
             grown(f64::from, levels_off),
-            ["the node that is never restarted: largest data directory, MiB"]
+            ["steady node: peak disk usage, MiB"]
         );
-        assert_eq!(grown(levels_off, f64::from), ["split: MiB between nodes"]);
+        assert_eq!(
+            grown(levels_off, f64::from),
+            ["partition: MiB between nodes"]
+        );
     }
 }

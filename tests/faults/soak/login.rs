@@ -1,4 +1,5 @@
-//! The tokens of the users. With `--insecure-users` a removed member would have the right to read a room's history.
+//! Token authentication for the soak. `--insecure-users` would let a removed member keep reading a
+//! room's history.
 
 use std::fs;
 
@@ -9,14 +10,14 @@ use serde_json::Value;
 
 const SECRET: &str = "the secret that signs the tokens of the soak";
 
-/// Makes the nodes ask for tokens.
+/// Configures the nodes to require tokens.
 pub fn with_tokens(cluster: Cluster) -> Cluster {
     let file = cluster.directory.join("jwt-secret");
     fs::write(&file, SECRET).expect("the file can be written");
     cluster.with(&["--jwt-secret-file", &file.display().to_string()])
 }
 
-/// Returns the options of a client whose token has these claims, and does not expire.
+/// Returns client options with a non-expiring token that carries `claims`.
 pub fn options(claims: &Value) -> Options {
     let mut options = Options::default();
     options.token = Some(sign_with_secret(SECRET, claims).into());

@@ -1,29 +1,67 @@
-//! The soak: three real nodes with data directories, a webhook and the archive, under a steady load of stored messages and
-//! conversations, with removals and with a fault at regular intervals. One node is never restarted. `just soak` runs it. It
-//! needs Linux and PostgreSQL, and no root.
+//! The soak test: three nodes with data directories, a webhook and a PostgreSQL archive run under
+//! steady load while faults are injected at regular intervals.
 //!
-//! It fails if an accepted message is lost or does not reach the webhook and the archive, a removed one returns, a
-//! conversation differs from its ledger, a request is refused outside a fault, or if memory, disk, marks of removal or the
-//! bytes of a repair grow. It prints each failure when it happens, goes on, and writes `soak.svg` and `soak.md` in any case.
+//! Run it with `just soak`. It requires Linux and PostgreSQL, but not root. Violations are printed
+//! as they occur and do not stop the run, which always writes `soak.md` and `soak.svg`.
 //!
-//! | variable | default | |
+//! | Variable | Default | Meaning |
 //! | --- | --- | --- |
-//! | `RINGPOST_SOAK_MINUTES` | 60 | duration of the load |
-//! | `RINGPOST_SOAK_RATE` | 2000 | messages of 1 KB a second, and the number of users. Conversations add a tenth |
-//! | `RINGPOST_SOAK_FAULT_SECONDS` | 120 | time from the start of one fault to the start of the next |
-//! | `RINGPOST_SOAK_FLAGS` | none | more flags for the nodes, such as a smaller `--max-node-inbox-bytes` |
-//! | `RINGPOST_SOAK_OUT` | `target/tmp/soak` | directory for the plot and the table |
+//! | `RINGPOST_SOAK_MINUTES` | 60 | Duration of the load |
+//! | `RINGPOST_SOAK_RATE` | 2000 | Messages per second, and number of users |
+//! | `RINGPOST_SOAK_FAULT_SECONDS` | 120 | Interval between the starts of faults |
+//! | `RINGPOST_SOAK_FLAGS` | none | Extra node flags, such as a smaller `--max-node-inbox-bytes` |
+//! | `RINGPOST_SOAK_OUT` | `target/tmp/soak` | Output directory |
+//! | `RINGPOST_CHAOS_SEED` | random | Seed for the workloads |
+//!
+//! # Workload
+//!
+//! With the defaults:
+//!
+//! - [`load`]: 2,000 users send a total of 2,000 stored 1 KB messages per second, a fifth of them
+//!   to three-member rooms, and read and acknowledge what they receive. A tenth of the users
+//!   periodically disconnect and resume.
+//! - [`erasures`]: every two seconds, a backend erases an inbox, a room's messages, or everything
+//!   that one user has sent.
+//! - [`conversations`]: another 100 users, whose tokens grant no permissions, perform 200 actions
+//!   per second in 100 conversations. Members are added and removed, and they send, read, edit and
+//!   delete messages. A backend streams responses, some of which are canceled or abandoned. Each
+//!   room is erased after 10 to 200 s and replaced.
+//! - [`faults`]: every two minutes, a node is killed, restarted or partitioned. After SIGTERM, it
+//!   restarts immediately. Otherwise it returns once the other two hold all replicas. One node is
+//!   only ever partitioned, never restarted.
+//!
+//! The [`webhook`] receives `message`, `changed` and `unread` events. Rows in the [`archive`] are
+//! checked as they expire or, for a conversation, before its room is erased.
+//!
+//! The nodes use the default settings, except for [`Settings::repair_after`],
+//! [`Settings::max_absence`] and [`ROOMS_PER_USER`].
+//!
+//! # Failure conditions
+//!
+//! - An accepted message does not reach all of its readers, unless it was erased or was room
+//!   history that a full node evicted.
+//! - The webhook or the archive lacks an accepted message or, in a conversation, its final text and
+//!   state. Only erasure excuses a missing row; faults never do.
+//! - A row for an erased message or room is still in the archive after three minutes.
+//! - An erased message or deleted text is delivered, or appears in history outside a fault.
+//! - A room's members, a user's room list or unread count, or a stored message's text or state
+//!   differs from the [model](room), or an erased room is not empty.
+//! - The text that a member's client assembles from events is missing or differs from the model,
+//!   for any message since the member was added. The exceptions are gaps that the client reports
+//!   during a fault, and anything before its first message in a room after a reconnect.
+//! - A user receives anything written while they were not a member, other than visible history.
+//! - Any of the conversation checks never ran.
+//! - A request is rejected outside a fault. A fault lasts until the cluster has settled.
+//! - Memory, disk usage, tombstones or repair traffic keep growing (see [`growth`]).
 
 mod archive;
 mod conversations;
+mod erasures;
 mod faults;
 mod growth;
-mod ledger;
 mod load;
 mod login;
-mod network;
 mod plot;
-mod removals;
 mod report;
 mod room;
 mod samples;
@@ -31,36 +69,39 @@ mod webhook;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{fs, thread};
+
+use ringpost_testkit::ledger::ROOM_SIZE;
+use ringpost_testkit::network::Network;
+use ringpost_testkit::postgres::Postgres;
+use ringpost_testkit::{Cluster, PATIENCE, Rng, env_or, promised, within};
 
 use self::archive::{Expiry, RoomReader};
 use self::conversations::{Conversations, ROOMS_PER_USER};
+use self::erasures::Eraser;
 use self::faults::Fault;
-use self::ledger::{FEED_TIME, SharedLedger};
 use self::load::Load;
-use self::network::Network;
-use self::removals::Remover;
 use self::report::Report;
-use self::ringpost_testkit::postgres::Postgres;
-use self::ringpost_testkit::{Cluster, promised, within};
 use self::samples::{Sample, Sampler};
 use self::webhook::Webhook;
 
-/// Number of nodes.
-const NODES: usize = 3;
+/// Number of nodes. Each room of the steady load has one member on every node.
+const NODES: usize = ROOM_SIZE;
+
+/// Deadline for a feed event to take effect. It covers a fault and the catch-up afterwards.
+const FEED_TIME: Duration = Duration::from_secs(180);
 
 /// The parameters of a run.
 #[derive(Debug, Clone)]
 struct Settings {
     duration: Duration,
-    /// Messages a second.
+    /// Messages per second.
     rate: u32,
     fault_interval: Duration,
-    /// More flags for the nodes.
+    /// Extra flags for the nodes.
     flags: String,
     out: PathBuf,
 }
@@ -69,61 +110,53 @@ impl Settings {
     fn from_environment() -> Self {
         let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("soak");
         Self {
-            duration: Duration::from_secs_f64(60.0 * variable("RINGPOST_SOAK_MINUTES", 60.0)),
-            rate: variable("RINGPOST_SOAK_RATE", 2000),
-            fault_interval: Duration::from_secs(variable("RINGPOST_SOAK_FAULT_SECONDS", 120)),
-            flags: variable("RINGPOST_SOAK_FLAGS", String::new()),
-            out: variable("RINGPOST_SOAK_OUT", out),
+            duration: Duration::from_secs_f64(60.0 * env_or("RINGPOST_SOAK_MINUTES", 60.0)),
+            rate: env_or("RINGPOST_SOAK_RATE", 2000),
+            fault_interval: Duration::from_secs(env_or("RINGPOST_SOAK_FAULT_SECONDS", 120)),
+            flags: env_or("RINGPOST_SOAK_FLAGS", String::new()),
+            out: env_or("RINGPOST_SOAK_OUT", out),
         }
     }
 
-    /// Returns `--max-absence`: longer than a fault, and so short that the number of marks levels off in the first third.
+    /// Returns `--max-absence`. It must outlast a fault, but expire tombstones soon enough for
+    /// their count to level off in the first third of the run.
     fn max_absence(&self) -> Duration {
         Duration::from_secs((self.duration.as_secs() / 12).max(60))
     }
 
-    /// Returns `--repair-after`: so short that the wait and the repair leave a calm time before the next fault.
+    /// Returns `--repair-after`, which is short enough to leave a quiet period between the repair
+    /// and the next fault.
     fn repair_after(&self) -> Duration {
         self.fault_interval / 4
     }
 }
 
-fn variable<T: FromStr>(name: &str, default: T) -> T {
-    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name}={text}"));
-    env::var(name).map_or(default, parse)
-}
-
-/// Starts the database, and nodes that reach each other only through the network. Without PostgreSQL the test is skipped.
+/// Starts the database and the nodes. Skips the test if PostgreSQL is not installed.
 fn start_cluster(settings: &Settings) -> Option<(Cluster, Network, Postgres, Webhook)> {
     let flags: Vec<&str> = settings.flags.split_whitespace().collect();
-    let cluster = login::with_tokens(Cluster::reserve(NODES)).with(&flags);
+    let cluster =
+        login::with_tokens(Cluster::reserve(NODES).with_production_defaults()).with(&flags);
     let (cluster, database) = archive::beside(cluster)?;
-    let (mut cluster, webhook) = Webhook::of(cluster);
-    let network = Network::between(cluster.nodes.iter().map(|node| node.peer).collect());
-    let seeds: Vec<String> = network.addresses.iter().map(ToString::to_string).collect();
-    for (node, address) in cluster.nodes.iter_mut().zip(&seeds) {
-        let directory = cluster.directory.join(&node.id).display().to_string();
-        let flags = ["--data-dir", &directory, "--advertise-peer", address];
-        node.args.extend(flags.map(String::from));
-        node.seeds = seeds.join(",");
-        // Other tests raise these limits.
-        let runner =
-            "env -u RINGPOST_MESSAGE_RATE -u RINGPOST_MESSAGE_BURST -u RINGPOST_OVERLOAD_DELAY";
-        node.runner = runner.split(' ').map(String::from).collect();
-        // As variables, so that `settings.flags` can override them.
-        node.runner.extend([
-            format!("RINGPOST_MAX_ABSENCE={}s", settings.max_absence().as_secs()),
-            format!(
-                "RINGPOST_REPAIR_AFTER={}s",
-                settings.repair_after().as_secs()
-            ),
-            format!("RINGPOST_MAX_ROOMS_PER_USER={ROOMS_PER_USER}"),
+    let (mut cluster, webhook) = Webhook::attach(cluster);
+    let (network, all) = (Network::between(&mut cluster), cluster.all());
+    let seconds = |duration: Duration| format!("{}s", duration.as_secs());
+    for &index in &all {
+        let directory = cluster.data_dir(index).display().to_string();
+        let node = &mut cluster.nodes[index];
+        node.args.extend(["--data-dir".to_owned(), directory]);
+        // Use environment variables, so that `settings.flags` can override them.
+        node.env.extend([
+            ("RINGPOST_MAX_ABSENCE", seconds(settings.max_absence())),
+            ("RINGPOST_REPAIR_AFTER", seconds(settings.repair_after())),
+            ("RINGPOST_MAX_ROOMS_PER_USER", ROOMS_PER_USER.to_string()),
         ]);
     }
-    Some((cluster.started(), network, database, webhook))
+    network.start(&mut cluster, &all);
+    cluster.wait_settled(3 * PATIENCE);
+    Some((cluster, network, database, webhook))
 }
 
-/// Sets a flag when it is dropped, so that other threads end after a panic, too.
+/// Sets a flag on drop, so that background threads stop even after a panic.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -136,7 +169,7 @@ fn sleep_until(time: Instant) {
     thread::sleep(time.saturating_duration_since(Instant::now()));
 }
 
-/// Runs a part of the soak. Returns false after a panic, which must not prevent the report.
+/// Runs one phase of the soak, and returns `false` if it panics. The report is written regardless.
 fn completes(part: impl FnOnce()) -> bool {
     catch_unwind(AssertUnwindSafe(part)).is_ok()
 }
@@ -147,77 +180,93 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
         return ringpost_testkit::skipped("the soak reads /proc");
     }
     let settings = Settings::from_environment();
-    // Before the run, so that a wrong path does not cost an hour.
+    // Do this first, so that a bad path does not cost an hour.
     fs::create_dir_all(&settings.out).expect("the directory can be created");
-    rlimit::increase_nofile_limit(u64::MAX).expect("the limit of open files can be read");
+    rlimit::increase_nofile_limit(u64::MAX).expect("the open file limit can be raised");
     let Some((mut cluster, network, database, webhook)) = start_cluster(&settings) else {
         return;
     };
     println!("the logs are in {}", cluster.directory.display());
     let rooms = RoomReader::new(&database);
-    let load = Load::connect(&cluster, settings.rate);
-    let ledger: &SharedLedger = &load.ledger;
-    let remover = Remover::new(&cluster, &load);
+    let rng = Rng::from_env();
+    let load = Load::connect(&cluster, settings.rate, rng.fork());
+    let ledger = &load.ledger;
+    let eraser = Eraser::new(&cluster, &load, rng.fork());
     let mut expiry = Expiry::new(&database, &load);
-    let mut conversations = Conversations::start(&cluster, ledger, rooms, settings.rate);
-    webhook.serve(ledger, Arc::clone(&conversations.office));
-    let began = Instant::now();
-    let probe = Sampler::new(&cluster, ledger, began);
-    let (is_over, mut samples, mut faults) = (AtomicBool::new(false), Vec::new(), Vec::new());
+    let mut conversations = Conversations::start(&cluster, ledger, rooms, settings.rate, rng);
+    webhook.serve(Arc::clone(&conversations.context));
+    let started_at = Instant::now();
+    let monitor = Sampler::new(&cluster, Arc::clone(&conversations.context), started_at);
+    let (is_stopped, mut samples, mut faults) = (AtomicBool::new(false), Vec::new(), Vec::new());
     load.send_for(settings.duration);
 
     let has_run = completes(|| {
         thread::scope(|scope| {
-            let _over = SetOnDrop(&is_over);
-            scope.spawn(|| probe.run(&is_over, &mut samples));
-            scope.spawn(|| remover.run(&is_over));
-            scope.spawn(|| expiry.run(&is_over));
-            let interval = settings.fault_interval;
-            for number in 0u32.. {
-                let due = began + interval * number + interval / 4;
-                // Even after a fault that took too long there is a time in which nothing may be refused.
-                let due = due.max(Instant::now() + interval / 8);
-                if due + interval / 2 > began + settings.duration {
+            let _stop = SetOnDrop(&is_stopped);
+            scope.spawn(|| monitor.run(&is_stopped, &mut samples));
+            scope.spawn(|| eraser.run(&is_stopped));
+            scope.spawn(|| expiry.run(&is_stopped));
+            let period = settings.fault_interval;
+            for round in 0u32.. {
+                let due = started_at + period * round + period / 4;
+                // Even if the last fault overran, leave a period in which no request may be
+                // rejected.
+                let due = due.max(Instant::now() + period / 8);
+                if due + period / 2 > started_at + settings.duration {
                     break;
                 }
                 sleep_until(due);
-                let plan = faults::plan(number as usize);
-                let usual_mib = faults::usual_traffic(&network);
+                let (kind, victim) = faults::plan(round as usize);
+                let baseline_mib = faults::baseline_traffic(&network);
                 ledger.lock().begin_fault();
-                let fault = faults::cause(&mut cluster, &network, plan, usual_mib, began);
+                let fault = faults::inject(
+                    &mut cluster,
+                    &network,
+                    kind,
+                    victim,
+                    baseline_mib,
+                    started_at,
+                );
                 ledger.lock().end_fault(Instant::now());
                 println!("{fault}");
                 faults.push(fault);
-                remover.audit_recent();
+                eraser.audit_recent();
             }
-            sleep_until(began + settings.duration);
+            sleep_until(started_at + settings.duration);
         });
     });
 
     let mut is_finished = has_run && conversations.finish();
     if has_run {
         is_finished &= completes(|| {
-            load.call_all_back();
-            expiry.wait_for_removals();
+            load.keep_all_online();
+            expiry.wait_for_erasures();
             within(promised(FEED_TIME), || {
                 expiry.expire_all();
                 ledger.lock().is_balanced()
             });
             ledger.lock().close_all();
-            remover.audit_all();
+            eraser.audit_all();
         });
     }
-    let findings = ledger.lock().findings.clone();
-    let report = Report::new(&settings, &findings, &samples, &faults, is_finished);
+    let (findings, checks) = conversations.context.findings();
+    let report = Report::new(
+        &settings,
+        &findings,
+        &checks,
+        &samples,
+        &faults,
+        is_finished,
+    );
     publish(&settings, &report, &samples, &faults);
     assert!(report.failures.is_empty(), "{}", report.failures.join("\n"));
 }
 
-/// Prints the report, and writes it and the plot to their files.
+/// Prints the report, and writes it and the plot to the output directory.
 fn publish(settings: &Settings, report: &Report, samples: &[Sample], faults: &[Fault]) {
     let out = settings.out.display();
     println!("\n{}\nsoak.svg and soak.md are in {out}", report.text);
-    fs::write(settings.out.join("soak.md"), &report.text).expect("the table can be written");
+    fs::write(settings.out.join("soak.md"), &report.text).expect("the report can be written");
     // The last fault may have outlasted the load.
     let end = samples.last().map(|sample| sample.at).unwrap_or_default();
     let svg = plot::draw(samples, faults, settings.duration.max(end));

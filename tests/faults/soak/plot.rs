@@ -1,4 +1,4 @@
-//! Draws a run as SVG: five panels over the same time, in which the faults are grey.
+//! Plots a run as five panels on a shared time axis, with the faults shaded.
 
 use std::time::Duration;
 
@@ -8,25 +8,27 @@ use crate::NODES;
 use crate::faults::{Fault, Kind};
 use crate::samples::Sample;
 
-/// Returns the plot of a run that was to last for `duration`.
+/// Returns the SVG for a run of the given duration.
 pub fn draw(samples: &[Sample], faults: &[Fault], duration: Duration) -> String {
-    let of_nodes = |of: fn(&Sample) -> [Option<f64>; NODES]| {
+    let per_node = |value: fn(&Sample) -> [Option<f64>; NODES]| {
         let series = (0..NODES).map(|node| Series {
             name: format!("n{}", node + 1),
             points: samples
                 .iter()
-                .map(|sample| (sample.at, of(sample)[node]))
+                .map(|sample| (sample.at, value(sample)[node]))
                 .collect(),
             has_dots: false,
         });
         series.collect::<Vec<_>>()
     };
-    let of_faults = |of: fn(&Fault) -> f64| {
+    let per_fault_kind = |value: fn(&Fault) -> f64| {
         Vec::from(Kind::ALL.map(|kind| {
-            let alike = faults.iter().filter(|fault| fault.kind == kind);
+            let matching = faults.iter().filter(|fault| fault.kind == kind);
             Series {
                 name: kind.name().to_owned(),
-                points: alike.map(|fault| (fault.at, Some(of(fault)))).collect(),
+                points: matching
+                    .map(|fault| (fault.at, Some(value(fault))))
+                    .collect(),
                 has_dots: true,
             }
         }))
@@ -40,16 +42,19 @@ pub fn draw(samples: &[Sample], faults: &[Fault], duration: Duration) -> String 
         has_dots: false,
     };
     let panels = [
-        ("Messages accepted in a second", vec![rate]),
-        ("Resident memory, MiB", of_nodes(|sample| sample.memory)),
-        ("Data directory, MiB", of_nodes(|sample| sample.disk)),
-        ("Time away, s", of_faults(|fault| fault.away.as_secs_f64())),
+        ("Messages accepted per second", vec![rate]),
+        ("Resident memory, MiB", per_node(|sample| sample.memory)),
+        ("Data directory, MiB", per_node(|sample| sample.disk)),
         (
-            "MiB between nodes for a fault",
-            of_faults(|fault| fault.mib),
+            "Downtime, s",
+            per_fault_kind(|fault| fault.downtime.as_secs_f64()),
+        ),
+        (
+            "Repair traffic per fault, MiB",
+            per_fault_kind(|fault| fault.mib),
         ),
     ];
-    let time_of = |fault: &Fault| fault.at..fault.at + fault.away + fault.recovery;
-    let grey: Vec<_> = faults.iter().map(time_of).collect();
-    plot::draw(&panels, &grey, duration)
+    let span = |fault: &Fault| fault.at..fault.at + fault.downtime + fault.recovery;
+    let shaded: Vec<_> = faults.iter().map(span).collect();
+    plot::draw(&panels, &shaded, duration)
 }

@@ -1,43 +1,51 @@
-//! The ledger of one conversation: what happens next, what the cluster must show, and what may reach whom. It has no socket
-//! and no clock.
+//! The model of one conversation. It picks the next action, and checks what the cluster returns and
+//! delivers against the expected state. It performs no I/O.
 //!
-//! A room has one action at a time, which is repeated until it succeeds, so its state is always known. The number of an
-//! action, its *step*, is part of the id of its request, and the text that it writes. So each text tells when it was written.
+//! A room runs one action at a time and retries it until it succeeds, so its state is always known.
+//! An action's sequence number, its *step*, is embedded in the request ID and is also the text that
+//! the action writes. Any text therefore reveals when it was written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use rand::seq::IteratorRandom as _;
 use ringpost::client::MessageState;
+use ringpost_testkit::Rng;
+use ringpost_testkit::ledger::User;
+use ringpost_testkit::violations::Violations;
 
-use crate::ledger::{User, Violations};
+pub const WRONG_MEMBERS: &str = "wrong members or room lists";
+pub const WRONG_UNREAD: &str = "wrong unread counts";
+const WRONG_TEXT: &str = "wrong or missing texts";
+const WRONG_TRANSCRIPT: &str = "wrong or missing at a member's client";
+const LEAKED: &str = "delivered to a non-member";
 
-/// An owner cancels an open message after 60 s without an append. It certainly has not before the start of this range,
-/// and it must have by the end.
-pub const CANCEL_TIME: Range<Duration> = Duration::from_secs(58)..Duration::from_secs(70);
-/// Members that a room keeps until it is erased.
+/// An owner times out an open message after 60 s without an append. The model assumes that this
+/// never happens before the start of this range, and always by its end.
+pub const OPEN_TIMEOUT: Range<Duration> = Duration::from_secs(58)..Duration::from_secs(70);
+/// Minimum number of members, once a room has reached it.
 const MEMBERS_MIN: usize = 2;
 
-/// The number of an action in its room. A message is known by the step that has sent it.
+/// The sequence number of an action within its room. A message is identified by the step that sent
+/// it.
 pub type Step = usize;
 
-/// Who sends a message.
+/// The sender of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Author {
-    /// A member, on its own connection.
+    /// A member, using their own connection.
     User(User),
-    /// The backend, in the name of a user that is no member.
+    /// The backend, on behalf of a non-member.
     Assistant,
 }
 
-/// What is done to a room.
+/// An operation on a room.
 #[derive(Debug, Clone, Copy)]
 pub enum Action {
     Add(User),
     Remove(User),
     Send(User),
-    /// The member reads up to one of the latest messages.
+    /// The member marks everything up to a recent message as read.
     Read(User),
     Edit {
         author: Author,
@@ -47,7 +55,7 @@ pub enum Action {
         author: Author,
         target: Step,
     },
-    /// The assistant begins an answer.
+    /// The assistant starts a streaming response.
     Open,
     Append {
         target: Step,
@@ -59,56 +67,59 @@ pub enum Action {
     },
 }
 
-/// A message as the cluster shows it.
+/// The externally visible state of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shown {
+pub struct MessageView {
     pub id: Step,
-    /// `None` for the body `null`.
+    /// `None` if the body is `null`.
     pub text: Option<String>,
     pub state: Option<MessageState>,
 }
 
-/// A room in the list of a user.
+/// A room's entry in a user's room list.
 #[derive(Debug, Clone)]
-pub struct Listed {
+pub struct ListEntry {
     pub unread: usize,
-    pub last: Option<Shown>,
+    pub last: Option<MessageView>,
 }
 
 #[derive(Debug)]
-struct Stored {
+struct StoredMessage {
     author: Author,
-    shown: Shown,
-    /// From the first try of its last change to the receipt.
+    view: MessageView,
+    /// The span from the first attempt of the latest change to its receipt.
     changed: Range<Instant>,
-    /// An edit came when the message may have timed out before.
+    /// The message was edited at a time when it may already have timed out.
     has_unknown_end: bool,
 }
 
-impl Stored {
-    /// Returns true if the message may have ended by itself, and so have become unread in an unknown step.
+impl StoredMessage {
+    /// Returns whether the message may have timed out, and so become unread at an unknown step.
     fn may_have_timed_out(&self, now: Instant) -> bool {
         self.has_unknown_end
-            || self.shown.state == Some(MessageState::Open)
-                && now > self.changed.start + CANCEL_TIME.start
+            || self.view.state == Some(MessageState::Open)
+                && now > self.changed.start + OPEN_TIMEOUT.start
     }
 }
 
 #[derive(Debug)]
 struct Member {
-    /// Earlier messages are hidden.
+    /// The first step whose messages are visible to this member.
     sees_from: Step,
-    /// Each with the step from which it is unread: its own, or that of its end.
+    /// Unread messages, each with the step at which it became unread: when it was sent or, for an
+    /// open message, closed.
     unread: BTreeMap<Step, Step>,
-    /// The step that has added it.
+    /// The step that added this member.
     added: Step,
-    /// The texts of later messages, as a page would put them together from the events of the member's client.
-    screen: BTreeMap<Step, Option<String>>,
-    /// The screen must have all messages from this step on. `None`: from the next one that arrives.
+    /// The text of each message since then, as a frontend would assemble it from the client's
+    /// events.
+    transcript: BTreeMap<Step, Option<String>>,
+    /// The transcript must contain every message from this step on. `None` means from the next
+    /// message that arrives.
     owed_from: Option<Step>,
 }
 
-/// What a client reports about a message.
+/// A client event about a message.
 #[derive(Debug, Clone, Copy)]
 pub enum Delivery<'a> {
     Message(Option<&'a str>),
@@ -117,7 +128,7 @@ pub enum Delivery<'a> {
 }
 
 impl<'a> Delivery<'a> {
-    /// Returns the text that it carries. A deleted message has none.
+    /// Returns the text that the event carries, which is `None` for a deleted message.
     pub fn text(self) -> Option<&'a str> {
         match self {
             Self::Message(text) | Self::Changed(text) => text,
@@ -126,7 +137,7 @@ impl<'a> Delivery<'a> {
     }
 }
 
-/// How much was checked, and what was wrong.
+/// How often each conversation check ran, and the violations that they found.
 #[derive(Debug, Clone, Default)]
 pub struct Checks {
     pub actions: usize,
@@ -137,45 +148,41 @@ pub struct Checks {
     pub edited: usize,
     pub deleted: usize,
     pub completed: usize,
-    pub cancelled: usize,
+    pub canceled: usize,
     pub abandoned: usize,
     pub removed_members: usize,
     pub erased_rooms: usize,
     pub deliveries: usize,
-    pub screen_texts: usize,
+    pub transcript_texts: usize,
     pub audits_after_faults: usize,
     pub in_feed: usize,
     pub gaps: usize,
-    pub given_up: usize,
-    pub wrong_members: Violations,
-    pub wrong_unread: Violations,
-    pub wrong_text: Violations,
-    pub wrong_screen: Violations,
-    pub leaked: Violations,
+    pub abandoned_rooms: usize,
+    pub violations: Violations,
 }
 
 /// One conversation, from its first member to its erasure.
 #[derive(Debug)]
 pub struct Room {
     pub name: String,
-    /// New members do not see earlier messages.
+    /// Whether new members are added without access to earlier messages.
     pub hides_history: bool,
-    /// The step of the latest action, which may still be under way.
+    /// The step of the latest action, which may still be in progress.
     pub step: Step,
     members: BTreeMap<User, Member>,
-    /// The steps whose texts may reach each user that has ever been a member.
+    /// For every past or present member, the ranges of steps whose texts they may receive.
     allowed: BTreeMap<User, Vec<Range<Step>>>,
-    messages: BTreeMap<Step, Stored>,
-    /// The answer that the assistant is writing.
-    answer: Option<Step>,
-    /// The ids of the events that the webhook has got.
+    messages: BTreeMap<Step, StoredMessage>,
+    /// The open message that the assistant is streaming.
+    response: Option<Step>,
+    /// IDs of the webhook events received so far.
     events: BTreeSet<String>,
-    /// Each message as a backend would put it together from these events, with the version of the one that counts.
-    at_webhook: BTreeMap<Step, (u64, Shown)>,
+    /// Each message as a backend would reconstruct it from webhook events, with its latest version.
+    at_webhook: BTreeMap<Step, (u64, MessageView)>,
 }
 
 impl Room {
-    /// Creates a room without members.
+    /// Creates an empty room.
     pub fn new(name: String, hides_history: bool) -> Self {
         Self {
             name,
@@ -184,37 +191,40 @@ impl Room {
             members: BTreeMap::new(),
             allowed: BTreeMap::new(),
             messages: BTreeMap::new(),
-            answer: None,
+            response: None,
             events: BTreeSet::new(),
             at_webhook: BTreeMap::new(),
         }
     }
 
-    /// Chooses the next action at random. Members come from `users`, which are more than [`MEMBERS_MIN`].
-    pub fn choose(&mut self, users: &[User], now: Instant) -> Action {
-        let random = &mut rand::rng();
+    /// Picks a random next action. Members are drawn from `users`, which must have more than
+    /// [`MEMBERS_MIN`] elements.
+    pub fn choose(&mut self, users: &[User], now: Instant, rng: &Rng) -> Action {
         let is_fresh =
-            |step: &Step| now < self.messages[step].changed.start + CANCEL_TIME.start / 2;
-        // The assistant abandons an answer that a fault has held up, and some others.
-        self.answer = self
-            .answer
-            .filter(|step| is_fresh(step) && !rand::random_ratio(1, 50));
+            |step: &Step| now < self.messages[step].changed.start + OPEN_TIMEOUT.start / 2;
+        // The assistant abandons any response that a fault has delayed, and occasionally a healthy
+        // one.
+        self.response = self
+            .response
+            .filter(|step| is_fresh(step) && !rng.chance(0.02));
         let others = users.iter().filter(|user| !self.members.contains_key(user));
-        let add = others.choose(random).copied().map(Action::Add);
+        let add = rng.choose(others).copied().map(Action::Add);
         if self.members.len() < MEMBERS_MIN {
             return add.expect("there are enough users");
         }
-        let member = *self.members.keys().choose(random).expect("it has members");
+        let member = *rng
+            .choose(self.members.keys())
+            .expect("the room has members");
         let changeable = self.messages.iter().filter(|(id, stored)| {
             let is_own =
                 stored.author == Author::User(member) && **id >= self.members[&member].sees_from;
-            stored.shown.text.is_some()
-                && (is_own || stored.author == Author::Assistant && rand::random_ratio(1, 10))
+            stored.view.text.is_some()
+                && (is_own || stored.author == Author::Assistant && rng.chance(0.1))
         });
-        let old = changeable
-            .choose(random)
+        let old = rng
+            .choose(changeable)
             .map(|(id, stored)| (stored.author, *id));
-        let action = match (rand::random_range(0..100), self.answer) {
+        let action = match (rng.range(0..100), self.response) {
             (0..4, _) => add,
             (4..8, _) => (self.members.len() > MEMBERS_MIN).then_some(Action::Remove(member)),
             (8..13, _) => old.map(|(author, target)| Action::Edit { author, target }),
@@ -238,7 +248,7 @@ impl Room {
         if self.hides_history { self.step } else { 0 }
     }
 
-    /// Records the first try of an action, and returns its step.
+    /// Records the first attempt of an action, and returns its step.
     pub fn begin(&mut self, action: Action) -> Step {
         self.step += 1;
         if let Action::Add(user) = action {
@@ -248,8 +258,9 @@ impl Room {
         self.step
     }
 
-    /// Records that the action which has begun has succeeded. `took` is the time from its first try.
-    pub fn complete(&mut self, action: Action, took: Range<Instant>) {
+    /// Applies the current action after it has succeeded. `span` runs from its first attempt to its
+    /// receipt.
+    pub fn complete(&mut self, action: Action, span: Range<Instant>) {
         let step = self.step;
         match action {
             Action::Add(user) => {
@@ -257,7 +268,7 @@ impl Room {
                     sees_from: self.first_visible(),
                     unread: BTreeMap::new(),
                     added: step,
-                    screen: BTreeMap::new(),
+                    transcript: BTreeMap::new(),
                     owed_from: Some(step),
                 };
                 self.members.insert(user, member);
@@ -270,51 +281,51 @@ impl Room {
                     .and_then(|periods| periods.last_mut());
                 steps.expect("the user was added").end = step;
             }
-            Action::Send(user) => self.store(Author::User(user), None, took),
-            // Only `read` knows how far.
+            Action::Send(user) => self.store(Author::User(user), None, span),
+            // The read position is recorded by `read`.
             Action::Read(_) => {}
             Action::Edit { target, .. } => {
-                self.change(target, Some(MessageState::Edited), took).text = Some(step.to_string());
+                self.change(target, Some(MessageState::Edited), span).text = Some(step.to_string());
             }
             Action::Delete { target, .. } => {
-                self.change(target, Some(MessageState::Deleted), took).text = None;
+                self.change(target, Some(MessageState::Deleted), span).text = None;
                 for member in self.members.values_mut() {
                     member.unread.remove(&target);
                 }
             }
             Action::Open => {
-                self.store(Author::Assistant, Some(MessageState::Open), took);
-                self.answer = Some(step);
+                self.store(Author::Assistant, Some(MessageState::Open), span);
+                self.response = Some(step);
             }
             Action::Append { target, done } => {
-                let shown = self.change(target, (!done).then_some(MessageState::Open), took);
-                shown.text = shown.text.take().map(|text| format!("{text} {step}"));
+                let view = self.change(target, (!done).then_some(MessageState::Open), span);
+                view.text = view.text.take().map(|text| format!("{text} {step}"));
             }
             Action::Cancel { target, .. } => {
-                self.change(target, Some(MessageState::Cancelled), took);
+                self.change(target, Some(MessageState::Cancelled), span);
             }
         }
     }
 
     fn store(&mut self, author: Author, state: Option<MessageState>, changed: Range<Instant>) {
         let (id, text) = (self.step, Some(self.step.to_string()));
-        let shown = Shown { id, text, state };
+        let view = MessageView { id, text, state };
         self.messages.insert(
             id,
-            Stored {
+            StoredMessage {
                 author,
-                shown,
+                view,
                 changed,
                 has_unknown_end: false,
             },
         );
         if state.is_none() {
-            self.arrive(id);
+            self.mark_unread(id);
         }
     }
 
-    /// Makes a message unread from this step on.
-    fn arrive(&mut self, id: Step) {
+    /// Marks a message as unread from the current step on.
+    fn mark_unread(&mut self, id: Step) {
         let author = self.messages[&id].author;
         for (user, member) in &mut self.members {
             if author != Author::User(*user) && id >= member.sees_from {
@@ -327,77 +338,79 @@ impl Room {
         &mut self,
         id: Step,
         state: Option<MessageState>,
-        took: Range<Instant>,
-    ) -> &mut Shown {
+        span: Range<Instant>,
+    ) -> &mut MessageView {
         if state != Some(MessageState::Open) {
-            self.answer.take_if(|answer| *answer == id);
+            self.response.take_if(|response| *response == id);
         }
-        let has_unknown_end = self.messages[&id].may_have_timed_out(took.end);
-        let ends = self.messages[&id].shown.state == Some(MessageState::Open)
+        let has_unknown_end = self.messages[&id].may_have_timed_out(span.end);
+        let ends = self.messages[&id].view.state == Some(MessageState::Open)
             && state != Some(MessageState::Open);
         if ends && !has_unknown_end {
-            self.arrive(id);
+            self.mark_unread(id);
         }
         let stored = self.messages.get_mut(&id).expect("the target was sent");
         stored.has_unknown_end = has_unknown_end && state != Some(MessageState::Deleted);
-        (stored.shown.state, stored.changed) = (state, took);
-        &mut stored.shown
+        (stored.view.state, stored.changed) = (state, span);
+        &mut stored.view
     }
 
-    /// Records that a member has read up to the position of a message.
+    /// Records that a member has read through the given message.
     pub fn read(&mut self, user: User, through: Step) {
         let member = self.members.get_mut(&user).expect("only members read");
         member.unread.retain(|_, from| *from > through);
     }
 
-    /// Returns true if an action continues an answer that its owner may have cancelled by now.
+    /// Returns whether an action targets an open message that may have timed out by now.
     pub fn is_too_late(&self, action: Action, now: Instant) -> bool {
         let (Action::Append { target, .. } | Action::Cancel { target, .. }) = action else {
             return false;
         };
-        now > self.messages[&target].changed.start + CANCEL_TIME.start
+        now > self.messages[&target].changed.start + OPEN_TIMEOUT.start
     }
 
-    /// Returns the time of the receipt for the delete of a message.
+    /// Returns when the deletion of a message was confirmed, if it has been deleted.
     pub fn deleted_at(&self, id: Step) -> Option<Instant> {
         let stored = self
             .messages
             .get(&id)
-            .filter(|stored| stored.shown.text.is_none());
+            .filter(|stored| stored.view.text.is_none());
         stored.map(|stored| stored.changed.end)
     }
 
-    /// Records that the client of a user has reconnected. Where it has no position yet, it begins at the read position.
+    /// Records a reconnect. A client that has no position in the room yet starts from the member's
+    /// read position.
     pub fn reconnected(&mut self, user: User) {
         if let Some(member) = self.members.get_mut(&user)
-            && member.screen.is_empty()
+            && member.transcript.is_empty()
         {
             member.owed_from = None;
         }
     }
 
-    /// Records that a client has said that it may lack messages or changes so far.
+    /// Records that a client has reported a gap, which excuses it for everything up to now.
     pub fn excuse_gap(&mut self, user: User) {
         if let Some(member) = self.members.get_mut(&user) {
             member.owed_from = Some(self.step + 1);
         }
     }
 
-    /// Puts a message or a change on the screen of a user, and checks that the user may get it.
-    pub fn deliver(&mut self, user: User, id: Step, what: Delivery<'_>, checks: &mut Checks) {
+    /// Applies a client event to the user's transcript, and checks that the user was allowed to
+    /// receive it.
+    pub fn deliver(&mut self, user: User, id: Step, delivery: Delivery<'_>, checks: &mut Checks) {
         checks.deliveries += 1;
-        let text = what.text();
+        let text = delivery.text();
         if let Some(member) = self
             .members
             .get_mut(&user)
             .filter(|member| member.added < id)
         {
-            let shown = member.screen.entry(id).or_default();
-            match what {
-                Delivery::Appended(text) => shown.get_or_insert_default().push_str(text),
-                Delivery::Message(_) | Delivery::Changed(_) => *shown = text.map(str::to_owned),
+            let view = member.transcript.entry(id).or_default();
+            match delivery {
+                Delivery::Appended(text) => view.get_or_insert_default().push_str(text),
+                Delivery::Message(_) | Delivery::Changed(_) => *view = text.map(str::to_owned),
             }
-            if matches!(what, Delivery::Message(_)) {
+            if matches!(delivery, Delivery::Message(_)) {
                 member.owed_from.get_or_insert(id);
             }
         }
@@ -409,149 +422,152 @@ impl Room {
             .any(|period| period.contains(&id) && period.contains(&written))
         {
             let name = &self.name;
-            checks.leaked.add(format!(
-                "{name}: step {written} of message {id} reaches user {user}, who may get {allowed:?}"
-            ));
+            let example = format!(
+                "{name}: user {user} received step {written} of message {id}, outside {allowed:?}"
+            );
+            checks.violations.add(LEAKED, example);
         }
     }
 
-    /// Returns each message that is owed to a member, as it is now.
-    fn owed(&self) -> impl Iterator<Item = (User, &Member, &Shown)> {
+    /// Returns the current state of every message that each member must have received.
+    fn owed(&self) -> impl Iterator<Item = (User, &Member, &MessageView)> {
         self.members.iter().flat_map(|(&user, member)| {
             let messages = self.messages.range(member.owed_from.unwrap_or(Step::MAX)..);
-            messages.map(move |(_, stored)| (user, member, &stored.shown))
+            messages.map(move |(_, stored)| (user, member, &stored.view))
         })
     }
 
-    /// Describes the first text that a member's screen lacks, or has in another form.
-    pub fn screen_difference(&self) -> Option<String> {
-        self.owed().find_map(|(user, member, shown)| {
-            let (name, found) = (&self.name, member.screen.get(&shown.id));
-            (found != Some(&shown.text)).then(|| {
+    /// Describes the first text that is missing from, or wrong in, a member's transcript.
+    pub fn transcript_difference(&self) -> Option<String> {
+        self.owed().find_map(|(user, member, view)| {
+            let (name, found) = (&self.name, member.transcript.get(&view.id));
+            (found != Some(&view.text)).then(|| {
                 let added = member.added;
-                format!("{name}: user {user}, added in step {added}, has {found:?} for {shown:?}")
+                format!("{name}: user {user}, added in step {added}, has {found:?} for {view:?}")
             })
         })
     }
 
-    /// Checks that each member has got the final text of each message since its addition.
-    pub fn check_screens(&self, checks: &mut Checks) {
-        checks.screen_texts += self.owed().count();
-        if let Some(example) = self.screen_difference() {
-            checks.wrong_screen.add(example);
+    /// Checks that every member has the final text of every message since they were added.
+    pub fn check_transcripts(&self, checks: &mut Checks) {
+        checks.transcript_texts += self.owed().count();
+        if let Some(example) = self.transcript_difference() {
+            checks.violations.add(WRONG_TRANSCRIPT, example);
         }
     }
 
-    /// Applies an event `message` or `changed` by the rules of `docs/reference/webhooks.md`.
-    pub fn take_event(&mut self, event_id: String, version: u64, shown: Shown) {
-        let is_deleted = |shown: &Shown| shown.state == Some(MessageState::Deleted);
-        let counts = self
+    /// Applies a `message` or `changed` webhook event, following `docs/reference/webhooks.md`.
+    pub fn on_webhook_event(&mut self, event_id: String, version: u64, view: MessageView) {
+        let is_deleted = |view: &MessageView| view.state == Some(MessageState::Deleted);
+        let is_newest = self
             .at_webhook
-            .get(&shown.id)
+            .get(&view.id)
             .is_none_or(|(known_version, known)| {
-                is_deleted(&shown) || !is_deleted(known) && version >= *known_version
+                is_deleted(&view) || !is_deleted(known) && version >= *known_version
             });
-        if self.events.insert(event_id) && counts {
-            self.at_webhook.insert(shown.id, (version, shown));
+        if self.events.insert(event_id) && is_newest {
+            self.at_webhook.insert(view.id, (version, view));
         }
     }
 
-    /// Returns the messages as the webhook knows them, the oldest first.
-    pub fn at_webhook(&self) -> Vec<Shown> {
+    /// Returns the messages as reconstructed from webhook events, oldest first.
+    pub fn at_webhook(&self) -> Vec<MessageView> {
         let known = self.at_webhook.values();
-        known.map(|(_, shown)| shown.clone()).collect()
+        known.map(|(_, view)| view.clone()).collect()
     }
 
-    /// Describes the first difference between the messages and what the webhook or the archive has of them.
-    pub fn feed_difference(&self, found: &[Shown]) -> Option<String> {
+    /// Describes the first difference between the model and the webhook's or the archive's
+    /// messages.
+    pub fn feed_difference(&self, found: &[MessageView]) -> Option<String> {
         let name = &self.name;
-        let ids: Vec<_> = found.iter().map(|shown| shown.id).collect();
+        let ids: Vec<_> = found.iter().map(|view| view.id).collect();
         if !self.messages.keys().eq(&ids) {
             let sent = self.messages.keys();
             return Some(format!("{name} has the messages {ids:?}, not {sent:?}"));
         }
         found.iter().find_map(|found| {
-            let expected = &self.messages[&found.id].shown;
-            let is_right = match (expected.state, found.state) {
-                // The feed has no appends.
+            let expected = &self.messages[&found.id].view;
+            let is_correct = match (expected.state, found.state) {
+                // The feed does not carry appends.
                 (Some(MessageState::Open), Some(MessageState::Open)) => {
                     let texts = expected.text.as_ref().zip(found.text.as_ref());
-                    texts.is_some_and(|(whole, beginning)| whole.starts_with(beginning))
+                    texts.is_some_and(|(full, prefix)| full.starts_with(prefix))
                 }
-                // The answer was abandoned. `check_history` judges the time of its end.
+                // An abandoned response. `check_history` verifies when it timed out.
                 (
                     Some(MessageState::Open),
                     Some(MessageState::Cancelled | MessageState::TimedOut),
                 ) => found.text == expected.text,
                 _ => found == expected,
             };
-            (!is_right).then(|| format!("{name} has {found:?}, not {expected:?}"))
+            (!is_correct).then(|| format!("{name} has {found:?}, not {expected:?}"))
         })
     }
 
-    /// Checks the members, which are sorted.
+    /// Checks the sorted member list.
     pub fn check_members(&self, found: &[User], checks: &mut Checks) {
         checks.member_lists += 1;
         checks.removed_members += self.allowed.len() - self.members.len();
         let (name, members) = (&self.name, self.members.keys());
         if !members.clone().eq(found) {
             let example = format!("{name} has the members {found:?}, not {members:?}");
-            checks.wrong_members.add(example);
+            checks.violations.add(WRONG_MEMBERS, example);
         }
     }
 
-    /// Checks the whole history, which was read in this time. `was_calm`: no fault came within [`CANCEL_TIME`] before it.
+    /// Checks the full history, which was fetched during `read`. `was_calm` means that no fault
+    /// occurred in the preceding [`OPEN_TIMEOUT`].
     pub fn check_history(
         &self,
-        found: &[Shown],
+        found: &[MessageView],
         read: &Range<Instant>,
         was_calm: bool,
         checks: &mut Checks,
     ) {
         let name = &self.name;
-        let ids: Vec<_> = found.iter().map(|shown| shown.id).collect();
+        let ids: Vec<_> = found.iter().map(|view| view.id).collect();
         if !self.messages.keys().eq(&ids) {
             let sent = self.messages.keys();
             let example = format!("{name} has the messages {ids:?}, not {sent:?}");
-            return checks.wrong_text.add(example);
+            return checks.violations.add(WRONG_TEXT, example);
         }
         for found in found {
-            let Stored {
+            let StoredMessage {
                 author,
-                shown,
+                view,
                 changed,
                 ..
             } = &self.messages[&found.id];
-            let has_timed_out = shown.state == Some(MessageState::Open)
-                && read.end > changed.start + CANCEL_TIME.start
+            let has_timed_out = view.state == Some(MessageState::Open)
+                && read.end > changed.start + OPEN_TIMEOUT.start
                 && (found.state == Some(MessageState::TimedOut)
-                    || was_calm && read.start > changed.end + CANCEL_TIME.end);
-            let mut expected = shown.clone();
+                    || was_calm && read.start > changed.end + OPEN_TIMEOUT.end);
+            let mut expected = view.clone();
             checks.messages += 1;
-            match shown.state {
+            match view.state {
                 _ if has_timed_out => {
                     expected.state = Some(MessageState::TimedOut);
                     checks.abandoned += 1;
                 }
                 Some(MessageState::Edited) => checks.edited += 1,
                 Some(MessageState::Deleted) => checks.deleted += 1,
-                Some(MessageState::Cancelled) => checks.cancelled += 1,
+                Some(MessageState::Cancelled) => checks.canceled += 1,
                 None if *author == Author::Assistant => checks.completed += 1,
                 _ => {}
             }
             if *found != expected {
                 let example = format!("{name} has {found:?}, not {expected:?}");
-                checks.wrong_text.add(example);
+                checks.violations.add(WRONG_TEXT, example);
             }
         }
     }
 
-    /// Checks what the list of a user has about the room. `last` is the end of the history.
-    pub fn check_listed(
+    /// Checks this room's entry in a user's room list. `last` is the newest message in the history.
+    pub fn check_list_entry(
         &self,
         user: User,
-        found: Option<&Listed>,
-        last: Option<&Shown>,
+        found: Option<&ListEntry>,
+        last: Option<&MessageView>,
         checks: &mut Checks,
     ) {
         checks.user_lists += 1;
@@ -562,32 +578,34 @@ impl Room {
             (found, member) => {
                 let added = member.map(|member| member.added);
                 let example = format!("{name}: user {user}, added in {added:?}, lists {found:?}");
-                return checks.wrong_members.add(example);
+                return checks.violations.add(WRONG_MEMBERS, example);
             }
         };
         let (unread, expected) = (found.unread, member.unread.len());
         let all = self.messages.values();
-        let unsure = all
+        let uncertain = all
             .filter(|stored| stored.may_have_timed_out(Instant::now()))
             .count();
-        checks.exact_counts += usize::from(unsure == 0);
-        if !(expected..=expected + unsure).contains(&unread) {
+        if uncertain == 0 {
+            checks.exact_counts += 1;
+        }
+        if !(expected..=expected + uncertain).contains(&unread) {
             let (step, ids) = (self.step, &member.unread);
             let example = format!(
                 "{name}: in step {step} user {user} has {unread} unread, not {expected}: {ids:?}"
             );
-            checks.wrong_unread.add(example);
+            checks.violations.add(WRONG_UNREAD, example);
         }
-        // The state may change by itself between two requests.
-        let content = |shown: &Shown| (shown.id, shown.text.clone());
-        let is_right = match last {
+        // Ignore the state, because an open message may time out between the two requests.
+        let content = |view: &MessageView| (view.id, view.text.clone());
+        let is_correct = match last {
             Some(last) if last.id < member.sees_from => found.last.is_none(),
             _ => found.last.as_ref().map(content) == last.map(content),
         };
-        if !is_right {
+        if !is_correct {
             let example =
                 format!("{name}: user {user} lists {found:?}, the history ends with {last:?}");
-            checks.wrong_text.add(example);
+            checks.violations.add(WRONG_TEXT, example);
         }
     }
 }
@@ -606,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_exact_number_of_unread_messages_is_right() {
+    fn only_the_exact_unread_count_passes() {
         let actions = [
             Action::Add(0),
             Action::Send(0),
@@ -616,9 +634,9 @@ mod tests {
         let mut room = room_after(&actions, Instant::now());
         let wrong = |room: &Room| {
             [0, 1, 2, 3].map(|unread| {
-                let (mut checks, listed) = (Checks::default(), Listed { unread, last: None });
-                room.check_listed(1, Some(&listed), None, &mut checks);
-                checks.wrong_unread.count
+                let (mut checks, entry) = (Checks::default(), ListEntry { unread, last: None });
+                room.check_list_entry(1, Some(&entry), None, &mut checks);
+                checks.violations.count(WRONG_UNREAD)
             })
         };
         assert_eq!(wrong(&room), [1, 0, 1, 1]);
@@ -627,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn text_from_between_two_memberships_must_not_arrive() {
+    fn text_written_between_two_memberships_is_a_leak() {
         let (target, done) = (2, false);
         let append = Action::Append { target, done };
         let actions = [
@@ -639,18 +657,18 @@ mod tests {
             Action::Send(0),
         ];
         let mut room = room_after(&actions, Instant::now());
-        // The last is a late append to a message that the second membership hides.
+        // The last one is a late append to a message that is hidden from the second membership.
         let texts = [(2, "2"), (2, " 4"), (2, "2 4"), (6, "6"), (2, " 7")];
         let leaked = texts.map(|(id, text)| {
             let mut checks = Checks::default();
             room.deliver(0, id, Delivery::Changed(Some(text)), &mut checks);
-            checks.leaked.count
+            checks.violations.count(LEAKED)
         });
         assert_eq!(leaked, [0, 1, 1, 0, 1]);
     }
 
     #[test]
-    fn a_screen_is_right_only_with_each_append_once() {
+    fn a_transcript_needs_each_append_exactly_once() {
         let (target, done) = (2, true);
         let actions = [
             Action::Add(0),
@@ -658,17 +676,17 @@ mod tests {
             Action::Append { target, done },
         ];
         let mut room = room_after(&actions, Instant::now());
-        assert!(room.screen_difference().is_some());
+        assert!(room.transcript_difference().is_some());
         let append = Delivery::Appended(" 3");
-        let is_right = [Delivery::Message(Some("2")), append, append].map(|what| {
-            room.deliver(0, target, what, &mut Checks::default());
-            room.screen_difference().is_none()
+        let is_correct = [Delivery::Message(Some("2")), append, append].map(|delivery| {
+            room.deliver(0, target, delivery, &mut Checks::default());
+            room.transcript_difference().is_none()
         });
-        assert_eq!(is_right, [false, true, false]);
+        assert_eq!(is_correct, [false, true, false]);
     }
 
     #[test]
-    fn the_webhook_is_right_only_with_the_last_text_and_a_repeat_changes_nothing() {
+    fn the_webhook_needs_the_final_text_and_ignores_duplicates() {
         let (author, target) = (Author::User(0), 2);
         let actions = [
             Action::Add(0),
@@ -678,12 +696,12 @@ mod tests {
         let mut room = room_after(&actions, Instant::now());
         assert!(room.feed_difference(&[]).is_some());
         let (sent, edited) = (("a", "2", None), ("b", "3", Some(MessageState::Edited)));
-        let is_right = [sent, edited, sent].map(|(event, text, state)| {
+        let is_correct = [sent, edited, sent].map(|(event, text, state)| {
             let (id, text) = (target, Some(text.to_owned()));
-            room.take_event(event.to_owned(), 1, Shown { id, text, state });
+            room.on_webhook_event(event.to_owned(), 1, MessageView { id, text, state });
             room.feed_difference(&room.at_webhook()).is_none()
         });
-        assert_eq!(is_right, [false, true, true]);
+        assert_eq!(is_correct, [false, true, true]);
     }
 
     #[test]
@@ -694,13 +712,13 @@ mod tests {
         room.reconnected(0);
         room.deliver(0, 3, Delivery::Message(Some("3")), checks);
         room.reconnected(0);
-        assert!(room.screen_difference().is_some());
+        assert!(room.transcript_difference().is_some());
         room.deliver(0, 4, Delivery::Message(Some("4")), checks);
-        assert_eq!(room.screen_difference(), None);
+        assert_eq!(room.transcript_difference(), None);
     }
 
     #[test]
-    fn an_abandoned_answer_times_out_after_a_minute_and_only_a_fault_delays_that() {
+    fn an_abandoned_response_times_out_after_a_minute_unless_a_fault_delays_it() {
         let now = Instant::now();
         let room = room_after(&[Action::Open], now);
         let wrong = |seconds, was_calm| {
@@ -708,12 +726,12 @@ mod tests {
                 let (mut checks, at) = (Checks::default(), now + Duration::from_secs(seconds));
                 let (text, state) = (Some("1".to_owned()), Some(state));
                 room.check_history(
-                    &[Shown { id: 1, text, state }],
+                    &[MessageView { id: 1, text, state }],
                     &(at..at),
                     was_calm,
                     &mut checks,
                 );
-                checks.wrong_text.count
+                checks.violations.count(WRONG_TEXT)
             })
         };
         assert_eq!(wrong(30, true), [0, 1]);

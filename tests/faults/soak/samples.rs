@@ -1,26 +1,27 @@
-//! Measures the memory, the disk and the marks of each node, and the rate of messages, at regular intervals.
-//! Prints the progress, and each broken promise as soon as a ledger has it.
+//! Periodically samples each node's memory, disk usage and tombstones, and the message rate. Also
+//! prints progress, and new violations as they appear.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Cluster, http};
+use ringpost_testkit::ledger::Findings;
+use ringpost_testkit::{Cluster, Metrics};
 
 use crate::NODES;
-use crate::ledger::{Findings, SharedLedger};
+use crate::conversations::Context;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Number of samples between two lines about the progress.
+/// Number of samples per progress line.
 const PROGRESS_SAMPLES: usize = 15;
 
-/// Converts a count for a figure.
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
-pub fn real(count: usize) -> f64 {
+pub fn to_f64(count: usize) -> f64 {
     count as f64
 }
 
@@ -30,51 +31,50 @@ pub fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// The state of the cluster at one moment.
+/// The state of the cluster at one point in time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sample {
     /// Time since the start of the load.
     pub at: Duration,
-    /// Resident memory of each node that answers, in MiB.
+    /// Resident memory in MiB, for each node that responds.
     pub memory: [Option<f64>; NODES],
-    /// Space that each data directory takes, in MiB.
+    /// Disk usage of each data directory, in MiB.
     pub disk: [Option<f64>; NODES],
-    /// Thousands of marks of removal on each node that answers. Most are those of members, of their entries in the users'
-    /// indexes, and of deleted messages.
-    pub marks: [Option<f64>; NODES],
-    /// Messages that were accepted in a second, since the last sample.
+    /// Tombstones in thousands, for each node that responds. Most belong to removed members, their
+    /// room list entries, and deleted messages.
+    pub tombstones: [Option<f64>; NODES],
+    /// Messages accepted per second since the previous sample.
     pub rate: f64,
-    /// Age of the oldest event that waits for the webhook, and for the archive, in seconds.
+    /// Age in seconds of the oldest event queued for the webhook and for the archive.
     pub lag: [f64; 2],
-    /// True if a node has evicted history by now.
+    /// Whether any node has evicted history yet.
     pub is_full: bool,
 }
 
-/// Takes the samples of a run.
+/// Collects the samples of a run.
 pub struct Sampler {
     nodes: Vec<(SocketAddr, PathBuf)>,
-    ledger: SharedLedger,
-    began: Instant,
+    context: Arc<Context>,
+    started_at: Instant,
 }
 
 impl Sampler {
-    /// Creates a sampler for a load that begins at `began`.
-    pub fn new(cluster: &Cluster, ledger: &SharedLedger, began: Instant) -> Self {
-        let nodes = cluster.nodes.iter();
-        let nodes = nodes.map(|node| (node.admin, cluster.directory.join(&node.id)));
+    /// Creates a sampler whose timestamps are relative to `started_at`.
+    pub fn new(cluster: &Cluster, context: Arc<Context>, started_at: Instant) -> Self {
+        let nodes = (0..NODES).map(|index| (cluster.nodes[index].admin, cluster.data_dir(index)));
         Self {
             nodes: nodes.collect(),
-            ledger: ledger.clone(),
-            began,
+            context,
+            started_at,
         }
     }
 
-    /// Adds samples until the run is over. Also lets the ledger judge overdue messages.
-    pub fn run(&self, is_over: &AtomicBool, samples: &mut Vec<Sample>) {
+    /// Appends samples until the run stops. Also has the ledger close overdue messages.
+    pub fn run(&self, is_stopped: &AtomicBool, samples: &mut Vec<Sample>) {
         let (mut last, mut printed) = (Sample::default(), Findings::default());
         loop {
             thread::sleep(INTERVAL);
-            if is_over.load(Ordering::Relaxed) {
+            if is_stopped.load(Ordering::Relaxed) {
                 return;
             }
             let mut sample = Sample {
@@ -82,36 +82,28 @@ impl Sampler {
                 ..last
             };
             for (index, (admin, directory)) in self.nodes.iter().enumerate() {
-                let text = http::get(*admin, "/metrics").map(|answer| answer.text());
-                let value = |name: &str| {
-                    let mut lines = text.as_ref().ok()?.lines();
-                    lines.find_map(|line| Some(line.strip_prefix(name)?.trim()))
-                };
-                let metric = |name: &str| value(name)?.parse::<u64>().ok();
-                let lags = [
-                    "ringpost_feed_lag_seconds ",
-                    "ringpost_archive_lag_seconds ",
-                ];
+                let metrics = Metrics::scrape(*admin).unwrap_or_default();
+                let lags = ["ringpost_feed_lag_seconds", "ringpost_archive_lag_seconds"];
                 for (highest, name) in sample.lag.iter_mut().zip(lags) {
-                    let lag = value(name).and_then(|text| text.parse().ok());
-                    *highest = highest.max(lag.unwrap_or(0.0));
+                    *highest = highest.max(metrics.get(name).unwrap_or(0.0));
                 }
-                sample.memory[index] = metric("process_resident_memory_bytes ").map(mib);
-                sample.disk[index] = Some(mib(space_of(directory)));
-                let marks =
-                    metric("ringpost_removal_marks ").and_then(|count| count.try_into().ok());
-                sample.marks[index] = marks.map(|count| real(count) / 1000.0);
-                sample.is_full |= metric("ringpost_history_evicted_total ") > Some(0);
+                sample.memory[index] = metrics.get("process_resident_memory_bytes").map(mib);
+                sample.disk[index] = Some(mib(disk_usage(directory)));
+                sample.tombstones[index] = metrics
+                    .get("ringpost_removal_marks")
+                    .map(|n: f64| n / 1000.0);
+                sample.is_full |= metrics.get::<u64>("ringpost_history_evicted_total") > Some(0);
             }
-            let mut ledger = self.ledger.lock();
-            sample.at = self.began.elapsed();
-            let took = sample.at.saturating_sub(last.at).as_secs_f64();
-            sample.rate = real(ledger.findings.accepted - printed.accepted) / took;
+            {
+                let mut ledger = self.context.ledger.lock();
+                ledger.has_evicted = sample.is_full;
+                ledger.close_overdue(Instant::now());
+            }
+            let (findings, _) = self.context.findings();
+            sample.at = self.started_at.elapsed();
+            let elapsed = sample.at.saturating_sub(last.at).as_secs_f64();
+            sample.rate = to_f64(findings.accepted - printed.accepted) / elapsed;
             last = sample;
-            ledger.is_full = sample.is_full;
-            ledger.close_overdue(Instant::now());
-            let findings = ledger.findings.clone();
-            drop(ledger);
             samples.push(sample);
             if samples.len().is_multiple_of(PROGRESS_SAMPLES) {
                 print_progress(&sample, &findings);
@@ -128,28 +120,29 @@ fn print_progress(sample: &Sample, findings: &Findings) {
         [sample.memory, sample.disk].map(|nodes| nodes.map(Option::unwrap_or_default));
     let (accepted, [webhook, archive]) = (findings.accepted, sample.lag);
     println!(
-        "minute {minute:.1}: {accepted} accepted, now {rate:.0} a second; memory {memory:.0?} MiB, disk {disk:.0?} MiB; \
-         the webhook lags {webhook:.1} s, the archive {archive:.1} s"
+        "minute {minute:.1}: {accepted} accepted, {rate:.0}/s; memory {memory:.0?} MiB, \
+         disk {disk:.0?} MiB; webhook lag {webhook:.1} s, archive lag {archive:.1} s"
     );
 }
 
 fn print_new_violations(at: Duration, before: &Findings, now: &Findings) {
     let minute = at.as_secs_f64() / 60.0;
-    for ((name, now), (_, before)) in now.violations().into_iter().zip(before.violations()) {
-        if now.count > before.count {
-            println!("minute {minute:.2}: FAILED: {name}: {} so far", now.count);
-            for example in &now.examples[before.examples.len()..] {
+    for (kind, cases) in &now.violations.0 {
+        let printed = before.violations.count(kind);
+        if cases.count > printed {
+            println!("minute {minute:.2}: FAILED: {kind}: {} so far", cases.count);
+            for example in cases.examples.iter().skip(printed) {
                 println!("  - {example}");
             }
         }
     }
 }
 
-/// Returns the bytes of the blocks of all files below a directory. Files may vanish meanwhile.
-fn space_of(directory: &Path) -> u64 {
+/// Returns the bytes allocated to all files under a directory, tolerating concurrent deletions.
+fn disk_usage(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => space_of(&entry.path()),
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
         Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     });

@@ -1,4 +1,5 @@
-//! The receiver of the webhook. It hands each message and each change to the ledger that knows its stream.
+//! The webhook receiver. It reports the steady load's events to the ledger, and each conversation's
+//! events to its model.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -7,22 +8,23 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use ringpost::client::MessageState;
-use ringpost_testkit::Cluster;
+use ringpost_testkit::ledger::Sink;
+use ringpost_testkit::{Cluster, violations};
 use serde::Deserialize;
 
-use crate::conversations::Office;
-use crate::ledger::{SharedLedger, Sink};
+use crate::conversations::Context;
 use crate::load::{BODY_BYTES, is_user};
 
-/// Time that the receiver takes for a request, like a backend with a database. The nodes collect the next events meanwhile.
-const ANSWER_TIME: Duration = Duration::from_millis(100);
+/// Simulated processing time per request, as for a backend with a database. The nodes batch further
+/// events in the meantime.
+const PROCESSING_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]
 struct Request {
     events: Vec<Event>,
 }
 
-/// An event of the feed, as `docs/reference/webhooks.md` describes it.
+/// A feed event, as documented in `docs/reference/webhooks.md`.
 #[derive(Debug, Deserialize)]
 pub struct Event {
     #[serde(rename = "type")]
@@ -31,20 +33,23 @@ pub struct Event {
     pub stream: Option<String>,
     from: Option<String>,
     pub message_id: Option<String>,
-    /// All bodies of the soak are texts.
+    /// Every message body in the soak is a string.
     pub body: Option<String>,
     pub state: Option<MessageState>,
     pub version: Option<u64>,
 }
 
-/// A receiver that has its address, and does not answer yet.
+/// A receiver that is bound but not yet serving.
 pub struct Webhook(TcpListener);
 
 impl Webhook {
-    /// Makes the nodes send their feed to a new receiver.
-    pub fn of(cluster: Cluster) -> (Cluster, Self) {
+    /// Binds a receiver and configures the nodes to post to it.
+    pub fn attach(cluster: Cluster) -> (Cluster, Self) {
         let listener = TcpListener::bind((cluster.ip, 0)).expect("a port is free");
-        let url = format!("http://{}/", listener.local_addr().expect("it is bound"));
+        let url = format!(
+            "http://{}/",
+            listener.local_addr().expect("the listener is bound")
+        );
         let secret = cluster.directory.join("webhook-secret");
         fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file can be written");
         let cluster = cluster
@@ -54,20 +59,20 @@ impl Webhook {
         (cluster, Self(listener))
     }
 
-    /// Answers until the process ends, with a thread for each connection. A node has at most 32.
-    pub fn serve(self, ledger: &SharedLedger, office: Arc<Office>) {
-        let ledger = ledger.clone();
+    /// Serves until the process exits, with one thread per connection. Each node opens at most 32.
+    pub fn serve(self, context: Arc<Context>) {
         thread::spawn(move || {
             for connection in self.0.incoming().flatten() {
-                let (ledger, office) = (ledger.clone(), Arc::clone(&office));
-                // An error means that the node has ended or has given up the request, which then comes again.
-                thread::spawn(move || answer(&connection, &ledger, &office));
+                let context = Arc::clone(&context);
+                // An error means that the node exited or timed out, in which case the events are
+                // resent.
+                thread::spawn(move || serve_connection(&connection, &context));
             }
         });
     }
 }
 
-fn answer(mut connection: &TcpStream, ledger: &SharedLedger, office: &Office) -> io::Result<()> {
+fn serve_connection(mut connection: &TcpStream, context: &Context) -> io::Result<()> {
     let mut input = BufReader::new(connection);
     while let Some(length) = read_head(&mut input)? {
         let mut body = vec![0; length];
@@ -75,23 +80,21 @@ fn answer(mut connection: &TcpStream, ledger: &SharedLedger, office: &Office) ->
         match serde_json::from_slice(&body) {
             Ok(Request { events }) => {
                 for event in events {
-                    record(event, ledger, office);
+                    record(event, context);
                 }
             }
             Err(error) => {
-                let findings = &mut ledger.lock().findings;
-                findings
-                    .not_at_webhook
-                    .add(format!("an invalid request: {error}"));
+                let example = format!("invalid request: {error}");
+                context.ledger.lock().report(violations::WEBHOOK, example);
             }
         }
-        thread::sleep(ANSWER_TIME);
+        thread::sleep(PROCESSING_TIME);
         connection.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")?;
     }
     Ok(())
 }
 
-/// Reads the head of a request, and returns the length of its body. Returns `None` at the end of the connection.
+/// Reads a request head and returns the content length, or `None` at EOF.
 fn read_head(input: &mut BufReader<&TcpStream>) -> io::Result<Option<usize>> {
     let mut length = None;
     for line in input.lines() {
@@ -106,21 +109,23 @@ fn read_head(input: &mut BufReader<&TcpStream>) -> io::Result<Option<usize>> {
     Ok(None)
 }
 
-fn record(event: Event, ledger: &SharedLedger, office: &Office) {
-    let is_of_load = event.from.as_deref().is_some_and(is_user);
+fn record(event: Event, context: &Context) {
+    let is_from_load = event.from.as_deref().is_some_and(is_user);
     match event.kind.as_str() {
-        "message" if is_of_load => {
+        "message" if is_from_load => {
             let number = event.message_id.and_then(|id| id.parse().ok());
+            let number = number.expect("the ID is a number");
             let has_body = event.body.is_some_and(|text| text.len() == BODY_BYTES - 2);
-            ledger
+            context
+                .ledger
                 .lock()
-                .reach(number.expect("the id is a number"), Sink::Webhook, has_body);
+                .deliver_to_sink(number, Sink::Webhook, has_body);
         }
-        "message" | "changed" => office.take_event(event),
-        "gap" => {
-            let findings = &mut ledger.lock().findings;
-            findings.not_at_webhook.add(format!("{event:?}"));
-        }
+        "message" | "changed" => context.on_webhook_event(event),
+        "gap" => context
+            .ledger
+            .lock()
+            .report(violations::WEBHOOK, format_args!("{event:?}")),
         _ => {}
     }
 }

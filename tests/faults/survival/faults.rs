@@ -1,34 +1,32 @@
-//! The faults of the simulations, with real processes and the real Raft library: none of them may lose a message, or give a
-//! conversation a second history. `partition` has the faults of the network.
+//! Replays the simulations' faults with real processes and the real Raft library. No fault may lose
+//! a message or fork a conversation's history. Network faults are in [`crate::partition`].
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, thread};
 
-use ringpost_testkit::{Cluster, Signal, promised};
+use ringpost_testkit::{Cluster, Rng, Signal, promised};
 
-use crate::desks::Desks;
-use crate::ledger::Sends;
-use crate::random::Random;
-use crate::{COPIED, DRAINED, cluster_flags, coordinator_of, fleet_of, rounds};
+use crate::conversations::Conversations;
+use crate::fleet::Sends;
+use crate::{DRAIN_TIME, FLAGS, REPLICATION_TIME, fleet_of, rounds};
 
 const NODES: usize = 5;
-/// Longest time for which nodes stand still. Their leases end within it.
+/// Maximum duration of a pause, long enough for the paused nodes' leases to expire.
 const PAUSE_MAX: Duration = Duration::from_secs(14);
-/// About the time from a death to the end of its failover.
+/// Approximate time from a crash to the end of its failover.
 const FAILOVER: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The coordinator stands still.
+    /// Pauses the coordinator.
     PauseCoordinator,
-    /// So many nodes stand still: with two, some partitions wait; with three, all do.
+    /// Pauses this many nodes. Two make some partitions unavailable, and three make all of them.
     Pause(usize),
-    /// A node dies, and the coordinator at some moment of the failover.
+    /// Kills a node, and then the coordinator at some point during the failover.
     KillInFailover,
-    /// A node comes back without its disk.
+    /// Restarts a node with an empty data directory.
     LoseDisk,
-    /// A node comes back with an earlier state of its disk.
+    /// Restarts a node from an outdated snapshot of its data directory.
     OldDisk,
     Drain,
 }
@@ -43,36 +41,33 @@ const FAULTS: [Fault; 7] = [
     Fault::Drain,
 ];
 
-struct Scene {
-    desks: Desks,
+struct Scenario {
+    conversations: Conversations,
     cluster: Cluster,
-    random: Random,
+    rng: Rng,
 }
 
-impl Scene {
-    fn directory(&self, index: usize) -> PathBuf {
-        self.cluster.directory.join(&self.cluster.nodes[index].id)
-    }
-
+impl Scenario {
     fn pause(&mut self, nodes: &[usize]) {
         for &index in nodes {
             self.cluster.nodes[index].signal(Signal::Stop);
-            self.desks.set_paused(index, true);
+            self.conversations.set_paused(index, true);
         }
-        thread::sleep(self.random.up_to(PAUSE_MAX));
+        thread::sleep(self.rng.up_to(PAUSE_MAX));
         for &index in nodes {
-            self.desks.set_paused(index, false);
+            self.conversations.set_paused(index, false);
             self.cluster.nodes[index].signal(Signal::Continue);
         }
     }
 
     fn kill(&mut self, index: usize) {
         self.cluster.nodes[index].signal(Signal::Kill);
-        thread::sleep(self.random.up_to(FAILOVER));
+        thread::sleep(self.rng.up_to(FAILOVER));
     }
 
-    fn cause(&mut self, fault: Fault) {
-        let (node, coordinator) = (self.random.below(NODES), coordinator_of(&self.cluster));
+    fn inject(&mut self, fault: Fault) {
+        let node = self.rng.range(0..NODES);
+        let coordinator = self.cluster.coordinator().expect("there is a coordinator");
         match fault {
             Fault::PauseCoordinator => self.pause(&[coordinator]),
             Fault::Pause(count) => {
@@ -85,62 +80,53 @@ impl Scene {
             }
             Fault::LoseDisk => {
                 self.kill(node);
-                fs::remove_dir_all(self.directory(node)).expect("the directory is there");
+                fs::remove_dir_all(self.cluster.data_dir(node)).expect("the directory exists");
             }
             Fault::OldDisk => {
-                let (directory, old) = (self.directory(node), self.cluster.directory.join("old"));
-                self.cluster.nodes[node].signal(Signal::Stop);
-                copy_files(&directory, &old);
-                self.cluster.nodes[node].signal(Signal::Continue);
-                self.desks.wait_changes();
+                let (directory, old) = (
+                    self.cluster.data_dir(node),
+                    self.cluster.directory.join("old"),
+                );
+                self.cluster.snapshot(node, &directory, &old);
+                self.conversations.wait_changes();
                 self.kill(node);
-                fs::remove_dir_all(&directory).expect("the directory is there");
-                fs::rename(old, directory).expect("the copy is there");
+                fs::remove_dir_all(&directory).expect("the directory exists");
+                fs::rename(old, directory).expect("the snapshot exists");
             }
             Fault::Drain => {
-                self.cluster.nodes[node].signal(Signal::Terminate);
-                self.cluster.nodes[node].wait_exit(promised(DRAINED));
+                self.cluster.stop(&[node], promised(DRAIN_TIME));
             }
         }
-        for node in self
-            .cluster
-            .nodes
-            .iter_mut()
-            .filter(|node| !node.is_started())
-        {
-            node.start();
+        for node in &mut self.cluster.nodes {
+            if !node.is_started() {
+                node.start();
+            }
         }
-    }
-}
-
-fn copy_files(from: &Path, to: &Path) {
-    fs::create_dir(to).expect("the directory is new");
-    for entry in fs::read_dir(from).expect("the directory is there") {
-        let entry = entry.expect("the directory can be read");
-        fs::copy(entry.path(), to.join(entry.file_name())).expect("the file is copied");
     }
 }
 
 #[test]
-fn conversations_have_one_history_through_pauses_deaths_and_lost_disks() {
-    let random = Random::seeded();
-    let cluster = Cluster::reserve(NODES).with(&cluster_flags());
+fn conversations_keep_one_history_through_pauses_crashes_and_lost_disks() {
+    let rng = Rng::from_env();
+    let cluster = Cluster::reserve(NODES).with(&FLAGS);
     let cluster = cluster.with_disks("always").started();
-    let fleet = fleet_of(&cluster, &random);
+    let fleet = fleet_of(&cluster, &rng);
     let addresses = cluster.nodes.iter().map(|node| (node.listen, node.admin));
-    let mut scene = Scene {
-        desks: Desks::start(addresses, &random),
+    let mut scenario = Scenario {
+        conversations: Conversations::start(addresses, &rng),
         cluster,
-        random,
+        rng,
     };
     for round in 0..rounds(1) {
         for fault in FAULTS {
-            scene.cause(fault);
-            let settled = scene.cluster.wait_settled(promised(2 * COPIED));
-            scene.desks.wait_changes();
+            scenario.inject(fault);
+            let settled = scenario
+                .cluster
+                .wait_settled(promised(2 * REPLICATION_TIME));
+            scenario.conversations.wait_changes();
             println!("round {round}: {fault:?}, settled after {settled:?}");
         }
     }
-    scene.desks.finish();
+    scenario.conversations.finish();
     fleet.finish(Sends::MayFail);
 }

@@ -1,154 +1,164 @@
-//! A fleet of users. Each user has its own thread and connection.
+//! The inbox workload: a fleet of users who message each other, each on its own thread and
+//! connection. Every accepted message must arrive exactly once and in order, and no user may ever
+//! resume with a gap.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::{Client, PATIENCE, wait_until, within};
+use ringpost_testkit::ledger::{Findings, Outcome, Stream};
+use ringpost_testkit::{Client, PATIENCE, Rng, violations, wait_until, within};
 
-use crate::ledger::{Ledger, Numbered, Sends};
-use crate::random::Random;
-use crate::user::{Habit, Shared, User, name};
+use crate::user::{Behavior, Shared, User, name};
 
-/// Number of users that are connected from the start and send messages.
-const PRESENT: usize = 40;
-/// Number of users that connect only at the end and receive their earlier messages.
-const ABSENT: usize = 20;
-/// Maximum time after the last send until every send has an outcome and every accepted message has arrived. Longer than
-/// the time limit of a receipt.
-const SETTLED: Duration = Duration::from_secs(40);
+/// Number of users who are connected from the start and send messages.
+const ONLINE: usize = 40;
+/// Number of users who connect only at the end, and must then receive their backlog.
+const OFFLINE: usize = 20;
+/// Deadline for all receipts and deliveries after the last send. It exceeds the request timeout.
+const SETTLE_TIME: Duration = Duration::from_secs(40);
+
+/// What a scenario guarantees to senders.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sends {
+    AllAccepted,
+    MayFail,
+}
 
 pub struct Fleet {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    random: Random,
+    rng: Rng,
 }
 
 impl Fleet {
-    /// Connects the present users to these nodes. Waits until every user has a receipt.
+    /// Connects the online users to these nodes, and waits until each has had a message accepted.
     #[track_caller]
-    pub fn start(nodes: Vec<SocketAddr>, random: &Random) -> Self {
-        let shared = Arc::new(Shared {
-            nodes,
-            ledger: Ledger::new(PRESENT + ABSENT),
-            users: PRESENT + ABSENT,
-            sending: AtomicBool::new(true),
-            over: AtomicBool::new(false),
-        });
+    pub fn start(nodes: Vec<SocketAddr>, rng: &Rng) -> Self {
         let mut fleet = Self {
-            shared,
+            shared: Arc::new(Shared::new(nodes, ONLINE + OFFLINE)),
             threads: Vec::new(),
-            random: random.clone(),
+            rng: rng.fork(),
         };
-        (0..PRESENT).for_each(|user| fleet.add(user));
+        (0..ONLINE).for_each(|user| fleet.spawn(user));
         wait_until(3 * PATIENCE, "every sender has a receipt", || {
-            (0..PRESENT).all(|user| !fleet.shared.ledger.of(user).accepted.is_empty())
+            let ledger = fleet.shared.ledger.lock();
+            (0..ONLINE).all(|user| {
+                ledger.entries().any(|entry| {
+                    entry.message.from == user && matches!(entry.outcome, Outcome::Accepted { .. })
+                })
+            })
         });
         fleet
     }
 
-    fn add(&mut self, user: usize) {
-        let user = User::new(user, Arc::clone(&self.shared), &self.random);
-        // The calls are shallow, and there are many threads.
-        let thread = thread::Builder::new().stack_size(512 * 1024);
-        let thread = thread.spawn(move || user.run());
+    fn spawn(&mut self, user: usize) {
+        let user = User::new(user, Arc::clone(&self.shared), self.rng.fork());
+        // There are many threads, and their call stacks are shallow.
+        let thread = thread::Builder::new()
+            .stack_size(512 * 1024)
+            .spawn(move || user.run());
         self.threads.push(thread.expect("the thread starts"));
     }
 
-    /// Waits until `more` further messages are accepted. Returns the total number of accepted messages.
+    /// Waits until `more` additional messages are accepted, and returns the total.
     #[track_caller]
     pub fn wait_accepted(&self, more: usize) -> usize {
-        let of = |user| self.shared.ledger.of(user).accepted.len();
-        let count = || (0..PRESENT).map(of).sum::<usize>();
-        let enough = count() + more;
-        wait_until(3 * PATIENCE, "messages are accepted", || count() >= enough);
+        let count = || self.shared.ledger.lock().findings.accepted;
+        let target = count() + more;
+        wait_until(3 * PATIENCE, "messages are accepted", || count() >= target);
         count()
     }
 
-    /// Returns the steady users. Their clients follow redirects to the owner and stay there.
+    /// Returns the users who follow redirects to their owner and stay there.
     pub fn steady() -> impl Iterator<Item = String> {
-        let steady = |user: &usize| Habit::of(*user) == Habit::Steady;
-        (0..PRESENT).filter(steady).map(name)
+        (0..ONLINE)
+            .filter(|&user| Behavior::of(user) == Behavior::Steady)
+            .map(name)
     }
 
-    /// Connects the absent users, stops new sends and waits for the outstanding messages. Then checks the promises.
+    /// Stops sending, connects the offline users, waits for outstanding messages, and asserts that
+    /// no guarantee was violated.
     #[track_caller]
     pub fn finish(mut self, sends: Sends) {
-        self.shared.sending.store(false, Ordering::Relaxed);
-        (PRESENT..PRESENT + ABSENT).for_each(|user| self.add(user));
-        let start = Instant::now();
-        let ledger = &self.shared.ledger;
-        // Messages that are still missing after this time are reported below.
-        let _ = within(SETTLED, || {
+        self.shared.is_sending.store(false, Ordering::Relaxed);
+        (ONLINE..ONLINE + OFFLINE).for_each(|user| self.spawn(user));
+        let (ledger, start) = (&self.shared.ledger, Instant::now());
+        // On timeout, `close_all` reports whatever is still missing.
+        within(SETTLE_TIME, || {
             assert!(
-                self.threads.iter().all(|t| !t.is_finished()),
+                !self.threads.iter().any(JoinHandle::is_finished),
                 "a user has panicked"
             );
-            ledger.pending() == 0 && ledger.missing().is_empty()
+            ledger.lock().is_balanced()
         });
+        let (lost, findings) = {
+            let mut ledger = ledger.lock();
+            let lost: Vec<_> = ledger.undelivered().collect();
+            ledger.close_all();
+            (lost, ledger.findings.clone())
+        };
+        let Findings {
+            sent,
+            accepted,
+            deliveries,
+            mut violations,
+            ..
+        } = findings;
         println!(
-            "waited {:?} for outstanding messages; {}",
+            "settled in {:?}: {sent} sent, {accepted} accepted, {deliveries} delivered, {:?}",
             start.elapsed(),
-            ledger.summary()
+            self.shared.stats,
         );
-        let mut faults = ledger.faults(sends);
-        for (user, missing) in ledger.missing() {
-            faults.push(self.look_for(user, &missing));
+        for user in 0..ONLINE + OFFLINE {
+            let missing = lost
+                .iter()
+                .filter(|message| message.to == Stream::Inbox(user));
+            let missing: Vec<_> = missing.map(|message| message.number).collect();
+            if !missing.is_empty() {
+                println!("{}", self.diagnose(user, &missing));
+            }
         }
-        assert!(
-            faults.is_empty(),
-            "{} faults:\n{}",
-            faults.len(),
-            faults.join("\n")
-        );
+        if sends == Sends::MayFail {
+            violations.0.remove(violations::REJECTED);
+        }
+        assert!(violations.is_empty(), "violations:\n{violations}");
     }
-}
 
-impl Fleet {
-    /// Describes which of the missing messages are in the user's inbox.
-    fn look_for(&self, user: usize, missing: &[Numbered]) -> String {
-        let node = self.shared.nodes[0];
+    /// Reports which of a user's missing messages are still in its inbox, to distinguish lost data
+    /// from stalled delivery.
+    fn diagnose(&self, user: usize, missing: &[usize]) -> String {
+        let (node, name) = (self.shared.nodes[0], name(user));
         // No node knows this epoch, so the server replays the whole inbox.
-        let url = format!("ws://{node}/ws?user={}&epoch=look&offset=0", name(user));
+        let url = format!("ws://{node}/ws?user={name}&epoch=look&offset=0");
         let (mut client, welcome) = Client::welcomed(&url);
-        let mut there = Vec::new();
+        let (mut found, mut last) = (Vec::new(), None);
         while let Some(message) = client.find(Duration::from_secs(1), |m| m["type"] == "message") {
-            let from = message["from"]
-                .as_str()
-                .and_then(|from| from[1..].parse().ok());
-            there.extend(
-                from.zip(message["body"].as_u64())
-                    .zip(message["offset"].as_u64()),
-            );
+            last = message["offset"].as_u64();
+            if missing.iter().any(|&number| message["body"] == number) {
+                found.extend(last);
+            }
         }
-        let found = there
-            .iter()
-            .filter(|(message, _)| missing.contains(message));
-        let found: Vec<_> = found.map(|(_, offset)| offset).collect();
-        let last = there.last().map(|(_, offset)| offset);
         format!(
-            "u{user} stopped at {:?}; {} messages are missing, {} of them are in the inbox on {} at offsets \
-             {found:?}; the inbox has {} messages, and the last offset is {last:?}",
-            self.shared.ledger.of(user).last,
-            missing.len(),
-            found.len(),
+            "{name} stopped at {} and lacks {missing:?}. Its inbox on {} has {} of them, at \
+             offsets {found:?}, and ends at {last:?}",
+            self.shared.progress(user),
             welcome["node"],
-            there.len(),
+            found.len(),
         )
     }
 }
 
 impl Drop for Fleet {
     fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::Relaxed);
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            let ended = thread.join();
-            assert!(ended.is_ok() || thread::panicking(), "a user has panicked");
+            assert!(
+                thread.join().is_ok() || thread::panicking(),
+                "a user has panicked"
+            );
         }
     }
 }
-
-/// Numbers the probes, so that each probe has its own user.
-pub static PROBES: AtomicU64 = AtomicU64::new(0);

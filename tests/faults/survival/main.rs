@@ -1,58 +1,49 @@
-//! Crashes, restarts, joins and partitions of real processes, under the load of a fleet of clients. No accepted message
-//! may be lost, repeated or reordered, and conversations must have one history.
+//! Crashes, restarts, joins and network partitions of real processes under client load. No accepted
+//! message may be lost, duplicated or reordered ([`fleet`]), and no conversation's history may fork
+//! ([`conversations`]).
 //!
-//! `RINGPOST_CHAOS_ROUNDS=N` sets the number of rounds of every scenario. `RINGPOST_CHAOS_SEED=N` repeats the random
-//! choices of an earlier run.
+//! `RINGPOST_CHAOS_ROUNDS=N` sets the number of rounds in every scenario. `RINGPOST_CHAOS_SEED=N`
+//! replays the random choices of an earlier run.
 
-mod desks;
+mod conversations;
 mod faults;
 mod fleet;
-mod ledger;
 mod partition;
-mod random;
 mod scaling;
 mod user;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fleet::{Fleet, PROBES};
-use ledger::Sends;
-use random::Random;
-use ringpost_testkit::{Client, Cluster, PATIENCE, Signal, promised, turn, wait_until};
+use ringpost_testkit::{
+    Client, Cluster, Node, PATIENCE, Rng, Signal, env_or, promised, turn, wait_until,
+};
 
-/// Maximum time after a crash until messages to the dead node's users are accepted again. Debug builds are slow under
-/// this load.
-const TAKEN_OVER: Duration = Duration::from_secs(if cfg!(debug_assertions) { 20 } else { 5 });
-/// Maximum time until every stream has all its copies again.
-const COPIED: Duration = Duration::from_secs(20);
-/// Maximum time until a node has ended after a SIGTERM.
-const DRAINED: Duration = Duration::from_secs(10);
+use self::fleet::{Fleet, Sends};
 
-/// Returns the number of rounds on one cluster.
-fn rounds(usual: usize) -> usize {
-    let rounds = std::env::var("RINGPOST_CHAOS_ROUNDS");
-    rounds.map_or(usual, |rounds| {
-        rounds.parse().expect("RINGPOST_CHAOS_ROUNDS is a number")
-    })
+/// Maximum time from a crash until messages to that node's users are accepted again. Debug builds
+/// are slow under this load.
+const FAILOVER_TIME: Duration = Duration::from_secs(if cfg!(debug_assertions) { 20 } else { 5 });
+/// Maximum time until every partition is fully replicated again.
+const REPLICATION_TIME: Duration = Duration::from_secs(20);
+/// Maximum time from SIGTERM until a node exits.
+const DRAIN_TIME: Duration = Duration::from_secs(10);
+
+/// Returns how many rounds a scenario runs on the same cluster.
+fn rounds(default_rounds: usize) -> usize {
+    env_or("RINGPOST_CHAOS_ROUNDS", default_rounds)
 }
 
-/// Starts a cluster whose inboxes never fill up. Its nodes wait only briefly for clients that refuse to move.
-fn cluster_of(nodes: usize) -> Cluster {
-    Cluster::of(nodes, &cluster_flags())
-}
+/// Keeps inboxes from filling up, and shortens the wait for clients that ignore a drain's redirect.
+const FLAGS: [&str; 4] = ["--max-inbox-messages", "100000", "--drain-timeout", "4s"];
 
-fn cluster_flags() -> [&'static str; 4] {
-    ["--max-inbox-messages", "100000", "--drain-timeout", "4s"]
-}
-
-fn fleet_of(cluster: &Cluster, random: &Random) -> Fleet {
+fn fleet_of(cluster: &Cluster, rng: &Rng) -> Fleet {
     let nodes = cluster.nodes.iter().map(|node| node.listen).collect();
-    Fleet::start(nodes, random)
+    Fleet::start(nodes, rng)
 }
 
-/// A sender at one node, and a user that another node owns.
+/// Measures failover time, by sending through one node to a user that another node owns.
 struct Probe {
     sender: Client,
     user: String,
@@ -60,7 +51,8 @@ struct Probe {
 
 impl Probe {
     #[track_caller]
-    fn beside(cluster: &Cluster, index: usize) -> Self {
+    fn for_owner(cluster: &Cluster, index: usize) -> Self {
+        static PROBES: AtomicUsize = AtomicUsize::new(0);
         let number = PROBES.fetch_add(1, Ordering::Relaxed);
         let user = cluster.user_of(index, &format!("probe{number}-"));
         let elsewhere = (index + 1) % cluster.nodes.len();
@@ -71,80 +63,68 @@ impl Probe {
         Self { sender, user }
     }
 
-    /// Sends a message and returns the time until its receipt.
+    /// Sends a message and returns the time until it is accepted.
     #[track_caller]
-    fn taken_over(mut self) -> Duration {
+    fn measure(mut self) -> Duration {
         let start = Instant::now();
         self.sender.store_accepted(&self.user, "after", "2");
         start.elapsed()
     }
 }
 
-/// Returns the index of the node that the first one takes for the coordinator.
-fn coordinator_of(cluster: &Cluster) -> usize {
-    let view = cluster.nodes[0].view().expect("the node answers");
-    let mut nodes = cluster.nodes.iter();
-    let place = nodes.position(|node| view.0["coordinator"] == node.id.as_str());
-    place.unwrap_or_else(|| panic!("no coordinator: {}", view.0))
-}
-
 #[test]
-fn a_coordinator_that_is_started_again_at_once_is_not_taken_for_a_busy_one() {
-    /// A busy coordinator gets 5 s.
+fn a_quickly_restarted_coordinator_is_not_mistaken_for_a_slow_one() {
+    /// A coordinator that is merely slow gets 5 s to respond.
     const LIMIT: Duration = Duration::from_millis(4700);
-    let mut cluster = cluster_of(3);
+    let mut cluster = Cluster::of(3, &FLAGS);
     for _ in 0..rounds(1) {
-        let index = coordinator_of(&cluster);
-        let probe = Probe::beside(&cluster, index);
+        let index = cluster.coordinator().expect("there is a coordinator");
+        let probe = Probe::for_owner(&cluster, index);
         cluster.nodes[index].signal(Signal::Kill);
         cluster.nodes[index].start();
-        let taken_over = probe.taken_over();
-        println!("its users were taken over in {taken_over:?}");
-        assert!(taken_over < LIMIT);
-        cluster.wait_settled(promised(COPIED));
+        let failover = probe.measure();
+        println!("failover took {failover:?}");
+        assert!(failover < LIMIT);
+        cluster.wait_settled(promised(REPLICATION_TIME));
     }
 }
 
-fn survives_kills(nodes: usize, usual: usize) {
-    let mut random = Random::seeded();
-    let mut cluster = cluster_of(nodes);
-    let fleet = fleet_of(&cluster, &random);
-    for round in 0..rounds(usual) {
-        // A node that stands aside after three crashes has no users to take over.
-        let view = cluster.nodes[0].view().expect("the node answers");
-        let has_users = |index: &usize| view.0["members"][*index]["share"] != 0.0;
-        let mut drawn = std::iter::repeat_with(|| random.below(nodes));
-        let index = drawn.find(has_users).expect("some node has users");
+fn survives_kills(nodes: usize, default_rounds: usize) {
+    let rng = Rng::from_env();
+    let mut cluster = Cluster::of(nodes, &FLAGS);
+    let fleet = fleet_of(&cluster, &rng);
+    for round in 0..rounds(default_rounds) {
+        // A node that stands aside after three crashes has no users to fail over.
+        let view = cluster.nodes[0].view().expect("the node responds");
+        let candidates = (0..nodes).filter(|&index| view.0["members"][index]["share"] != 0.0);
+        let index = rng.choose(candidates).expect("some node has users");
         let dead = cluster.nodes[index].id.clone();
-        let probe = Probe::beside(&cluster, index);
+        let probe = Probe::for_owner(&cluster, index);
         cluster.nodes[index].signal(Signal::Kill);
-        let probe = thread::spawn(|| probe.taken_over());
-        let killed = Instant::now();
-        // The rounds restart the node in turn after all others report it as down, at once, and after the first one
-        // suspects it.
-        let miss = |node: &&ringpost_testkit::Node, state: &dyn Fn(&str) -> bool| {
-            node.view().is_some_and(|view| state(view.state(&dead)))
-        };
-        let others = || cluster.nodes.iter().filter(|node| node.id != dead);
-        match round % 3 {
-            0 => drop(wait_until(PATIENCE, "all others see the death", || {
-                others().all(|node| miss(&node, &|state| state == "down"))
-            })),
-            1 => {}
-            _ => drop(wait_until(PATIENCE, "a node suspects the death", || {
-                others().any(|node| miss(&node, &|state| state != "alive"))
-            })),
+        let probe = thread::spawn(|| probe.measure());
+        let killed_at = Instant::now();
+        // Rotate between restarting the node once all others see it as down, immediately, and as
+        // soon as one suspects it.
+        if round % 3 == 0 {
+            cluster.wait_down(&dead, PATIENCE);
+        } else if round % 3 == 2 {
+            wait_until(PATIENCE, "a node suspects the crash", || {
+                cluster
+                    .running()
+                    .filter_map(Node::view)
+                    .any(|view| view.state(&dead) != "alive")
+            });
         }
-        let pause = killed.elapsed();
+        let downtime = killed_at.elapsed();
         cluster.nodes[index].start();
-        let copied = cluster.wait_settled(promised(COPIED));
-        let taken_over = probe.join().expect("the probe's message is accepted");
+        let replicated = cluster.wait_settled(promised(REPLICATION_TIME));
+        let failover = probe.join().expect("the probe's message is accepted");
         println!(
-            "round {round}: n{} killed, its users taken over in {taken_over:?}; restarted after {pause:?}, \
-             all copied in {copied:?}",
+            "round {round}: n{} killed, failed over in {failover:?}, restarted after {downtime:?}, \
+             replicated in {replicated:?}",
             index + 1
         );
-        assert!(taken_over < TAKEN_OVER, "{taken_over:?}");
+        assert!(failover < FAILOVER_TIME, "{failover:?}");
     }
     fleet.finish(Sends::AllAccepted);
 }
@@ -159,25 +139,23 @@ fn repeated_kills_of_one_node_in_five_lose_no_message() {
     survives_kills(5, 1);
 }
 
-/// Kills all nodes at the same moment. Each node has its messages on disk.
 #[test]
 fn killing_all_nodes_at_once_loses_no_accepted_message() {
-    // The nodes write to disk all the time. On a slow machine, a second turn lets fewer clusters run beside them.
-    let _alone = (promised(COPIED) > COPIED).then(turn);
-    let random = Random::seeded();
-    let cluster = Cluster::reserve(3).with(&cluster_flags());
+    // These nodes write to disk constantly. On a slow machine, take a second permit so that fewer
+    // clusters run alongside.
+    let _extra_permit = (promised(REPLICATION_TIME) > REPLICATION_TIME).then(turn);
+    let rng = Rng::from_env();
+    let cluster = Cluster::reserve(3).with(&FLAGS);
     let cluster = cluster.with(&["--min-members", "3"]);
     let mut cluster = cluster.with_disks("always").started();
-    let fleet = fleet_of(&cluster, &random);
+    let fleet = fleet_of(&cluster, &rng);
     for round in 0..rounds(1) {
         let accepted = fleet.wait_accepted(300);
-        for node in &mut cluster.nodes {
-            node.signal(Signal::Kill);
-        }
+        cluster.signal(&cluster.all(), Signal::Kill);
         for node in &mut cluster.nodes {
             node.start();
         }
-        let settled = cluster.wait_settled(promised(COPIED));
+        let settled = cluster.wait_settled(promised(REPLICATION_TIME));
         println!(
             "round {round}: all nodes killed after {accepted} messages, settled after {settled:?}"
         );
@@ -185,19 +163,15 @@ fn killing_all_nodes_at_once_loses_no_accepted_message() {
     fleet.finish(Sends::AllAccepted);
 }
 
-/// Restarts one node after another. Each node drains first.
+/// Drains and restarts one node at a time.
 #[track_caller]
-fn restart_all(cluster: &mut Cluster) {
+fn rolling_restart(cluster: &mut Cluster) {
     for index in 0..cluster.nodes.len() {
-        let start = Instant::now();
-        cluster.nodes[index].signal(Signal::Terminate);
-        let status = cluster.nodes[index].wait_exit(promised(DRAINED));
-        assert_eq!(status.code(), Some(0));
-        let drained = start.elapsed();
+        let drained = cluster.drain(&[index], promised(DRAIN_TIME));
         cluster.nodes[index].start();
-        let copied = cluster.wait_settled(promised(COPIED));
+        let replicated = cluster.wait_settled(promised(REPLICATION_TIME));
         println!(
-            "n{} drained in {drained:?}, copied in {copied:?}",
+            "n{} drained in {drained:?}, replicated in {replicated:?}",
             index + 1
         );
     }
@@ -205,26 +179,26 @@ fn restart_all(cluster: &mut Cluster) {
 
 #[test]
 fn clients_do_not_notice_a_rolling_restart() {
-    let random = Random::seeded();
-    let mut cluster = cluster_of(3);
-    let fleet = fleet_of(&cluster, &random);
+    let rng = Rng::from_env();
+    let mut cluster = Cluster::of(3, &FLAGS);
+    let fleet = fleet_of(&cluster, &rng);
     for _ in 0..rounds(1) {
-        restart_all(&mut cluster);
+        rolling_restart(&mut cluster);
     }
     fleet.finish(Sends::AllAccepted);
 }
 
 #[test]
-fn a_rolling_restart_changes_the_number_of_copies() {
-    let random = Random::seeded();
-    let flags = [&cluster_flags()[..], &["--replicas", "2"]].concat();
+fn a_rolling_restart_changes_the_replication_factor() {
+    let rng = Rng::from_env();
+    let flags = [&FLAGS[..], &["--replicas", "2"]].concat();
     let mut cluster = Cluster::of(3, &flags);
-    let fleet = fleet_of(&cluster, &random);
+    let fleet = fleet_of(&cluster, &rng);
     for copies in [3, 2] {
         for node in &mut cluster.nodes {
             *node.args.last_mut().expect("the node has flags") = copies.to_string();
         }
-        restart_all(&mut cluster);
+        rolling_restart(&mut cluster);
         let url = cluster.nodes[0].url("sender") + "&redirect=never";
         let mut sender = Client::connect(&url).expect("the handshake succeeds");
         sender.expect("welcome");
@@ -236,27 +210,26 @@ fn a_rolling_restart_changes_the_number_of_copies() {
 
 #[test]
 fn nodes_join_and_leave_under_load() {
-    let random = Random::seeded();
-    let mut cluster = cluster_of(2);
-    let fleet = fleet_of(&cluster, &random);
+    let rng = Rng::from_env();
+    let mut cluster = Cluster::of(2, &FLAGS);
+    let fleet = fleet_of(&cluster, &rng);
     let joining = cluster.add();
     for round in 0..rounds(1) {
         cluster.nodes[joining].start();
-        let joined = cluster.wait_settled(promised(COPIED));
+        let joined = cluster.wait_settled(promised(REPLICATION_TIME));
         let owned = Fleet::steady().filter(|user| cluster.owner(user) == joining);
         let owned = owned.count() as u64;
-        let what = "the users of the new node have moved to it";
-        let moved = wait_until(promised(COPIED), what, || {
-            let view = cluster.nodes[joining].view().expect("the node answers").0;
+        let what = "the new node's users have moved to it";
+        let moved = wait_until(promised(REPLICATION_TIME), what, || {
+            let view = cluster.nodes[joining].view().expect("the node responds").0;
             view["sessions"]
                 .as_u64()
                 .is_some_and(|sessions| sessions >= owned)
         });
-        cluster.nodes[joining].signal(Signal::Terminate);
-        cluster.nodes[joining].wait_exit(promised(DRAINED));
-        let left = cluster.wait_settled(promised(COPIED));
+        cluster.stop(&[joining], promised(DRAIN_TIME));
+        let left = cluster.wait_settled(promised(REPLICATION_TIME));
         println!(
-            "round {round}: joined in {joined:?}, {owned} users moved in {moved:?}, left in {left:?}"
+            "round {round}: joined in {joined:?}, {owned} moved in {moved:?}, left in {left:?}"
         );
     }
     fleet.finish(Sends::AllAccepted);

@@ -1,51 +1,45 @@
-//! A network partition and a broken link among three nodes under load, in network namespaces. The clients reach all nodes
-//! all the time. The tests are skipped where network namespaces are not available.
+//! Network partitions and broken links among three nodes under load. Clients can reach every node
+//! throughout. The tests are skipped if network namespaces are unavailable.
 
+use std::convert::identity;
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringpost_testkit::cluster::log_directory;
-use ringpost_testkit::namespaces::{NODES, Network, Way};
+use ringpost_testkit::namespaces::{IDS, NODES, Network, directions_where};
 use ringpost_testkit::view::agree;
-use ringpost_testkit::{PATIENCE, View, promised, skipped, turn, wait_until};
+use ringpost_testkit::wait::retry;
+use ringpost_testkit::{Killed, PATIENCE, Rng, View, promised, turn, wait_until};
 
-use crate::desks::Desks;
-use crate::fleet::Fleet;
-use crate::ledger::Sends;
-use crate::random::Random;
-use crate::rounds;
+use crate::conversations::Conversations;
+use crate::fleet::{Fleet, Sends};
+use crate::{REPLICATION_TIME, rounds};
 
-const IDS: [&str; NODES] = ["n1", "n2", "n3"];
-/// Maximum time after a partition until all nodes see each other again.
-const HEALED: Duration = Duration::from_secs(10);
-/// Maximum time until all nodes notice the partition: the time for a crash, and timeouts of connections.
-const NOTICED: Duration = Duration::from_secs(15);
-/// Maximum time until the node that was cut off has its partitions and copies again.
-const COPIED: Duration = Duration::from_secs(20);
-/// Number of messages that each working node accepts before a fault ends.
-const MEANWHILE: u64 = 100;
-/// Environment variable with the nodes' addresses, for the process of the fleet.
+/// Maximum time from the end of a partition until all nodes see each other again.
+const HEAL_TIME: Duration = Duration::from_secs(10);
+/// Maximum time to detect a partition: the crash detection time plus connection timeouts.
+const DETECTION_TIME: Duration = Duration::from_secs(15);
+/// Number of messages that each healthy node must accept during a fault.
+const MESSAGES_DURING_FAULT: u64 = 100;
+/// The environment variable that passes the nodes' addresses to the fleet process.
 const NODES_VARIABLE: &str = "RINGPOST_TEST_FLEET_NODES";
-const READY: &str = "the fleet is in";
+const READY: &str = "the fleet is ready";
 
 #[test]
 fn only_the_majority_accepts_messages_in_a_partition_and_all_arrive_in_order() {
-    // Not even a node that needs no second copy may go on alone.
-    under_load(Network::new, &["--min-copies", "1"], |network| {
-        let one_and_two: Vec<Way> = vec![(0, 1), (1, 0), (0, 2), (2, 0)];
+    // A minority must stop accepting messages even if it would not need a second replica.
+    under_load(identity, &["--min-copies", "1"], |network| {
+        let around_n1 = [(0, 1), (1, 0), (0, 2), (2, 0)];
         for round in 0..rounds(1) {
-            network.cut(&one_and_two);
+            network.cut(&around_n1);
             let what = "both sides report the other side as down";
-            let noticed = wait_until(promised(NOTICED), what, || {
-                let down = |by: usize, of: &str| {
-                    let view = network.view(by);
-                    view.is_some_and(|view| view.state(of) == "down")
-                };
-                down(0, "n2") && down(0, "n3") && down(1, "n1") && down(2, "n1")
+            let noticed = wait_until(promised(DETECTION_TIME), what, || {
+                around_n1
+                    .iter()
+                    .all(|&direction| network.sees_down(direction))
             });
             let accepted = |index| {
                 network
@@ -54,121 +48,112 @@ fn only_the_majority_accepts_messages_in_a_partition_and_all_arrive_in_order() {
             };
             let before = [0, 1, 2].map(accepted);
             wait_until(3 * PATIENCE, "n2 and n3 accept messages", || {
-                (1..NODES).all(|index| accepted(index) >= before[index] + MEANWHILE)
+                (1..NODES).all(|index| accepted(index) >= before[index] + MESSAGES_DURING_FAULT)
             });
             assert_eq!(accepted(0), before[0], "n1 has accepted messages alone");
             assert!(network.dropped() > 0, "the partition has dropped no frames");
             network.heal();
-            let healed = wait_until(promised(HEALED), "all nodes see each other again", || {
-                agree(&network.views(), &IDS)
-            });
-            let copied = wait_settled(network, promised(COPIED));
+            let healed = wait_until(
+                promised(HEAL_TIME),
+                "all nodes see each other again",
+                || network.agreed(),
+            );
+            let replicated = wait_settled(network, promised(REPLICATION_TIME));
             println!(
-                "round {round}: noticed after {noticed:?}, healed in {healed:?}, copied after {copied:?}"
+                "round {round}: noticed after {noticed:?}, healed in {healed:?}, \
+                 replicated after {replicated:?}"
             );
         }
     });
 }
 
 #[test]
-fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped() {
+fn a_third_node_relays_messages_around_a_broken_link() {
     under_load(Network::with_small_send_buffers, &[], |network| {
         let metrics = |name: &str| [0, 1].map(|index| network.metric(index, name));
-        for ways in [&[(0, 1), (1, 0)][..], &[(0, 1)]] {
-            network.cut(ways);
-            let relayed = wait_until(promised(NOTICED), "both links are relayed", || {
+        for directions in [&[(0, 1), (1, 0)][..], &[(0, 1)]] {
+            network.cut(directions);
+            let relayed = wait_until(promised(DETECTION_TIME), "both links are relayed", || {
                 metrics("ringpost_links_relayed") == [Some(1); 2]
             });
-            let enough = metrics("ringpost_accepted_total")
-                .map(|count| count.map(|count| count + MEANWHILE));
+            let target = metrics("ringpost_accepted_total")
+                .map(|count| count.map(|count| count + MESSAGES_DURING_FAULT));
             wait_until(3 * PATIENCE, "both nodes accept messages", || {
                 let accepted = metrics("ringpost_accepted_total");
-                accepted[0] >= enough[0] && accepted[1] >= enough[1]
+                accepted[0] >= target[0] && accepted[1] >= target[1]
             });
             network.heal();
-            let direct = wait_until(promised(3 * HEALED), "both links are direct", || {
+            let direct = wait_until(promised(3 * HEAL_TIME), "both links are direct", || {
                 metrics("ringpost_links_relayed") == [Some(0); 2]
             });
-            println!("{ways:?}: relayed after {relayed:?}, direct again after {direct:?}");
+            println!("{directions:?}: relayed after {relayed:?}, direct again after {direct:?}");
         }
     });
 }
 
 #[test]
-fn a_node_that_only_hears_or_only_speaks_leaves_one_history() {
-    under_load(Network::new, &[], |network| {
-        let mut random = Random::seeded();
+fn a_one_way_partition_does_not_fork_history() {
+    under_load(identity, &[], |network| {
+        let rng = Rng::from_env();
         for round in 0..2 * rounds(1) {
-            let node = random.below(NODES);
-            let others = (0..NODES).filter(|other| *other != node);
-            let way = |other| [(node, other), (other, node)][round % 2];
-            let ways: Vec<Way> = others.map(way).collect();
-            network.cut(&ways);
-            let time = Duration::from_secs(1) + random.up_to(NOTICED);
+            let node = rng.range(0..NODES);
+            let is_outbound = round % 2 == 0;
+            let directions = directions_where(NODES, |from, to| {
+                node == if is_outbound { from } else { to }
+            });
+            network.cut(&directions);
+            let time = Duration::from_secs(1) + rng.up_to(DETECTION_TIME);
             thread::sleep(time);
             network.heal();
-            let settled = wait_settled(network, promised(HEALED + COPIED));
-            println!("round {round}: {ways:?} cut for {time:?}, settled after {settled:?}");
+            let settled = wait_settled(network, promised(HEAL_TIME + REPLICATION_TIME));
+            println!("round {round}: {directions:?} cut for {time:?}, settled after {settled:?}");
         }
     });
 }
 
-/// Starts three nodes with these flags and a fleet of clients, lets `faults` act on the network, and has the fleet check
-/// what it has received.
-fn under_load(network: fn() -> Network, flags: &[&str], faults: impl FnOnce(&Network)) {
-    let _turn = turn();
-    if let Some(why) = Network::impossible() {
-        skipped(&why);
+/// Starts three nodes with `flags` and both workloads, runs `faults`, and then checks the
+/// workloads.
+fn under_load(tune: fn(Network) -> Network, flags: &[&str], faults: impl FnOnce(&Network)) {
+    let _permit = turn();
+    let Some(mut network) = Network::create().map(tune) else {
         return;
-    }
-    let network = network();
-    let directory = log_directory();
-    let mut nodes = network.nodes(&directory);
-    for node in &mut nodes {
+    };
+    network.start_nodes(|node| {
         node.args.extend(flags.iter().map(ToString::to_string));
-        // The backend of the desks calls from the bridge's namespace.
+        // The conversation drivers connect from the hub namespace.
         node.admin.set_ip([0, 0, 0, 0].into());
-        node.start();
-    }
+    });
     wait_settled(&network, 3 * PATIENCE);
     let mut fleet = FleetProcess::start(&network.hub_runner());
     faults(&network);
     fleet.finish();
-    drop(nodes);
-    let _ = std::fs::remove_dir_all(&directory);
 }
 
-/// Waits until all nodes see each other and report no missing copies.
+/// Waits until all nodes see each other and report full replication.
 #[track_caller]
 fn wait_settled(network: &Network, deadline: Duration) -> Duration {
     let start = Instant::now();
-    loop {
+    retry(Duration::ZERO, deadline, || {
         let views = network.views();
-        if agree(&views, &IDS) && views.iter().flatten().all(copied) {
-            return start.elapsed();
+        if agree(&views, &IDS) && views.iter().flatten().all(View::is_replicated) {
+            Ok(start.elapsed())
+        } else {
+            Err(format!("not settled: {views:#?}"))
         }
-        let late = start.elapsed() >= deadline;
-        assert!(!late, "not settled after {deadline:?}: {views:#?}");
-    }
+    })
 }
 
-/// Returns whether no member lacks copies.
-fn copied(view: &View) -> bool {
-    let members = view.0["members"].as_array().expect("a list of members");
-    members.iter().all(|member| member["under_replicated"] == 0)
-}
-
-/// A fleet in a process of its own, which runs in the network namespace of the bridge.
-struct FleetProcess(Child);
+/// The workloads, running as a child process in the hub namespace.
+struct FleetProcess(Killed);
 
 impl FleetProcess {
     #[track_caller]
     fn start(runner: &[String]) -> Self {
-        let program = std::env::current_exe().expect("the test program has a path");
+        let test_binary = std::env::current_exe().expect("the test binary has a path");
         let nodes = (1..=NODES).map(|number| format!("10.77.0.{number}:7001"));
         let mut child = Command::new(&runner[0])
             .args(&runner[1..])
-            .arg(program)
+            .arg(test_binary)
             .args(["--exact", "partition::fleet", "--ignored", "--nocapture"])
             .env(NODES_VARIABLE, nodes.collect::<Vec<_>>().join(","))
             .stdin(Stdio::piped())
@@ -176,7 +161,7 @@ impl FleetProcess {
             .spawn()
             .expect("the fleet's process starts");
         let stdout = child.stdout.take().expect("standard output is a pipe");
-        let fleet = Self(child);
+        let fleet = Self(Killed(child));
         let (sender, ready) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -192,35 +177,31 @@ impl FleetProcess {
 
     #[track_caller]
     fn finish(&mut self) {
-        let mut stdin = self.0.stdin.take().expect("standard input is a pipe");
+        let Killed(child) = &mut self.0;
+        let mut stdin = child.stdin.take().expect("standard input is a pipe");
         stdin.write_all(b"finish\n").expect("the fleet is running");
-        let status = self.0.wait().expect("the fleet's process ends");
-        assert!(status.success(), "the fleet found faults: {status}");
-    }
-}
-
-impl Drop for FleetProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let status = child.wait().expect("the fleet process exits");
+        assert!(status.success(), "the fleet found violations: {status}");
     }
 }
 
 #[test]
-#[ignore = "the test above starts this fleet in another namespace"]
+#[ignore = "a helper that the other tests run in the hub namespace"]
 fn fleet() {
-    let nodes = std::env::var(NODES_VARIABLE).expect("the test above sets this variable");
+    let nodes = std::env::var(NODES_VARIABLE).expect("the parent test sets this variable");
     let nodes = nodes
         .split(',')
         .map(|node| node.parse::<SocketAddr>().expect("an address of a node"));
-    let (nodes, random): (Vec<_>, _) = (nodes.collect(), Random::seeded());
+    let (nodes, rng): (Vec<_>, _) = (nodes.collect(), Rng::from_env());
     let admin = |listen: &SocketAddr| (*listen, SocketAddr::new(listen.ip(), 7201));
-    let desks = Desks::start(nodes.iter().map(admin), &random);
-    let fleet = Fleet::start(nodes, &random);
+    let conversations = Conversations::start(nodes.iter().map(admin), &rng);
+    let fleet = Fleet::start(nodes, &rng);
     println!("{READY}");
     let mut line = String::new();
-    let read = std::io::stdin().read_line(&mut line);
-    assert_eq!(read.ok().zip(Some(line.as_str())), Some((7, "finish\n")));
-    desks.finish();
+    std::io::stdin()
+        .read_line(&mut line)
+        .expect("standard input is readable");
+    assert_eq!(line, "finish\n");
+    conversations.finish();
     fleet.finish(Sends::MayFail);
 }

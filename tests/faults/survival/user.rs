@@ -1,48 +1,49 @@
-//! The client of one user. It follows the protocol and records the results.
+//! One user's client: an independent implementation of the client protocol that reports everything
+//! it sees to the ledger.
 //!
-//! After a redirect, the client connects to the new node with its position. After a lost connection, it waits for a
-//! random time and connects to any node. After the welcome, it first repeats all sends without a receipt, in order, and
-//! then sends new messages. It drops repeated messages by sender and id.
+//! After a redirect, it connects to the new node and resumes from its position. After losing a
+//! connection, it waits for a random time and connects to any node. Once welcomed, it retries all
+//! pending sends in order before sending anything new.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::frames::{CLOSE, TEXT};
+use ringpost_testkit::ledger::{Ledger, Message, SharedLedger, Stream};
 use ringpost_testkit::stored::stored_text;
-use ringpost_testkit::{Client, Event, Handshake, PATIENCE, Position, within};
+use ringpost_testkit::{Client, Event, Handshake, PATIENCE, Position, Rng, within};
 use serde_json::Value;
 
-use crate::ledger::{Ledger, Record};
-use crate::random::Random;
+const PROTOCOL_VIOLATION: &str = "protocol violations";
 
-/// Maximum number of messages without a receipt.
+/// Maximum number of sends awaiting a receipt.
 const WINDOW: usize = 8;
-/// Average time between two messages of a user.
+/// Mean interval between a user's messages.
 const PACE: Duration = Duration::from_millis(100);
-/// Maximum wait before another attempt to connect.
+/// Maximum delay before reconnecting.
 const JITTER: Duration = Duration::from_millis(300);
-/// Number of messages for each ack.
+/// Number of messages per acknowledgment.
 const ACK_EVERY: usize = 8;
 /// Maximum time that a restless client stays connected.
-const STAY: Duration = Duration::from_secs(3);
-/// Maximum time between two checks whether the fleet is over.
-const LOOK: Duration = Duration::from_millis(50);
+const STAY_MAX: Duration = Duration::from_secs(3);
+/// Maximum interval between checks for whether the fleet has stopped.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How a client chooses its nodes.
+/// How a client chooses which node to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Habit {
+pub enum Behavior {
     /// Stays connected and follows redirects.
     Steady,
-    /// Forbids redirects, so any node has to serve it.
+    /// Disables redirects, so whichever node it reaches must serve it as a guest session.
     Guest,
-    /// Leaves after a random time and connects to any node.
+    /// Disconnects after a random time and reconnects to any node.
     Restless,
 }
 
-impl Habit {
+impl Behavior {
     pub const fn of(user: usize) -> Self {
         match user % 4 {
             0 => Self::Restless,
@@ -52,39 +53,65 @@ impl Habit {
     }
 }
 
-/// State that all users of a fleet share.
+/// State shared by all users of a fleet.
 pub struct Shared {
-    /// Nodes to which clients connect without a redirect.
+    /// The nodes that clients try first.
     pub nodes: Vec<SocketAddr>,
-    pub ledger: Ledger,
-    pub users: usize,
-    /// True while the users send new messages.
-    pub sending: AtomicBool,
-    pub over: AtomicBool,
+    pub ledger: SharedLedger,
+    pub stats: Stats,
+    /// Each user's latest welcome or position, for failure reports.
+    progress: Vec<Mutex<String>>,
+    /// Whether users should keep sending new messages.
+    pub is_sending: AtomicBool,
+    pub is_stopped: AtomicBool,
 }
 
-/// A message without a receipt.
+impl Shared {
+    pub fn new(nodes: Vec<SocketAddr>, users: usize) -> Self {
+        Self {
+            nodes,
+            ledger: SharedLedger::new(Ledger::exactly_once()),
+            stats: Stats::default(),
+            progress: (0..users).map(|_| Mutex::default()).collect(),
+            is_sending: AtomicBool::new(true),
+            is_stopped: AtomicBool::new(false),
+        }
+    }
+
+    pub fn progress(&self, user: usize) -> MutexGuard<'_, String> {
+        self.progress[user].lock().expect("not poisoned")
+    }
+}
+
+/// Counters that show how much the faults disturbed the clients.
+#[derive(Debug, Default)]
+pub struct Stats {
+    connects: AtomicUsize,
+    redirects: AtomicUsize,
+    deduplicated_retries: AtomicUsize,
+}
+
+/// A send that is awaiting its receipt.
 struct Pending {
-    number: u64,
+    number: usize,
     to: usize,
-    /// True if the message was also sent on an earlier connection. Then it may be stored even if a receipt says that it
-    /// failed.
-    before: bool,
+    /// Whether it was also sent on an earlier connection. If so, it may have been stored even if
+    /// the receipt reports a failure.
+    is_retry: bool,
 }
 
 pub struct User {
-    me: usize,
+    index: usize,
     shared: Arc<Shared>,
-    random: Random,
+    rng: Rng,
     position: Option<Position>,
     pending: VecDeque<Pending>,
-    next_number: u64,
     next_send: Instant,
-    to_ack: usize,
-    /// Time when a restless client leaves.
-    stays_until: Option<Instant>,
-    /// Time and URL of a redirect.
-    onward: Option<(Instant, String)>,
+    unacked: usize,
+    /// When a restless client will disconnect.
+    leave_at: Option<Instant>,
+    /// When and where to follow a redirect.
+    redirect: Option<(Instant, String)>,
 }
 
 pub fn name(user: usize) -> String {
@@ -92,59 +119,54 @@ pub fn name(user: usize) -> String {
 }
 
 impl User {
-    pub fn new(me: usize, shared: Arc<Shared>, random: &Random) -> Self {
+    pub fn new(index: usize, shared: Arc<Shared>, rng: Rng) -> Self {
         Self {
-            me,
+            index,
             shared,
-            random: random.fork(me),
+            rng,
             position: None,
             pending: VecDeque::new(),
-            next_number: 0,
             next_send: Instant::now(),
-            to_ack: 0,
-            stays_until: None,
-            onward: None,
+            unacked: 0,
+            leave_at: None,
+            redirect: None,
         }
     }
 
-    /// Runs until the fleet is over.
+    /// Runs until the fleet stops.
     pub fn run(mut self) {
-        while !self.shared.over.load(Ordering::Relaxed) {
+        while !self.shared.is_stopped.load(Ordering::Relaxed) {
             if let Some(mut client) = self.connect() {
                 while self.step(&mut client).is_some() {}
             } else {
-                let over = || self.shared.over.load(Ordering::Relaxed);
-                let _ = within(self.random.up_to(JITTER), over);
+                let is_stopped = || self.shared.is_stopped.load(Ordering::Relaxed);
+                let _ = within(self.rng.up_to(JITTER), is_stopped);
             }
         }
     }
 
-    fn record(&self, change: impl FnOnce(&mut Record)) {
-        change(&mut self.shared.ledger.of(self.me));
+    fn report_violation(&self, what: &str) {
+        let example = format!("{}: {what}", name(self.index));
+        self.shared
+            .ledger
+            .lock()
+            .report(PROTOCOL_VIOLATION, example);
     }
 
-    fn wrong(&self, what: String) {
-        self.record(|record| record.wrong.push(what));
-    }
-
-    /// Connects, waits for the welcome and repeats all sends without a receipt.
+    /// Connects, waits for the welcome, and retries all pending sends.
     fn connect(&mut self) -> Option<Client> {
-        let nodes = &self.shared.nodes;
-        let anywhere = nodes[self.random.below(nodes.len())];
-        let how = match Habit::of(self.me) {
-            Habit::Guest => "&redirect=never",
-            Habit::Steady | Habit::Restless => "",
+        let node = self.rng.pick(&self.shared.nodes);
+        let options = match Behavior::of(self.index) {
+            Behavior::Guest => "&redirect=never",
+            Behavior::Steady | Behavior::Restless => "",
         };
-        let start = self.onward.take().map_or_else(
-            || format!("ws://{anywhere}/ws?user={}{how}", name(self.me)),
-            |(_, url)| url,
-        );
-        let mut url = start
-            + &self
-                .position
-                .as_ref()
-                .map(Position::query)
-                .unwrap_or_default();
+        let mut url = match self.redirect.take() {
+            Some((_, url)) => url,
+            None => format!("ws://{node}/ws?user={}{options}", name(self.index)),
+        };
+        if let Some(position) = &self.position {
+            url += &position.query();
+        }
         let mut client = loop {
             match Handshake::to(&url).try_connect().ok()? {
                 Ok(client) => break client,
@@ -160,30 +182,34 @@ impl User {
         };
         match welcome["type"].as_str() {
             Some("welcome") => {}
-            // The server refuses the session for now. A Close with the same reason follows.
+            // The server rejects the session for now. A Close frame with the same reason follows.
             Some("error") => return None,
             _ => {
-                self.wrong(format!("expected a welcome, got {welcome}"));
+                self.report_violation(&format!("expected a welcome, got {welcome}"));
                 return None;
             }
         }
-        self.record(|record| {
-            record.connects += 1;
-            record.last = welcome.to_string();
-            record.gaps += u64::from(welcome["recovered"] == false);
-        });
-        // While the inbox is unavailable, the welcome has no position, and the client keeps its own.
+        self.shared.stats.connects.fetch_add(1, Ordering::Relaxed);
+        *self.shared.progress(self.index) = welcome.to_string();
+        if welcome["recovered"] == false {
+            self.shared
+                .ledger
+                .lock()
+                .announce_gap(self.index, Instant::now());
+        }
+        // While the inbox is unavailable, the welcome carries no position and the client keeps its
+        // own.
         if welcome.get("epoch").is_some() {
             if welcome.get("recovered").is_some() != self.position.is_some() {
-                self.wrong(format!("resumed from {:?}, got {welcome}", self.position));
+                self.report_violation(&format!("resumed from {:?}, got {welcome}", self.position));
             }
             self.position = Some(Position::of(&welcome));
         }
-        if Habit::of(self.me) == Habit::Restless {
-            self.stays_until = Some(Instant::now() + self.random.up_to(STAY));
+        if Behavior::of(self.index) == Behavior::Restless {
+            self.leave_at = Some(Instant::now() + self.rng.up_to(STAY_MAX));
         }
         for index in 0..self.pending.len() {
-            self.pending[index].before = true;
+            self.pending[index].is_retry = true;
             self.send(&mut client, index)?;
         }
         Some(client)
@@ -195,136 +221,145 @@ impl User {
         client.try_send_frame(true, TEXT, text.as_bytes()).ok()
     }
 
-    /// Sends the next message or handles the next event. Returns `None` if the connection has ended.
+    /// Sends the next message or handles the next event. Returns `None` once the connection is
+    /// closed.
     fn step(&mut self, client: &mut Client) -> Option<()> {
         let now = Instant::now();
-        let sent_away = self.onward.as_ref().is_some_and(|(at, _)| *at <= now);
-        let leaves = self.stays_until.take_if(|until| *until <= now).is_some();
-        if sent_away || leaves || self.shared.over.load(Ordering::Relaxed) {
+        let is_redirect_due = self.redirect.as_ref().is_some_and(|(at, _)| *at <= now);
+        let is_leaving = self.leave_at.take_if(|until| *until <= now).is_some();
+        if is_redirect_due || is_leaving || self.shared.is_stopped.load(Ordering::Relaxed) {
             let _ = client.try_send_frame(true, CLOSE, &1000_u16.to_be_bytes());
             return None;
         }
-        let may_send = self.pending.len() < WINDOW && self.shared.sending.load(Ordering::Relaxed);
+        let may_send =
+            self.pending.len() < WINDOW && self.shared.is_sending.load(Ordering::Relaxed);
         if may_send && self.next_send <= now {
             self.send_new(client)?;
         }
-        let mut until = now + LOOK;
+        let mut until = now + POLL_INTERVAL;
         if may_send {
             until = until.min(self.next_send);
         }
-        if let Some((at, _)) = &self.onward {
+        if let Some((at, _)) = &self.redirect {
             until = until.min(*at);
         }
         match client.event(until.saturating_duration_since(now)) {
             None | Some(Event::Ping(_) | Event::Pong(_)) => Some(()),
             Some(Event::Text(text)) => {
                 let message = serde_json::from_str(&text).expect("the message is JSON");
-                self.take(client, &message)
+                self.on_frame(client, &message)
             }
             Some(Event::Close(code, reason)) => {
-                // The client may reconnect after these codes.
+                // Only these codes allow the client to reconnect.
                 if !matches!(code, Some(1001 | 1006 | 1012 | 1013 | 4000..4500)) {
-                    self.wrong(format!("closed with {code:?}, {reason:?}"));
+                    self.report_violation(&format!("closed with {code:?}, {reason:?}"));
                 }
                 None
             }
             Some(Event::End(_)) => None,
             Some(other) => {
-                self.wrong(format!("unexpected event {other:?}"));
+                self.report_violation(&format!("unexpected event {other:?}"));
                 None
             }
         }
     }
 
     fn send_new(&mut self, client: &mut Client) -> Option<()> {
-        self.next_send = Instant::now() + self.random.up_to(2 * PACE);
-        let to = self.random.below(self.shared.users);
+        self.next_send = Instant::now() + self.rng.up_to(2 * PACE);
+        let to = self.rng.range(0..self.shared.progress.len());
+        let message = self
+            .shared
+            .ledger
+            .lock()
+            .send(self.index, Stream::Inbox(to), Instant::now());
         self.pending.push_back(Pending {
-            number: self.next_number,
+            number: message.number,
             to,
-            before: false,
+            is_retry: false,
         });
-        self.next_number += 1;
-        self.record(|record| record.pending += 1);
         self.send(client, self.pending.len() - 1)
     }
 
-    fn take(&mut self, client: &mut Client, message: &Value) -> Option<()> {
+    fn on_frame(&mut self, client: &mut Client, message: &Value) -> Option<()> {
         match message["type"].as_str() {
-            Some("message") => self.take_message(client, message),
+            Some("message") => self.on_message(client, message),
             Some("receipt") => {
-                self.take_receipt(message);
+                self.on_receipt(message);
                 Some(())
             }
             Some("redirect") => {
                 let after = message["after_ms"].as_u64().unwrap_or_default();
                 let at = Instant::now() + Duration::from_millis(after);
                 let url = message["url"].as_str().expect("a URL").to_owned();
-                self.onward = Some((at, url));
-                self.record(|record| record.redirects += 1);
+                self.redirect = Some((at, url));
+                self.shared.stats.redirects.fetch_add(1, Ordering::Relaxed);
                 Some(())
             }
             _ => {
-                self.wrong(format!("unexpected message {message}"));
+                self.report_violation(&format!("unexpected message {message}"));
                 Some(())
             }
         }
     }
 
-    fn take_message(&mut self, client: &mut Client, message: &Value) -> Option<()> {
+    fn on_message(&mut self, client: &mut Client, message: &Value) -> Option<()> {
         let position = Position::of(message);
         if let Some(last) = &self.position
             && last.epoch == position.epoch
             && last.offset >= position.offset
         {
-            self.wrong(format!("the position is not above {last:?}: {message}"));
+            self.report_violation(&format!(
+                "the position does not advance past {last:?}: {message}"
+            ));
         }
         self.position = Some(position.clone());
-        self.record(|record| record.last = format!("{position:?} at {}", client.url));
+        *self.shared.progress(self.index) = format!("{position:?} at {}", client.url);
         let from = message["from"]
             .as_str()
             .and_then(|from| from.strip_prefix('u'));
         let from = from.and_then(|from| from.parse().ok()).expect("a user");
-        let number = message["body"].as_u64().expect("the body is a number");
+        let number = message["body"]
+            .as_u64()
+            .and_then(|number| number.try_into().ok());
+        let number: usize = number.expect("the body is a number");
         if message["id"].as_str() != Some(number.to_string().as_str()) {
-            self.wrong(format!("the id differs from the body: {message}"));
+            self.report_violation(&format!("the ID differs from the body: {message}"));
         }
-        self.record(|record| {
-            if record.seen.insert((from, number)) {
-                record.received.push((from, number));
-            } else {
-                record.repeats += 1;
-            }
-        });
-        self.to_ack += 1;
-        if self.to_ack < ACK_EVERY {
+        let (to, now) = (Stream::Inbox(self.index), Instant::now());
+        self.shared
+            .ledger
+            .lock()
+            .deliver(Message { number, from, to }, self.index, now, now);
+        self.unacked += 1;
+        if self.unacked < ACK_EVERY {
             return Some(());
         }
-        self.to_ack = 0;
+        self.unacked = 0;
         let ack = position.ack().to_string();
         client.try_send_frame(true, TEXT, ack.as_bytes()).ok()
     }
 
-    fn take_receipt(&mut self, receipt: &Value) {
-        let number = receipt["id"].as_str().and_then(|id| id.parse::<u64>().ok());
-        let place = self.pending.iter().position(|p| Some(p.number) == number);
-        let Some(pending) = place.and_then(|place| self.pending.remove(place)) else {
-            return self.wrong(format!("no send waits for this receipt: {receipt}"));
+    fn on_receipt(&mut self, receipt: &Value) {
+        let number = receipt["id"]
+            .as_str()
+            .and_then(|id| id.parse::<usize>().ok());
+        let index = self.pending.iter().position(|p| Some(p.number) == number);
+        let Some(pending) = index.and_then(|index| self.pending.remove(index)) else {
+            return self.report_violation(&format!("receipt without a pending send: {receipt}"));
         };
-        let Pending { number, to, before } = pending;
-        self.record(|record| {
-            record.pending -= 1;
-            if receipt["status"] == "accepted" {
-                record.accepted.push((number, to));
-                record.duplicates += u64::from(receipt["duplicate"] == true);
-            } else {
-                let code = receipt["error"]["code"]
-                    .as_str()
-                    .unwrap_or("none")
-                    .to_owned();
-                let certain = code != "unknown" && !before;
-                record.failed.push((number, to, code, certain));
-            }
-        });
+        if receipt["duplicate"] == true {
+            self.shared
+                .stats
+                .deduplicated_retries
+                .fetch_add(1, Ordering::Relaxed);
+        }
+        let mut ledger = self.shared.ledger.lock();
+        if receipt["status"] == "accepted" {
+            ledger.accept(pending.number, Instant::now());
+        } else {
+            let code = receipt["error"]["code"].as_str().unwrap_or("none");
+            let is_definite = code != "unknown" && !pending.is_retry;
+            ledger.fail(pending.number, code, is_definite, Instant::now());
+        }
     }
 }

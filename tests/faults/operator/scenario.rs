@@ -1,42 +1,42 @@
-//! Durable nodes whose directories, seeds, clocks and network a test controls.
+//! The operator's actions and the assertions that the tests are written in.
 //!
 //! Nodes are identified by index: 0 is `n1`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use ringpost_testkit::network::Network;
 use ringpost_testkit::node::program;
-use ringpost_testkit::view::agree;
-use ringpost_testkit::{Cluster, Node, Signal, http, promised};
+use ringpost_testkit::wait::retry;
+use ringpost_testkit::{Cluster, Node, Signal, promised};
 use serde_json::Value;
 
-use crate::ledger::{Ledger, USERS, Users, all_users, assert_on_disk};
+use crate::inboxes::{Inboxes, USERS, Users, all_users, assert_on_disk};
 
 /// Deadline for writes to succeed again after a fault.
 const FAILOVER: Duration = Duration::from_secs(40);
 /// Deadline for everything else. A one-way block makes a node flap, after which it waits for up to
-/// four minutes to get its partitions back.
+/// four minutes to regain its partitions.
 const RECOVERY: Duration = Duration::from_secs(300);
-/// How long writes must keep succeeding. It exceeds the 10 s lease, which can mask a fault.
+/// How long writes must keep succeeding. This exceeds the 10 s lease, which could mask a fault.
 const STEADY: Duration = Duration::from_secs(12);
-/// Long enough for a cluster to give up on missing nodes, if it were going to: 10 s for a ballot
-/// and 15 s for old leases to expire.
-pub const GIVE_UP: Duration = Duration::from_secs(30);
+/// Long enough for a cluster to abandon missing nodes, if it were going to: 10 s for a ballot and
+/// 15 s for old leases to expire.
+pub const ABANDON_TIME: Duration = Duration::from_secs(30);
 /// Interval between rounds of reads or writes.
 pub const ROUND: Duration = Duration::from_millis(500);
-/// Makes writes beyond the file size limit fail instead of killing the node, and exempts its log.
+/// Makes writes beyond the file size limit fail instead of killing the node. The log is piped
+/// through `cat`, which exempts it from the limit.
 const WRAPPER: [&str; 3] = [
     "bash",
     "-c",
     r#"trap '' XFSZ; exec "$0" "$@" 2> >(cat >&2)"#,
 ];
 
-/// What a node uses at its next start.
+/// The environment that a node gets at its next start.
 pub struct Host {
     /// The advertised peer address, where the node's proxy listens.
     pub address: String,
@@ -46,33 +46,34 @@ pub struct Host {
     pub clock: Vec<String>,
 }
 
-pub struct Rig {
+/// A cluster of durable nodes whose directories, seeds, clocks and network the test controls.
+pub struct Scenario {
     pub cluster: Cluster,
     pub network: Network,
     pub hosts: Vec<Host>,
-    pub ledger: Arc<Ledger>,
+    pub inboxes: Inboxes,
     flags: BTreeMap<&'static str, &'static str>,
     /// The nodes that held each user's inbox at the last [`Self::assert_recovers`].
     replicas: Vec<Vec<usize>>,
     directories_created: usize,
 }
 
-impl Rig {
+impl Scenario {
     /// Creates stopped nodes with empty directories and each other as seeds.
     pub fn new(count: usize) -> Self {
         let mut cluster = Cluster::reserve(count);
         let network = Network::between(&mut cluster);
         let addresses = cluster.nodes[0].seeds.split(',');
-        let hosts = addresses.zip(&cluster.nodes).map(|(address, node)| Host {
+        let hosts = addresses.enumerate().map(|(index, address)| Host {
             address: address.to_owned(),
-            directory: Some(cluster.directory.join(&node.id)),
+            directory: Some(cluster.data_dir(index)),
             clock: Vec::new(),
         });
         Self {
             hosts: hosts.collect(),
             cluster,
             network,
-            ledger: Arc::default(),
+            inboxes: Inboxes::new(),
             flags: BTreeMap::from([
                 ("--replicas", "2"),
                 ("--sync", "always"),
@@ -91,7 +92,7 @@ impl Rig {
         self
     }
 
-    /// Bootstraps a cluster from these nodes alone, and stores a message in every inbox.
+    /// Bootstraps a cluster from only these nodes, and stores a message in every inbox.
     #[track_caller]
     pub fn serving(mut self, nodes: &[usize]) -> Self {
         self.form_cluster(nodes);
@@ -99,7 +100,7 @@ impl Rig {
         self
     }
 
-    /// Bootstraps a cluster from these nodes alone, and writes nothing to it.
+    /// Bootstraps a cluster from only these nodes, without writing to it.
     #[track_caller]
     pub fn form_cluster(&mut self, nodes: &[usize]) {
         self.set_seeds(nodes, nodes);
@@ -132,15 +133,12 @@ impl Rig {
         self.network.start(&mut self.cluster, nodes);
     }
 
-    /// Signals these nodes together. After SIGKILL or SIGTERM, waits for them to exit.
+    /// Signals the nodes together. After SIGKILL or SIGTERM, waits for them to exit.
     pub fn signal(&mut self, nodes: &[usize], signal: Signal) {
-        for &node in nodes {
-            self.cluster.nodes[node].signal(signal);
-        }
         if signal == Signal::Terminate {
-            for &node in nodes {
-                self.cluster.nodes[node].wait_exit(promised(RECOVERY));
-            }
+            self.cluster.stop(nodes, promised(RECOVERY));
+        } else {
+            self.cluster.signal(nodes, signal);
         }
     }
 
@@ -182,13 +180,12 @@ impl Rig {
     pub fn copy_directory(&mut self, node: usize) -> PathBuf {
         let copy = self.create_directory(node);
         let source = self.hosts[node].directory.clone().expect("a durable node");
-        self.signal(&[node], Signal::Stop);
-        run(Command::new("cp").arg("-aT").args([&source, &copy])).expect("cp succeeds");
-        self.signal(&[node], Signal::Continue);
+        self.cluster.snapshot(node, &source, &copy);
         copy
     }
 
-    /// Makes all file writes of these processes fail, even into reserved space, or work again.
+    /// Makes every file write by these nodes fail, even into reserved space, or lifts that
+    /// restriction.
     pub fn set_disk_full(&self, nodes: &[usize], is_full: bool) {
         let limit = format!("--fsize={}:", if is_full { "0" } else { "unlimited" });
         for &node in nodes {
@@ -201,26 +198,19 @@ impl Rig {
         &self.cluster.nodes[node]
     }
 
-    /// Returns the index of the node with this ID.
-    pub fn index_of(&self, id: &Value) -> Option<usize> {
-        self.cluster.nodes.iter().position(|node| *id == node.id)
-    }
-
     /// Returns a node's `/v1/cluster`, or null if it does not respond.
     pub fn view(&self, node: usize) -> Value {
         self.node(node).view().map_or(Value::Null, |view| view.0)
     }
 
     pub fn is_ready(&self, node: usize) -> bool {
-        http::get(self.node(node).admin, "/readyz").is_ok_and(|response| response.status == 200)
+        self.node(node).is_ready()
     }
 
     /// Returns the coordinator according to `n1`.
     #[track_caller]
     pub fn coordinator(&self) -> usize {
-        eventually("there is a coordinator", || {
-            self.index_of(&self.view(0)["coordinator"])
-        })
+        eventually("there is a coordinator", || self.cluster.coordinator())
     }
 
     /// Runs a `ringpost` command against a node.
@@ -240,19 +230,18 @@ impl Rig {
 
     /// Returns whether exactly these nodes form a cluster, with all replicas in their final place.
     pub fn is_settled(&self, nodes: &[usize]) -> bool {
-        let ids: Vec<_> = nodes.iter().map(|&n| self.node(n).id.as_str()).collect();
-        let views: Vec<_> = nodes.iter().map(|&n| self.node(n).view()).collect();
-        let is_complete = views.iter().flatten().all(|view| {
+        let settled = self.cluster.check_settled(nodes, |view| {
             let partitions = &view.0["partitions"];
-            let is_full_member = |id: &&str| {
+            let is_full_member = |&node: &usize| {
+                let id = self.node(node).id.as_str();
                 view.on_ring(id)
                     && list(&view.0["voters"]).iter().any(|voter| voter == id)
                     && partitions["copying"][id].is_null()
                     && view.member(id).is_some_and(|m| m["under_replicated"] == 0)
             };
-            partitions["unavailable"] == 0 && ids.iter().all(is_full_member)
+            partitions["unavailable"] == 0 && nodes.iter().all(is_full_member)
         });
-        is_complete && agree(&views, &ids) && nodes.iter().all(|&node| self.is_ready(node))
+        settled.is_ok()
     }
 
     #[track_caller]
@@ -266,53 +255,56 @@ impl Rig {
         (0..USERS).filter(has_replica).collect()
     }
 
-    /// Stores a message in every inbox through this node.
+    /// Stores a message in every inbox through `node`, retrying until all are accepted.
     #[track_caller]
-    pub fn store(&self, node: usize, ledger: &Ledger) {
+    pub fn store(&self, node: usize, inboxes: &Inboxes) {
         wait("every inbox accepts a message", || {
-            ledger.write(self.node(node).admin, &all_users()).is_empty()
+            inboxes
+                .write(self.node(node).admin, &all_users())
+                .is_empty()
         });
     }
 
-    /// Checks that each of these nodes serves all of the ledger's messages.
+    /// Asserts that each node serves every accepted message in `inboxes`.
     #[track_caller]
-    pub fn assert_serves(&self, nodes: &[usize], ledger: &Ledger) {
+    pub fn assert_serves(&self, nodes: &[usize], inboxes: &Inboxes) {
         for &node in nodes {
             wait("every inbox is available", || {
-                ledger.audit(self.node(node)).is_empty()
+                inboxes.audit(self.node(node)).is_empty()
             });
         }
     }
 
-    /// Checks that these nodes settle, accept writes, and serve everything accepted so far.
+    /// Asserts that the nodes settle, accept writes, and serve everything accepted so far.
     #[track_caller]
     pub fn assert_recovers(&mut self, nodes: &[usize]) {
         self.wait_settled(nodes);
-        self.store(nodes[0], &self.ledger);
-        self.assert_serves(nodes, &self.ledger);
+        self.store(nodes[0], &self.inboxes);
+        self.assert_serves(nodes, &self.inboxes);
         self.wait_settled(nodes);
-        let copies = nodes
+        let replica_count = nodes
             .len()
             .min(self.flags["--replicas"].parse().expect("a number"));
         let locate = |user| {
             let target = format!("/v1/users/user{user}?details=false");
             let found = self.node(nodes[0]).call_admin("GET", &target, "");
-            let ids = list(&found["successors"])[..copies - 1]
+            let ids = list(&found["successors"])[..replica_count - 1]
                 .iter()
                 .chain([&found["owner"]]);
-            ids.map(|id| self.index_of(id).expect("a node")).collect()
+            ids.map(|id| self.cluster.index_of(id).expect("a node"))
+                .collect()
         };
         self.replicas = (0..USERS).map(locate).collect();
     }
 
-    /// Checks safety at these nodes for some time, and at least once.
+    /// Audits the nodes repeatedly for the given time, and at least once.
     pub fn assert_safe_for(&self, time: Duration, nodes: &[usize]) {
         let start = Instant::now();
         loop {
             let is_last = start.elapsed() >= time;
             thread::scope(|scope| {
                 for &node in nodes {
-                    scope.spawn(move || self.ledger.audit(self.node(node)));
+                    scope.spawn(move || self.inboxes.audit(self.node(node)));
                 }
             });
             if is_last {
@@ -322,9 +314,8 @@ impl Rig {
         }
     }
 
-    /// Checks liveness during a fault. For [`STEADY`] without interruption, the `healthy` nodes
-    /// must be ready and accept writes for these users, and so must each of the `faulty` nodes that
-    /// reports ready.
+    /// Asserts liveness during a fault. For an uninterrupted [`STEADY`], the `healthy` nodes must
+    /// be ready and accept writes for `users`. So must any `faulty` node that reports ready.
     #[track_caller]
     pub fn assert_live(&self, healthy: &[usize], faulty: &[usize], users: &Users) {
         let violation = |&index: &usize| {
@@ -333,7 +324,7 @@ impl Rig {
                 let is_healthy = healthy.contains(&index);
                 return is_healthy.then(|| format!("{id} is healthy but not ready"));
             }
-            let failed = self.ledger.write(*admin, users);
+            let failed = self.inboxes.write(*admin, users);
             (!failed.is_empty()).then(|| format!("{id} is ready but rejects users {failed:?}"))
         };
         let deadline = Instant::now() + promised(FAILOVER);
@@ -347,14 +338,14 @@ impl Rig {
         }
     }
 
-    /// Checks the aftermath of `remove --force` or `--accept-loss` when the removed nodes are
-    /// running after all: they stay out, keep their data, and rejoin with empty directories.
+    /// Checks the aftermath of `remove --force` or `--accept-loss` when the removed nodes turn out
+    /// to be running: they stay out, keep their data, and can rejoin with empty directories.
     #[track_caller]
     pub fn assert_out_until_emptied(&mut self, removed: &[usize], survivors: &[usize]) {
-        let held = |&node: &usize| self.ledger.bodies(&self.users_on(&[node]));
+        let held = |&node: &usize| self.inboxes.bodies(&self.users_on(&[node]));
         let held: Vec<_> = removed.iter().map(held).collect();
         self.accept_loss(survivors);
-        // Each node finds out separately, and until then accepts the writes that others forward.
+        // Each node discovers its removal separately, and accepts forwarded writes until then.
         wait("all removed nodes report that they have stopped", || {
             removed.iter().all(|&node| {
                 let view = self.view(node);
@@ -362,7 +353,7 @@ impl Rig {
             })
         });
         for &node in removed {
-            let failed = self.ledger.write(self.node(node).admin, &all_users());
+            let failed = self.inboxes.write(self.node(node).admin, &all_users());
             assert_eq!(failed, all_users(), "a forced-out node accepts writes");
         }
         self.assert_recovers(survivors);
@@ -374,14 +365,14 @@ impl Rig {
         self.assert_recovers(&[survivors, removed].concat());
     }
 
-    /// Stops expecting the messages of which these nodes have no replica.
+    /// Stops expecting the messages that have no replica on any survivor.
     pub fn accept_loss(&self, survivors: &[usize]) {
         let lost = &all_users() - &self.users_on(survivors);
-        self.ledger.accept_loss(&lost);
+        self.inboxes.accept_loss(&lost);
     }
 }
 
-impl Drop for Rig {
+impl Drop for Scenario {
     fn drop(&mut self) {
         if thread::panicking() {
             eprintln!("logs and data: {}", self.cluster.directory.display());
@@ -393,26 +384,21 @@ impl Drop for Rig {
     }
 }
 
-/// Polls until there is a value, for at most [`RECOVERY`].
+/// Polls until there is a value, for up to [`RECOVERY`].
 #[track_caller]
 fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + promised(RECOVERY);
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out, expected: {what}");
-        thread::sleep(ROUND);
-    }
+    retry(ROUND, promised(RECOVERY), || {
+        poll().ok_or_else(|| format!("expected: {what}"))
+    })
 }
 
-/// Waits for a condition, for at most [`RECOVERY`].
+/// Waits for a condition, for up to [`RECOVERY`].
 #[track_caller]
 pub fn wait(what: &str, mut condition: impl FnMut() -> bool) {
     eventually(what, || condition().then_some(()));
 }
 
-/// Returns the items of a JSON array, which is omitted when empty.
+/// Returns the items of a JSON array that may be omitted when empty.
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
@@ -429,7 +415,7 @@ pub fn ringpost(args: &str) -> Result<String, String> {
     run(command.args(args.split_whitespace()).env_clear())
 }
 
-/// Runs a command, and returns all its output, as an error if it fails.
+/// Runs a command and returns its combined output, as an error if it fails.
 pub fn run(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -1,8 +1,10 @@
-//! Conversations whose state is known exactly at all times, as in the simulation of streams.
+//! The conversation workload: rooms whose exact state is known at all times, as in the stream
+//! simulation.
 //!
-//! Each room has one backend, which makes one change after the other at random nodes, and repeats each until it has succeeded.
-//! After each change it reads at another random node. A read may fail with `retry`, but an answer must equal the model: an owner
-//! that was deposed, or has no past, would give another one. No refusal may be final.
+//! Each room has one *driver*, a backend that applies one change at a time through random nodes,
+//! retrying until it succeeds. After each change, it reads through another random node. A read may
+//! fail with a retryable error, but any result must match the model. This catches an owner that was
+//! deposed or is missing history. A non-retryable error fails the test.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
@@ -12,28 +14,27 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use ringpost_testkit::frames::TEXT;
-use ringpost_testkit::{Client, Event, Handshake, PATIENCE, http, wait_until};
+use ringpost_testkit::{Client, Event, Handshake, PATIENCE, Rng, http, wait_until};
 use serde_json::{Value, json};
 
-use crate::random::Random;
-
 const ROOMS: usize = 12;
-/// Average time between two changes of a room.
+/// Mean interval between changes to a room.
 const PACE: Duration = Duration::from_millis(150);
-/// A backend leaves a call at a node that stands still after this time. `docs/reference/http-api.md` asks for more than 2 s.
-const ABANDON: Duration = Duration::from_secs(3);
-/// Longest time in which a change may fail. It outlasts every fault of the tests.
+/// How long a backend waits for a paused node before it abandons the request.
+/// `docs/reference/http-api.md` requires more than 2 s.
+const ABANDON_AFTER: Duration = Duration::from_secs(3);
+/// How long a change may keep failing. This outlasts every fault in these tests.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// Number of messages in a page that is compared.
-const PAGE: usize = 20;
+/// Number of recent messages that a read compares.
+const PAGE_SIZE: usize = 20;
 
-/// What a backend reads of a room.
+/// The ways in which a backend reads a room.
 #[derive(Clone, Copy)]
 enum Read {
-    /// Its last messages.
+    /// The latest page of history.
     Page,
     Members,
-    /// Its item in the list of a member.
+    /// The room's entry in a member's room list.
     List,
 }
 
@@ -48,20 +49,20 @@ struct Node {
 struct Shared {
     nodes: Vec<Node>,
     changes: AtomicUsize,
-    /// Number of reads after a change that were answered.
+    /// Number of reads that returned a result.
     reads: AtomicUsize,
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
-/// The rooms, each with a thread. A thread panics at the first answer that is wrong.
-pub struct Desks {
+/// Runs one driver thread per room. A driver panics at the first wrong response.
+pub struct Conversations {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Desks {
-    /// Starts at nodes with these addresses for clients and for backends.
-    pub fn start(nodes: impl Iterator<Item = (SocketAddr, SocketAddr)>, random: &Random) -> Self {
+impl Conversations {
+    /// Starts the drivers, given each node's client and admin address.
+    pub fn start(nodes: impl Iterator<Item = (SocketAddr, SocketAddr)>, rng: &Rng) -> Self {
         let node = |(listen, admin)| Node {
             listen,
             admin,
@@ -71,95 +72,98 @@ impl Desks {
             nodes: nodes.map(node).collect(),
             changes: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
-            is_over: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
         });
         let spawn = |number| {
-            let desk = Desk::new(number, Arc::clone(&shared), random.fork(1000 + number));
-            thread::spawn(|| desk.run())
+            let driver = Driver::new(number, Arc::clone(&shared), rng.fork());
+            thread::spawn(|| driver.run())
         };
         let threads = (0..ROOMS).map(spawn).collect();
-        let desks = Self { shared, threads };
-        desks.wait_changes();
-        desks
+        let conversations = Self { shared, threads };
+        conversations.wait_changes();
+        conversations
     }
 
-    /// Tells the backends whether a node stands still. They give up calls there, and go on elsewhere.
+    /// Marks a node as paused or resumed. Drivers abandon requests to a paused node and retry
+    /// elsewhere.
     pub fn set_paused(&self, index: usize, is_paused: bool) {
         self.shared.nodes[index]
             .is_paused
             .store(is_paused, Ordering::Relaxed);
     }
 
-    /// Waits for some more changes.
+    /// Waits until the drivers have made further progress.
     #[track_caller]
     pub fn wait_changes(&self) {
         let count = || self.shared.changes.load(Ordering::Relaxed);
-        let enough = count() + 5 * ROOMS;
+        let target = count() + 5 * ROOMS;
         wait_until(3 * PATIENCE, "rooms are changed", || {
             let has_failed = self.threads.iter().any(JoinHandle::is_finished);
-            assert!(!has_failed, "a desk has found a fault");
-            count() >= enough
+            assert!(!has_failed, "a driver has panicked");
+            count() >= target
         });
     }
 
-    /// Ends the changes, and checks what the sessions have got.
+    /// Stops the drivers, which then run their final checks.
     #[track_caller]
     pub fn finish(mut self) {
-        self.shared.is_over.store(true, Ordering::Relaxed);
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            thread.join().expect("the desk has found no fault");
+            thread.join().expect("the driver's checks pass");
         }
         let changes = self.shared.changes.load(Ordering::Relaxed);
         let reads = self.shared.reads.load(Ordering::Relaxed);
-        println!("{ROOMS} rooms: {changes} changes, and {reads} reads that equal the model");
-        assert!(3 * reads > changes, "too few reads were answered");
+        println!("{ROOMS} rooms: {changes} changes, and {reads} reads that match the model");
+        assert!(3 * reads > changes, "too few reads succeeded");
     }
 }
 
-impl Drop for Desks {
+impl Drop for Conversations {
     fn drop(&mut self) {
-        self.shared.is_over.store(true, Ordering::Relaxed);
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
     }
 }
 
-/// The id and the body of a message. A deleted one has the body `null`.
+/// A message's ID and body. The body of a deleted message is `null`.
 type Text = (String, Value);
 
 fn text_of(message: &Value) -> Text {
-    let id = message["id"].as_str().expect("a message has an id");
+    let id = message["id"].as_str().expect("a message has an ID");
     (id.to_owned(), message["body"].clone())
 }
 
-/// One room with its backend and its model. The *agent* is always a member and never reads, and the *guest* comes and goes.
-struct Desk {
+/// Drives one room and holds its model. The *agent* is a permanent member who never reads anything,
+/// and the *guest* is repeatedly added and removed.
+struct Driver {
     room: String,
     agent: String,
     guest: String,
     shared: Arc<Shared>,
-    random: Random,
-    /// The backend removes the messages now and then. Then the subscriber may miss some.
-    is_cleared: bool,
-    /// Number of calls so far, for their ids.
-    calls: usize,
+    rng: Rng,
+    /// Whether the driver occasionally erases the history, in which case the subscriber may miss
+    /// messages.
+    erases_history: bool,
+    /// Number of changes so far, from which request IDs are derived.
+    sequence: usize,
     messages: Vec<Text>,
     has_guest: bool,
     subscriber: Session,
     guest_session: Session,
-    /// What the subscriber has got, and where it is.
+    /// The messages that the subscriber has received.
     seen: Vec<Text>,
     position: Value,
 }
 
-impl Desk {
-    fn new(number: usize, shared: Arc<Shared>, random: Random) -> Self {
+impl Driver {
+    fn new(number: usize, shared: Arc<Shared>, rng: Rng) -> Self {
         Self {
             room: format!("desk{number}"),
             agent: format!("agent{number}"),
             guest: format!("guest{number}"),
             shared,
-            random,
-            is_cleared: number.is_multiple_of(3),
-            calls: 0,
+            rng,
+            erases_history: number.is_multiple_of(3),
+            sequence: 0,
             messages: Vec::new(),
             has_guest: false,
             subscriber: Session::default(),
@@ -171,64 +175,62 @@ impl Desk {
 
     fn run(mut self) {
         let agent = format!("/v1/rooms/{}/members/{}", self.room, self.agent);
-        self.insist("PUT", &agent, &json!({}));
-        while !self.shared.is_over.load(Ordering::Relaxed) {
+        self.call_until_success("PUT", &agent, &json!({}));
+        while !self.shared.is_stopped.load(Ordering::Relaxed) {
             self.change();
             self.shared.changes.fetch_add(1, Ordering::Relaxed);
-            let read = READS[self.random.below(READS.len())];
+            let read = *self.rng.pick(&READS);
             if self.check(read) {
                 self.shared.reads.fetch_add(1, Ordering::Relaxed);
             }
-            self.listen();
-            thread::sleep(self.random.up_to(2 * PACE));
+            self.poll_sessions();
+            thread::sleep(self.rng.up_to(2 * PACE));
         }
         for read in READS {
             wait_until(3 * PATIENCE, "the room is read", || self.check(read));
         }
         let start = Instant::now();
-        while !self.is_cleared && self.seen != self.messages {
-            let mut places = 0..=self.seen.len();
-            let first = places.find(|&place| self.seen.get(place) != self.messages.get(place));
-            let pair = first.map(|place| (self.seen.get(place), self.messages.get(place)));
+        while !self.erases_history && self.seen != self.messages {
+            let mut indexes = 0..=self.seen.len();
+            let first = indexes.find(|&index| self.seen.get(index) != self.messages.get(index));
+            let pair = first.map(|index| (self.seen.get(index), self.messages.get(index)));
             let room = &self.room;
             assert!(
                 start.elapsed() < 3 * PATIENCE,
                 "the subscriber of {room} differs: {pair:?}"
             );
-            self.listen();
+            self.poll_sessions();
         }
     }
 
-    // ---- changes --------------------------------------------------------------------------------
-
     fn change(&mut self) {
-        self.calls += 1;
-        let target = self.messages.len().checked_sub(1 + self.random.below(10));
-        let target = target.filter(|place| !self.messages[*place].1.is_null());
-        let body = json!(format!("text {}", self.calls));
-        match (self.random.below(20), target) {
-            (0..4, Some(place)) => {
-                let id = self.messages[place].0.clone();
+        self.sequence += 1;
+        let target = self.messages.len().checked_sub(self.rng.range(1..=10));
+        let target = target.filter(|index| !self.messages[*index].1.is_null());
+        let body = json!(format!("text {}", self.sequence));
+        match (self.rng.range(0..20), target) {
+            (0..4, Some(index)) => {
+                let id = self.messages[index].0.clone();
                 self.send(json!({"type": "edit", "target": id, "body": body}));
-                self.messages[place].1 = body;
+                self.messages[index].1 = body;
             }
-            (4..6, Some(place)) => {
-                let id = self.messages[place].0.clone();
+            (4..6, Some(index)) => {
+                let id = self.messages[index].0.clone();
                 self.send(json!({"type": "delete", "target": id}));
-                self.messages[place].1 = Value::Null;
+                self.messages[index].1 = Value::Null;
             }
             (6..9, _) => {
                 let path = format!("/v1/rooms/{}/members/{}", self.room, self.guest);
                 if self.has_guest {
-                    self.insist("DELETE", &path, &Value::Null);
+                    self.call_until_success("DELETE", &path, &Value::Null);
                 } else {
-                    self.insist("PUT", &path, &json!({"history": false}));
+                    self.call_until_success("PUT", &path, &json!({"history": false}));
                 }
-                self.has_guest ^= true;
+                self.has_guest = !self.has_guest;
             }
-            (9, _) if self.is_cleared => {
+            (9, _) if self.erases_history => {
                 let path = format!("/v1/rooms/{}/messages", self.room);
-                self.insist("DELETE", &path, &Value::Null);
+                self.call_until_success("DELETE", &path, &Value::Null);
                 self.messages.clear();
             }
             _ => {
@@ -238,30 +240,32 @@ impl Desk {
         }
     }
 
-    /// Sends a message or a change, and returns its id. That says whether the guest may see it.
+    /// Sends a message or a change, and returns its ID. The ID encodes whether the guest may see
+    /// it.
     fn send(&mut self, mut message: Value) -> String {
         let kind = if self.has_guest { "open" } else { "secret" };
-        let id = format!("{:06}-{kind}", self.calls);
+        let id = format!("{:06}-{kind}", self.sequence);
         (message["id"], message["from"]) = (json!(id), json!("customer"));
         message["to"] = json!({"room": self.room});
-        self.insist("POST", "/v1/send", &message);
+        self.call_until_success("POST", "/v1/send", &message);
         id
     }
 
-    fn insist(&mut self, method: &str, path: &str, body: &Value) {
+    fn call_until_success(&mut self, method: &str, path: &str, body: &Value) {
         let start = Instant::now();
         while self.call(method, path, body).is_none() {
             assert!(
                 start.elapsed() < OUTAGE_MAX,
                 "{method} {path} {body} never succeeds"
             );
-            thread::sleep(self.random.up_to(PACE));
+            thread::sleep(self.rng.up_to(PACE));
         }
     }
 
-    /// Calls a random node. Returns the answer, or `None` if the call may be repeated.
+    /// Sends a request to a random node. Returns the response body, or `None` if the request can be
+    /// retried.
     fn call(&mut self, method: &str, path: &str, body: &Value) -> Option<Value> {
-        let node = &self.shared.nodes[self.random.below(self.shared.nodes.len())];
+        let node = self.rng.pick(&self.shared.nodes);
         let body = if body.is_null() {
             String::new()
         } else {
@@ -269,13 +273,14 @@ impl Desk {
         };
         let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n", node.admin);
         if method == "DELETE" && path.ends_with("/messages") {
-            head = format!("{head}Idempotency-Key: {}\r\n", self.calls);
+            head = format!("{head}Idempotency-Key: {}\r\n", self.sequence);
         }
         let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-        let mut stream = TcpStream::connect_timeout(&node.admin, ABANDON).ok()?;
+        let mut stream = TcpStream::connect_timeout(&node.admin, ABANDON_AFTER).ok()?;
         stream.write_all(request.as_bytes()).ok()?;
-        stream.set_read_timeout(Some(ABANDON)).ok()?;
-        // A node that runs is given all the time that it takes. One that was paused at two looks in a row has stood still long enough.
+        stream.set_read_timeout(Some(ABANDON_AFTER)).ok()?;
+        // Keep waiting as long as the node is running. Abandon the request only if the node was
+        // paused at two consecutive checks, and therefore for long enough.
         let (start, mut was_paused) = (Instant::now(), node.is_paused.load(Ordering::Relaxed));
         while stream
             .peek(&mut [0])
@@ -283,7 +288,8 @@ impl Desk {
         {
             let is_paused = node.is_paused.load(Ordering::Relaxed);
             if was_paused && is_paused {
-                // The connection stays open, as behind a proxy, so the node finds the call when it wakes.
+                // Keep the connection open, as a proxy would, so that the node sees the stale
+                // request when it resumes.
                 thread::spawn(move || {
                     let _ = stream.set_read_timeout(Some(OUTAGE_MAX));
                     let _ = http::read_response(&mut stream);
@@ -293,84 +299,88 @@ impl Desk {
             was_paused = is_paused;
             assert!(
                 start.elapsed() < OUTAGE_MAX,
-                "{method} {path} {body} has no answer"
+                "{method} {path} {body} got no response"
             );
         }
         let (response, _) = http::read_response(&mut stream).ok()?;
-        let answer = response.json();
+        let result = response.json();
         assert!(
-            response.status == 200 || answer["error"]["retry"] == true,
-            "{method} {path} {body} got a final refusal at {}: {answer}",
+            response.status == 200 || result["error"]["retry"] == true,
+            "{method} {path} {body} got a non-retryable error from {}: {result}",
             node.admin
         );
-        (response.status == 200).then_some(answer)
+        (response.status == 200).then_some(result)
     }
 
-    // ---- checks ---------------------------------------------------------------------------------
-
-    /// Compares a read with the model. Returns false if it has failed.
+    /// Compares a read with the model. Returns `false` if the room was unavailable.
     fn check(&mut self, read: Read) -> bool {
         let path = match read {
-            Read::Page => format!("/v1/rooms/{}/messages?limit={PAGE}", self.room),
+            Read::Page => format!("/v1/rooms/{}/messages?limit={PAGE_SIZE}", self.room),
             Read::Members => format!("/v1/rooms/{}/members", self.room),
             Read::List => format!("/v1/users/{}/rooms", self.agent),
         };
-        let Some(answer) = self.call("GET", &path, &Value::Null) else {
+        let Some(result) = self.call("GET", &path, &Value::Null) else {
             return false;
         };
-        let items = |name: &str| answer[name].as_array().into_iter().flatten();
+        let items = |name: &str| result[name].as_array().into_iter().flatten();
         match read {
             Read::Page => {
                 let page: Vec<_> = items("messages").map(text_of).collect();
-                let last = &self.messages[self.messages.len().saturating_sub(PAGE)..];
+                let last = &self.messages[self.messages.len().saturating_sub(PAGE_SIZE)..];
                 assert_eq!(page, last, "{path}");
             }
             Read::Members => {
                 let members: Vec<_> = items("members").map(|member| &member["user"]).collect();
-                let all = [&self.agent, &self.guest].map(String::as_str);
-                assert_eq!(members, all[..=usize::from(self.has_guest)], "{path}");
+                let mut expected = vec![self.agent.as_str()];
+                if self.has_guest {
+                    expected.push(&self.guest);
+                }
+                assert_eq!(members, expected, "{path}");
             }
             Read::List if items("unavailable").next().is_some() => return false,
             Read::List => {
                 let counted = self.messages.iter().filter(|(_, body)| !body.is_null());
-                let room = &answer["rooms"][0];
-                assert_eq!(room["unread"], counted.count(), "{path}: {answer}");
+                let room = &result["rooms"][0];
+                assert_eq!(room["unread"], counted.count(), "{path}: {result}");
                 let last = room.get("last").map(text_of);
-                assert_eq!(last.as_ref(), self.messages.last(), "{path}: {answer}");
+                assert_eq!(last.as_ref(), self.messages.last(), "{path}: {result}");
             }
         }
         true
     }
 
-    /// Takes what both sessions have got.
-    fn listen(&mut self) {
-        let node = &self.shared.nodes[self.random.below(self.shared.nodes.len())];
+    /// Processes the frames that both sessions have received.
+    fn poll_sessions(&mut self) {
+        let node = self.rng.pick(&self.shared.nodes);
         for frame in self.guest_session.read(node, &self.guest) {
             let is_secret = frame.to_string().contains("-secret");
-            assert!(!is_secret, "{} was no member: {frame}", self.guest);
+            assert!(!is_secret, "{} was not a member: {frame}", self.guest);
         }
         for frame in self
             .subscriber
             .read(node, &format!("watcher-of-{}", self.room))
         {
-            self.take(&frame);
+            self.on_frame(&frame);
         }
     }
 
-    fn take(&mut self, frame: &Value) {
+    fn on_frame(&mut self, frame: &Value) {
         let room = &self.room;
         match frame["type"].as_str() {
             Some("welcome") => {
                 let join = json!({"type": "join", "id": "j", "room": room, "since": self.position});
-                return self.subscriber.send(&join);
+                self.subscriber.send(&join);
+                return;
             }
             Some("receipt") if frame["status"] == "failed" => {
                 assert_eq!(frame["error"]["retry"], true, "{room}: {frame}");
-                return self.subscriber.0 = None;
+                self.subscriber.0 = None;
+                return;
             }
             Some("receipt" | "error") => {
                 let has_gap = frame["recovered"] == false || frame["code"] == "unknown";
-                return assert!(!has_gap || self.is_cleared, "{room}: {frame}");
+                assert!(!has_gap || self.erases_history, "{room}: {frame}");
+                return;
             }
             Some("message") => {
                 let (text, last) = (text_of(frame), self.seen.last());
@@ -392,12 +402,12 @@ impl Desk {
     }
 }
 
-/// A connection at any node, which is made again when it has ended.
+/// A connection to any node, which is reestablished when it closes.
 #[derive(Default)]
 struct Session(Option<Client>);
 
 impl Session {
-    /// Returns the frames that have arrived. Without a connection it first tries this node.
+    /// Returns the frames received so far. If disconnected, first tries to connect to `node`.
     fn read(&mut self, node: &Node, user: &str) -> Vec<Value> {
         if self.0.is_none() && !node.is_paused.load(Ordering::Relaxed) {
             let url = format!("ws://{}/ws?user={user}&redirect=never", node.listen);
@@ -415,8 +425,12 @@ impl Session {
     }
 
     fn send(&mut self, frame: &Value) {
-        let text = frame.to_string();
-        self.0
-            .take_if(|client| client.try_send_frame(true, TEXT, text.as_bytes()).is_err());
+        if let Some(client) = &mut self.0
+            && client
+                .try_send_frame(true, TEXT, frame.to_string().as_bytes())
+                .is_err()
+        {
+            self.0 = None;
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! The backend: removes messages by all three calls, and searches the stored history for those that are removed.
+//! A backend that erases messages through all three endpoints, and searches stored history for
+//! erased messages that have reappeared.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,43 +9,44 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringpost::client::Recipient;
-use ringpost_testkit::{Cluster, Position, http};
+use ringpost_testkit::ledger::{Scope, SharedLedger, Stream};
+use ringpost_testkit::{Cluster, Rng, backend, http};
 use serde_json::Value;
 
-use crate::ledger::{Scope, SharedLedger, Stream};
 use crate::load::{Load, Names, message};
 
-/// Time between two removals.
+/// Interval between erasures.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Time between two attempts of a removal.
-const RETRY: Duration = Duration::from_millis(200);
+/// Delay before retrying a failed erasure.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Calls the admin addresses of all nodes.
-pub struct Remover {
+/// Issues erasures and audits them, through random nodes.
+pub struct Eraser {
     nodes: Vec<SocketAddr>,
     names: Arc<Names>,
     ledger: SharedLedger,
-    /// Times of the last two audits after a fault, the older one first.
+    rng: Rng,
+    /// When the last two post-fault audits ran, oldest first.
     audited: Mutex<[Option<Instant>; 2]>,
 }
 
-impl Remover {
-    /// Creates the backend for these users.
-    pub fn new(cluster: &Cluster, load: &Load) -> Self {
+impl Eraser {
+    pub fn new(cluster: &Cluster, load: &Load, rng: Rng) -> Self {
         Self {
             nodes: cluster.nodes.iter().map(|node| node.admin).collect(),
             names: Arc::clone(&load.names),
             ledger: load.ledger.clone(),
+            rng,
             audited: Mutex::default(),
         }
     }
 
-    /// Removes messages until the run is over, in faults too. A call that fails is repeated at any node.
-    pub fn run(&self, is_over: &AtomicBool) {
-        for turn in 0usize.. {
+    /// Erases messages until the run stops, including during faults. Failed requests are retried.
+    pub fn run(&self, is_stopped: &AtomicBool) {
+        for round in 0usize.. {
             thread::sleep(INTERVAL);
-            let user = rand::random_range(0..self.names.count());
-            let scope = match turn % 3 {
+            let user = self.rng.range(0..self.names.count());
+            let scope = match round % 3 {
                 0 => Scope::AllIn(Stream::Inbox(user)),
                 1 => Scope::AllIn(Stream::room_of(user)),
                 _ => Scope::SentBy(user),
@@ -54,32 +56,32 @@ impl Remover {
                 Scope::SentBy(user) => format!("/v1/users/{}/sent", self.names.user(user)),
             };
             let below = loop {
-                if is_over.load(Ordering::Relaxed) {
+                if is_stopped.load(Ordering::Relaxed) {
                     return;
                 }
-                let below = self.ledger.lock().begin_removal(scope);
+                let below = self.ledger.lock().begin_erasure(scope);
                 if self.call("DELETE", &path).is_some() {
                     break below;
                 }
-                thread::sleep(RETRY);
+                thread::sleep(RETRY_DELAY);
             };
-            self.ledger.lock().end_removal(below, Instant::now());
+            self.ledger.lock().end_erasure(below, Instant::now());
             self.audit([scope]);
         }
     }
 
-    /// Searches the streams of the removals before and in the last two faults. The disk or the memory of a node may have
-    /// brought their messages back.
+    /// Audits the erasures made before and during the last two faults, in case a returning node has
+    /// restored their messages from memory or disk.
     pub fn audit_recent(&self) {
         let mut audited = self.audited.lock().expect("no audit has panicked");
-        let scopes = self.ledger.lock().removals_since(audited[0]);
+        let scopes = self.ledger.lock().erasures_since(audited[0]);
         *audited = [audited[1], Some(Instant::now())];
         self.audit(scopes);
     }
 
-    /// Searches the streams of all removals.
+    /// Audits every erasure of the run.
     pub fn audit_all(&self) {
-        let scopes = self.ledger.lock().removals_since(None);
+        let scopes = self.ledger.lock().erasures_since(None);
         self.audit(scopes);
     }
 
@@ -93,30 +95,30 @@ impl Remover {
         }
     }
 
-    /// Reads all that a stream stores. Gives up in a fault, in which a node may not know of a removal yet.
+    /// Searches a stream's entire history. Aborts during a fault, when a node may not know about an
+    /// erasure yet.
     fn search(&self, stream: Stream) {
-        let (asked, mut before) = (Instant::now(), String::new());
-        while !self.ledger.lock().had_fault_since(asked) {
+        let (requested_at, mut before) = (Instant::now(), String::new());
+        while !self.ledger.lock().had_fault_since(requested_at) {
             let path = format!("{}?limit=1000{before}", self.path_of(stream));
             let Some(page) = self.call("GET", &path) else {
                 return;
             };
             let mut ledger = self.ledger.lock();
-            if ledger.had_fault_since(asked) {
+            if ledger.had_fault_since(requested_at) {
                 return;
             }
             let messages = page["messages"].as_array().expect("a list");
             for stored in messages {
                 let [from, id] =
-                    ["from", "id"].map(|field| stored[field].as_str().expect("a text"));
-                ledger.find_stored(message(from, id, stream), asked, "the history");
+                    ["from", "id"].map(|field| stored[field].as_str().expect("a string"));
+                ledger.check_erased(message(from, id, stream), requested_at, "the history");
             }
-            let Some(first) = messages.first().filter(|_| page["more"] == true) else {
+            let Some(older) = backend::older_page(&page) else {
                 ledger.findings.audits += 1;
                 return;
             };
-            let Position { epoch, offset } = Position::of(first);
-            before = format!("&before={epoch}:{offset}");
+            before = older;
         }
     }
 
@@ -124,20 +126,21 @@ impl Remover {
         match self.names.recipient(stream) {
             Recipient::User(user) => format!("/v1/users/{user}/messages"),
             Recipient::Room(room) => format!("/v1/rooms/{room}/messages"),
-            Recipient::Everyone => unreachable!("a stream has a name"),
+            Recipient::Everyone => unreachable!("the load sends no broadcasts"),
         }
     }
 
-    /// Calls a random node. Returns the body of a 200, and records any other outcome as a refusal.
+    /// Sends a request to a random node. Returns the body of a 200, and records anything else as a
+    /// rejection.
     fn call(&self, method: &str, path: &str) -> Option<Value> {
-        let (node, asked) = (rand::random_range(0..self.nodes.len()), Instant::now());
-        let why = match http::call(self.nodes[node], (method, path), &[], b"") {
-            Ok(answer) if answer.status == 200 => return Some(answer.json()),
-            Ok(answer) => answer.text(),
+        let (node, requested_at) = (self.rng.range(0..self.nodes.len()), Instant::now());
+        let reason = match http::call(self.nodes[node], (method, path), &[], b"") {
+            Ok(response) if response.status == 200 => return Some(response.json()),
+            Ok(response) => response.text(),
             Err(error) => error.to_string(),
         };
-        let what = format!("{method} {path} at n{}: {why}", node + 1);
-        self.ledger.lock().reject(asked, &what);
+        let what = format!("{method} {path} at n{}: {reason}", node + 1);
+        self.ledger.lock().reject(requested_at, what);
         None
     }
 }
