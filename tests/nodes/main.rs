@@ -6,6 +6,7 @@
 mod cluster {
     pub mod map;
 }
+mod kit;
 mod messaging {
     pub mod messages;
 }
