@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use ringpost_base::id::{RoomName, SessionId, UserId};
-use ringpost_chat::Resume;
 
-use crate::client::presence::JoinPresence;
+pub use crate::client::room::Subscription;
 
 /// Maximum number of sessions that a [`Selection`] can exclude.
 pub const SPARED_MAX: usize = 1024;
@@ -108,26 +107,6 @@ pub struct CustomClose {
     pub other_code: u16,
     /// The close reason, up to [`REASON_BYTES_MAX`] bytes.
     pub reason: Box<str>,
-}
-
-/// A room subscription created by a backend. Access rules and tokens are not consulted, and cannot
-/// end it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Subscription {
-    pub room: RoomName,
-    /// Replays the messages after this position. `None` replays nothing.
-    pub since: Option<Resume>,
-    /// When the subscription expires, in milliseconds since the Unix epoch.
-    pub expires_at: Option<u64>,
-    /// A JSON value to pass to the client.
-    pub data: Option<Box<str>>,
-    /// How the sessions participate in the room's presence.
-    pub presence: JoinPresence,
-    /// Whether to tell the client that it can resume from its position, if its protocol supports
-    /// that.
-    pub is_recoverable: bool,
-    /// Whether to tell the client that it will be notified of gaps, if its protocol supports that.
-    pub is_positioned: bool,
 }
 
 /// A snapshot of one node's load.

@@ -1,20 +1,22 @@
-//! Limits for the JSON of a body, so that common libraries can parse the message that contains it.
+//! Limits on message bodies, which ensure that common JSON libraries can parse every message.
 //!
-//! Without them one message could block an inbox: a recipient that cannot parse it
-//! never acknowledges it, and gets it first on every connection.
+//! Without these limits, a single message could block an inbox. A recipient that cannot parse the
+//! message never acknowledges it, and so receives it again on every reconnect.
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::util::json_text::string_end;
 use serde_json::value::RawValue;
 
-/// Maximum nesting of arrays and objects in a body. `serde_json` reads 127 levels with the message around the body.
+/// Maximum nesting depth of arrays and objects in a body. `serde_json` parses up to 127 levels, and
+/// the enclosing message uses one of them.
 pub const BODY_DEPTH_MAX: usize = 126;
-/// Maximum number of digits in a number, with its fraction and exponent. Jackson refuses more, Python more than 4,300.
+/// Maximum number of digits in a number, including its fraction and exponent. This is Jackson's
+/// limit. Python's is 4,300.
 const NUMBER_DIGITS_MAX: usize = 1000;
-/// Maximum length of a field's name as it is written, in bytes. Jackson refuses more.
+/// Maximum length of a field name in bytes, before unescaping. This is Jackson's limit.
 const NAME_BYTES_MAX: usize = 50_000;
 
-/// Why a text cannot be a body. A retry with the same text fails again.
+/// The reason that a message body is invalid. Retrying with the same body will fail again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
     #[error("the body is not JSON")]
@@ -33,25 +35,27 @@ impl From<BodyError> for Rejection {
     }
 }
 
-/// Checks that a text is one JSON value that common libraries can parse. Returns it without the white space around it.
+/// Checks that `body` is a single JSON value within the limits, and returns it with surrounding
+/// whitespace trimmed.
 pub fn check_body(body: &str) -> Result<&str, BodyError> {
     let value: &RawValue = serde_json::from_str(body).map_err(|_| BodyError::NotJson)?;
     within_limits(value.get())
 }
 
-/// Checks a valid JSON value against the limits.
+/// Checks `body` against the limits. It must already be known to be valid JSON.
 pub fn within_limits(body: &str) -> Result<&str, BodyError> {
-    // Each level has two brackets, so a short body need not be searched.
+    // Each nesting level takes two brackets, so a body this short cannot exceed any limit.
     if body.len() <= 2 * BODY_DEPTH_MAX {
         return Ok(body);
     }
     let (mut rest, mut depth, mut digits, mut string_bytes) = (body.as_bytes(), 0_usize, 0, 0);
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
+    while let Some((&byte, tail)) = rest.split_first() {
+        rest = tail;
         match byte {
             b'0'..=b'9' if digits == NUMBER_DIGITS_MAX => return Err(BodyError::LongNumber),
             b'0'..=b'9' => digits += 1,
-            // Two numbers are always separated by a comma, so only a comma needs to reset the count.
+            // Consecutive numbers are always separated by a comma, so nothing else has to reset the
+            // count.
             b',' => digits = 0,
             b'[' | b'{' if depth == BODY_DEPTH_MAX => return Err(BodyError::TooDeep),
             b'[' | b'{' => depth += 1,
@@ -72,14 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_has_at_most_1000_digits_in_all_its_parts() {
+    fn digit_limit_includes_fraction_and_exponent() {
         let forms = ["#", "-#", "[1,#,2]", r#"{"a":#,"b":2}"#];
-        for (form, others) in forms
+        for (form, fixed_digits) in forms
             .map(|form| (form, 0))
             .into_iter()
             .chain([("0.#", 1), ("1.5e-#", 2)])
         {
-            let body = |digits: usize| form.replace('#', &"7".repeat(digits - others));
+            let body = |digits: usize| form.replace('#', &"7".repeat(digits - fixed_digits));
             assert!(within_limits(&body(1000)).is_ok(), "{form}");
             assert!(within_limits(&body(1001)).is_err(), "{form}");
         }
@@ -101,12 +105,12 @@ mod tests {
     }
 
     #[test]
-    fn values_side_by_side_add_no_depth() {
+    fn sibling_values_add_no_depth() {
         assert!(within_limits(&format!("[{}1]", "[{}],".repeat(500))).is_ok());
     }
 
     #[test]
-    fn a_name_is_limited_and_a_string_value_is_not() {
+    fn limits_field_names_but_not_string_values() {
         let object =
             |name, value| format!(r#"{{"{}" : "{}"}}"#, "n".repeat(name), "v".repeat(value));
         assert!(within_limits(&object(50_000, 60_000)).is_ok());

@@ -1,5 +1,5 @@
-//! What Centrifugo's client protocol and its server API have in common: the names of channels, the numbers of errors, the
-//! tags of publications, and the reading of history.
+//! Code shared by the Centrifugo client protocol and the Centrifugo server API: channel names,
+//! error codes, publication tags and history reads.
 
 mod history;
 mod json;
@@ -16,15 +16,15 @@ pub use history::{HistoryError, HistoryReader};
 pub use position::position_of;
 pub use tags::tags_of;
 
-/// Begins the name of the channel that is a user's inbox.
+/// The prefix of a channel that refers to a user's inbox.
 pub const INBOX: char = '#';
 
-/// Error: the rules do not list the namespace of the channel.
+/// The error code for a channel whose namespace is not listed in the access rules.
 pub const UNKNOWN_CHANNEL: u32 = 102;
-/// Error: messages behind the client's position are missing.
+/// The error code for a position after which some messages are no longer available.
 pub const UNRECOVERABLE_POSITION: u32 = 112;
 
-/// Returns the name of a stream's channel.
+/// Returns the channel name for a stream.
 pub fn channel_of(stream: &StreamKey) -> String {
     match stream {
         StreamKey::Inbox(user) => format!("{INBOX}{user}"),
@@ -32,7 +32,7 @@ pub fn channel_of(stream: &StreamKey) -> String {
     }
 }
 
-/// Returns the stream of a channel. Fails if the name is not that of a user or room.
+/// Parses a channel name. Fails unless it contains a valid user ID or room name.
 pub fn stream_of(channel: &str) -> Result<StreamKey, Rejection> {
     match channel.strip_prefix(INBOX) {
         Some(user) => checked_user(user).map(StreamKey::Inbox),
@@ -40,7 +40,7 @@ pub fn stream_of(channel: &str) -> Result<StreamKey, Rejection> {
     }
 }
 
-/// Returns the protocol's code for an error of the node.
+/// Maps a Ringpost error code to Centrifugo's numeric error code.
 pub fn number_of(code: ErrorCode) -> u32 {
     match code {
         ErrorCode::Offline | ErrorCode::Unreachable | ErrorCode::Unknown => 100,

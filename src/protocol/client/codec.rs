@@ -1,4 +1,4 @@
-//! The interface between the bytes of a client and the node: [`ClientProtocol`].
+//! The [`ClientProtocol`] trait, which translates between a client's bytes and the node's types.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -11,54 +11,66 @@ use super::message::RawMessage;
 use super::outgoing::{Close, Outgoing};
 use super::request::{InvalidRequest, JoinRoom, Request, RequestLimits};
 
-/// The protocol of one connection. It decodes the client's messages into typed requests, and encodes what the node has
-/// for the client. It does no I/O.
+/// The codec for one client connection. It decodes incoming messages into typed requests and
+/// encodes outgoing items, without performing any I/O.
 ///
-/// A protocol decides nothing about rights, rates or expiry: the session applies these to all requests alike. A protocol
-/// may keep the state that it needs to encode its answers. One without such state costs an idle connection no memory.
+/// Implementations do not enforce permissions, rate limits or token expiry. The session applies
+/// those uniformly to every protocol. An implementation may keep whatever state it needs to encode
+/// its replies, and a stateless one adds no memory to an idle connection.
 pub trait ClientProtocol: Send {
-    /// Decodes the first request in a message.
+    /// Decodes the first request in `message`.
     fn decode<'m>(&mut self, message: &'m RawMessage, limits: &RequestLimits) -> Decoded<'m>;
 
-    /// Appends the bytes for the client to `out`: whole frames on a WebSocket, and nothing if the protocol has no form for
-    /// `outgoing`. Use [`Shared::encoded`](super::Shared::encoded) for what many clients get.
+    /// Encodes `outgoing` and appends the result to `out`. On a WebSocket, the output must consist
+    /// of complete frames. Nothing is appended if the protocol cannot represent the item.
+    ///
+    /// Use [`Shared::encoded`](super::Shared::encoded) for items that are sent to many clients.
     ///
     /// # Errors
-    /// [`Abort`] if the protocol cannot go on. What is in `out` is still written.
+    ///
+    /// Returns [`Abort`] if the session cannot continue. Anything already in `out` is still
+    /// written.
     fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort>;
 
-    /// Gives the protocol the rooms of which the user is a member, in case it shows these
-    /// as subscriptions. It is called once, before anything is encoded, and the protocol
-    /// then joins the rooms by a request of its own. Later memberships come as events.
+    /// Supplies the rooms that the user is a member of, for protocols that present them as
+    /// subscriptions.
+    ///
+    /// This is called once, before anything is encoded. The protocol then generates a request to
+    /// join the rooms. Later membership changes arrive as events.
     fn add_conversations(&mut self, _rooms: Vec<JoinRoom>) {}
 
-    /// Returns whether [`Self::take_own_request`] may have a request.
+    /// Returns `true` if [`Self::take_own_request`] may return a request.
     fn has_own_request(&self) -> bool {
         false
     }
 
-    /// Takes a request that the protocol makes for its client: one that the client has implied by connecting, or the next
-    /// step of a command. It is carried out before the client's next one, with the same rights and limits.
+    /// Takes the next request that the protocol has generated on the client's behalf, such as a
+    /// join implied by connecting or the next step of a command.
+    ///
+    /// It runs before the client's next request, and is subject to the same permissions and limits.
     fn take_own_request(&mut self) -> Option<Request<'static>> {
         None
     }
 
-    /// Returns when to call [`Self::on_deadline`].
+    /// Returns the time at which [`Self::on_deadline`] should be called.
     fn deadline(&self) -> Option<Instant> {
         None
     }
 
-    /// Returns whether the client should be pinged now, before the next heartbeat.
+    /// Handles an expired deadline. Returns `true` if the client should be pinged now instead of at
+    /// the next heartbeat.
     fn on_deadline(&mut self, _now: Instant) -> bool {
         false
     }
 
-    /// Returns whether the client's requests have to wait for the reply to one of the protocol's own. Nothing is read meanwhile.
+    /// Returns `true` if the client's requests must wait for the reply to a protocol-generated
+    /// request. The connection is not read in the meantime.
     fn delays_requests(&self) -> bool {
         false
     }
 
-    /// Returns whether the protocol holds back encoded bytes. They count against the bounds of the outbox meanwhile.
+    /// Returns `true` if the protocol is buffering encoded output. Those bytes continue to count
+    /// toward the outbox limits.
     fn holds_back(&self) -> bool {
         false
     }
@@ -67,9 +79,10 @@ pub trait ClientProtocol: Send {
 /// The result of [`ClientProtocol::decode`].
 #[derive(Debug)]
 pub struct Decoded<'m> {
-    /// What the client wants.
+    /// The decoded input.
     pub input: Input<'m>,
-    /// The rest of a message with several requests. It is decoded next, and must be shorter than the message.
+    /// The remainder of a message that contains several requests. It is decoded next, and must be
+    /// shorter than the original message.
     pub rest: Option<RawMessage>,
 }
 
@@ -79,21 +92,21 @@ impl<'m> From<Input<'m>> for Decoded<'m> {
     }
 }
 
-/// What a client has sent.
+/// One decoded item from a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Input<'m> {
     /// A valid request.
     Request(Request<'m>),
-    /// Something that is answered with an error.
+    /// An invalid request, which receives an error reply.
     Invalid(InvalidRequest),
-    /// A sign of life that needs no answer, such as the answer to a ping.
+    /// A liveness signal that needs no reply, such as a pong.
     Alive {
-        /// If this sign of life also shows that the client has received its inbox up to a position, that position.
+        /// The inbox position that the signal implicitly acknowledges, if any.
         ack: Option<Position>,
     },
-    /// Something that the protocol can refuse only by closing the session.
+    /// Invalid input that the protocol can reject only by closing the session.
     Fatal(Close),
-    /// A message for the program's handler, which has a protocol of its own.
+    /// A message for an application handler that implements its own protocol.
     Raw(RawMessage),
 }
 
@@ -103,11 +116,11 @@ impl<'m> From<Result<Request<'m>, InvalidRequest>> for Input<'m> {
     }
 }
 
-/// A protocol's demand to close the session.
+/// An error from a protocol that closes the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Abort {
-    /// The code for the client.
+    /// The close code sent to the client.
     pub code: CloseCode,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub reason: &'static str,
 }

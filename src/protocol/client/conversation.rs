@@ -1,4 +1,5 @@
-//! What clients and backends ask and learn about conversations: changes of members, and the lists of members and of rooms.
+//! Request and response types for conversations (rooms with members): membership updates, member
+//! lists and room lists. Both the client protocols and the backend API use them.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -11,31 +12,33 @@ use ringpost_chat::{Data, MEMBER_DATA_BYTES_MAX, Permissions, Position, Prefs, V
 
 use super::message::StoredMessage;
 
-/// Maximum number of users in one change of members, and of the entries in one page of members or rooms.
+/// Maximum number of users in one membership update, and of entries in one page of members or
+/// rooms.
 pub const ENTRIES_MAX: u32 = 1000;
 /// Maximum number of rooms that a client can request by name.
 pub const NAMED_ROOMS_MAX: u32 = 100;
-/// A page of rooms or members ends when its last messages and its data have this many bytes together.
+/// A page of rooms or members ends once its message previews and data reach this many bytes.
 pub const LIST_BYTES: usize = 512 * 1024;
-/// About the size of a member in JSON without its name and its data, in bytes.
+/// Approximate JSON size of a member, excluding its user ID and data.
 const MEMBER_BYTES: usize = 98;
-/// About the size of a room in JSON without its name, its data and its last message, in bytes.
+/// Approximate JSON size of a room, excluding its name, data and last message.
 const ROOM_BYTES: usize = 245;
-/// About the size of the field `start` in JSON, in bytes.
+/// Approximate JSON size of the `start` field.
 pub(super) const START_BYTES: usize = 50;
 
-/// What a member may do and see. For a user who is already a member, `None` keeps the present value.
+/// A member's permissions and data. For an existing member, `None` keeps the current value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberOptions {
-    /// Whether the member may send. Default for a new member: [`Permissions::ReadWrite`].
+    /// Whether the member may send. New members default to [`Permissions::ReadWrite`].
     pub permissions: Option<Permissions>,
-    /// Whether the member sees the messages from before its membership. Default for a new member: true.
+    /// Whether the member can see messages sent before it was added. New members default to `true`.
     pub history: Option<bool>,
-    /// What all members learn about this one, such as a name: at most 1 KiB. It replaces the present data as a whole.
+    /// Data that is visible to all members, such as a display name, up to 1 KiB. It replaces the
+    /// member's existing data entirely.
     pub data: Option<Data>,
 }
 
-/// Users to add to a room and to remove from it, in one step.
+/// A set of users to add to and remove from a room in a single step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberUpdate {
     add: Vec<UserId>,
@@ -44,11 +47,14 @@ pub struct MemberUpdate {
 }
 
 impl MemberUpdate {
-    /// Checks the users. `options` apply to all in `add`. A user who is twice in one list counts once.
+    /// Creates an update. `options` applies to every user in `add`. Duplicates within a list are
+    /// ignored.
     ///
     /// # Errors
-    /// [`ErrorCode::TooLarge`] for more than 1,000 users, or too much data. [`ErrorCode::BadRequest`] if a user is in both lists, or
-    /// an anonymous client is to be added.
+    ///
+    /// Returns [`ErrorCode::TooLarge`] if there are more than 1,000 users or the member data is too
+    /// large. Returns [`ErrorCode::BadRequest`] if a user is in both lists, or if `add` contains a
+    /// reserved ID such as an anonymous client's.
     pub fn new(
         mut add: Vec<UserId>,
         mut remove: Vec<UserId>,
@@ -74,7 +80,7 @@ impl MemberUpdate {
         let bad = |message| Err(Rejection::new(ErrorCode::BadRequest, message));
         if let Some(user) = add.iter().find(|user| user.is_reserved()) {
             return bad(format!(
-                "{user} cannot be a member: the id is reserved for anonymous clients or for backends"
+                "{user} cannot be a member: the ID is reserved for anonymous clients or backends"
             ));
         }
         if let Some(user) = add.iter().find(|user| remove.binary_search(user).is_ok()) {
@@ -97,13 +103,13 @@ impl MemberUpdate {
         &self.remove
     }
 
-    /// Returns what the added users may do and see.
+    /// Returns the options for the added users.
     pub fn options(&self) -> &MemberOptions {
         &self.options
     }
 }
 
-/// Returns the name of rights in JSON.
+/// Returns the JSON name for `permissions`.
 pub const fn name_of(permissions: Permissions) -> &'static str {
     match permissions {
         Permissions::Read => "r",
@@ -114,29 +120,29 @@ pub const fn name_of(permissions: Permissions) -> &'static str {
 /// A member of a room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The member's id.
+    /// The member's user ID.
     pub user: UserId,
     /// Whether the member may send.
     pub permissions: Permissions,
-    /// The member has read the messages up to here.
+    /// The member's read position.
     pub read: Position,
-    /// What a backend has said about the member.
+    /// The data that a backend has set for the member.
     pub data: Data,
 }
 
-/// A page of the members of a room, ordered by user id.
+/// A page of a room's members, ordered by user ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberPage {
-    /// Number of members on all pages.
+    /// The total number of members across all pages.
     pub count: u64,
-    /// The members of this page.
+    /// The members on this page.
     pub members: Vec<Member>,
-    /// True if another page follows.
+    /// Whether another page follows.
     pub more: bool,
 }
 
 impl MemberPage {
-    /// Returns the user after whom the next page begins, if there is one.
+    /// Returns the cursor for the next page, if there is one.
     pub fn next(&self) -> Option<&UserId> {
         self.members
             .last()
@@ -144,20 +150,21 @@ impl MemberPage {
             .map(|member| &member.user)
     }
 
-    /// Returns about the size of the page in JSON, in bytes.
+    /// Returns the approximate JSON size of the page, in bytes.
     pub fn size(&self) -> usize {
-        let each = self.members.iter();
-        each.map(|member| MEMBER_BYTES + member.user.as_str().len() + member.data.size())
+        self.members
+            .iter()
+            .map(|member| MEMBER_BYTES + member.user.as_str().len() + member.data.size())
             .sum()
     }
 }
 
-/// Selects a page of the members of a room.
+/// Selects a page of a room's members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembersQuery {
-    /// The last user of the page before.
+    /// The last user on the previous page.
     pub after: Option<UserId>,
-    /// Maximum number of members, 1 to 1,000. Default: 1,000.
+    /// The maximum number of members, from 1 to 1,000. Defaults to 1,000.
     pub limit: u32,
 }
 
@@ -170,13 +177,13 @@ impl Default for MembersQuery {
     }
 }
 
-/// The sort key of a room list: when a room's last message was sent or, if the member sees none,
-/// when the member was added. The version breaks ties within a millisecond.
+/// The sort key of a room list: the time of the room's last message or, if the member cannot see
+/// any, the time that the member was added.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Recency {
-    /// In milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     pub ts_ms: u64,
-    /// The version that the owner gave the message.
+    /// The version that the owner assigned to the message. Breaks ties within a millisecond.
     pub version: Version,
 }
 
@@ -187,7 +194,7 @@ impl From<Version> for Recency {
     }
 }
 
-/// A cursor into a room list, which starts with the most recent room. It is opaque to clients.
+/// An opaque cursor into a room list. Cursors sort the most recent room first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoomCursor {
     last: Reverse<Recency>,
@@ -195,7 +202,7 @@ pub struct RoomCursor {
 }
 
 impl RoomCursor {
-    /// Returns the cursor of a room.
+    /// Creates a cursor that points at `room`.
     pub fn new(room: RoomName, recency: Recency) -> Self {
         let last = Reverse(recency);
         Self { last, room }
@@ -206,7 +213,7 @@ impl RoomCursor {
         &self.room
     }
 
-    /// Reads the text that [`fmt::Display`] has written. Returns `None` for any other.
+    /// Parses a cursor from its [`fmt::Display`] form. Returns `None` for any other text.
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (ts_ms, rest) = bytes.split_first_chunk()?;
@@ -229,15 +236,15 @@ impl fmt::Display for RoomCursor {
     }
 }
 
-/// The explanation for an `after` that [`RoomCursor::parse`] refuses.
+/// The error message for an `after` value that [`RoomCursor::parse`] rejects.
 pub const NOT_A_CURSOR: &str = "`after` must be the `next` of an earlier page";
 
-/// Selects a page of the rooms of a user.
+/// Selects a page of a user's room list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoomsQuery {
-    /// The `next` of the page before.
+    /// The `next` cursor from the previous page.
     pub after: Option<RoomCursor>,
-    /// Maximum number of rooms, 1 to 1,000. Default: 50.
+    /// The maximum number of rooms, from 1 to 1,000. Defaults to 50.
     pub limit: u32,
 }
 
@@ -250,12 +257,12 @@ impl Default for RoomsQuery {
     }
 }
 
-/// The rows of a room list that a request asks for.
+/// The part of a room list that a request selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoomSelection {
-    /// One page. The owners of all the user's rooms are consulted, to sort and count them.
+    /// One page. Sorting and counting requires querying the owners of all of the user's rooms.
     Page(RoomsQuery),
-    /// Up to [`NAMED_ROOMS_MAX`] distinct rooms. Only their owners are consulted.
+    /// Up to [`NAMED_ROOMS_MAX`] distinct rooms. Only their owners are queried.
     Named(Vec<RoomName>),
 }
 
@@ -265,49 +272,53 @@ impl From<RoomsQuery> for RoomSelection {
     }
 }
 
-/// A room as one of its members sees it.
+/// A room from the perspective of one of its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conversation {
-    /// The name of the room.
+    /// The room name.
     pub room: RoomName,
     /// Whether the member may send.
     pub permissions: Permissions,
-    /// Number of messages after `read`, also those that are no longer stored.
+    /// The number of messages after `read`, including any that are no longer stored.
     pub unread: u64,
-    /// Number of those that mention the member.
+    /// The number of unread messages that mention the member.
     pub mentions: u64,
-    /// The data of the room, such as its title.
+    /// The room's data, such as its title.
     pub data: Data,
-    /// The member's own settings.
+    /// The member's private preferences for the room.
     pub prefs: Prefs,
-    /// The member has read the messages up to here.
+    /// The member's read position.
     pub read: Position,
-    /// The end of the room's stream when the list was made. The other fields describe the room at this position.
+    /// The end of the room's stream when the list was built. The other fields describe the room as
+    /// of this position.
     pub top: Position,
-    /// The session that asked receives the messages after this position. `None` until it listens to the room, and for a backend.
+    /// The position after which the requesting session receives live messages. `None` for a
+    /// backend, or if the session is not yet subscribed to the room.
     pub start: Option<Position>,
     /// When the user became a member, in milliseconds since the Unix epoch.
     pub added_ts_ms: u64,
-    /// A preview of the last message that is not silent, unless the member may see none. Its body
-    /// has at most 512 bytes.
+    /// A preview of the last non-silent message, with a body of at most 512 bytes. `None` if the
+    /// member cannot see any.
     pub last: Option<StoredMessage>,
 }
 
-/// A page of the rooms of a user.
+/// A page of a user's room list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conversations {
-    /// Number of unread messages in the rooms of all pages, as far as the user's settings for each room count them.
+    /// The total number of unread messages across all pages, subject to the user's preferences for
+    /// each room.
     pub unread: u64,
-    /// The rooms of this page, the most recent first.
+    /// The rooms on this page, most recent first.
     pub rooms: Vec<Conversation>,
-    /// The `after` of the next page, if there is one.
+    /// The cursor for the next page, if there is one.
     pub next: Option<RoomCursor>,
-    /// The rooms whose owners have not answered, sorted. They are on no page, and do not count in `unread`.
+    /// The rooms whose owners did not respond, sorted by name. They are excluded from all pages and
+    /// from `unread`.
     pub unavailable: Vec<RoomName>,
 }
 
 impl Conversations {
-    /// Returns about the size of the page in JSON, in bytes.
+    /// Returns the approximate JSON size of the page, in bytes.
     pub fn size(&self) -> usize {
         let rooms = self.rooms.iter().map(|conversation| {
             let stream = StreamKey::Room(conversation.room.clone());
@@ -343,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_names_each_user_once_and_no_anonymous_client() {
+    fn updates_are_deduplicated_and_validated() {
         assert_eq!(update(&["b", "a", "b"], &[]), update(&["a", "b"], &[]));
         assert_eq!(update(&["a"], &["c", "a"]), Err(ErrorCode::BadRequest));
         assert_eq!(update(&["~anon-1"], &[]), Err(ErrorCode::BadRequest));
@@ -352,24 +363,24 @@ mod tests {
     }
 
     #[test]
-    fn cursors_sort_the_newest_first_and_survive_their_text() {
+    fn cursors_sort_newest_first_and_round_trip() {
         let at = |room, ts_ms, version| {
             let version = Version(version);
             RoomCursor::new(RoomName::new(room).unwrap(), Recency { ts_ms, version })
         };
-        let all = [
+        let cursors = [
             at("z", 9, 1),
             at("y & ü", 8, 7),
             at("x", 8, 6),
             at("a", 0, 0),
             at("b", 0, 0),
         ];
-        assert!(all.is_sorted());
-        for cursor in all {
+        assert!(cursors.is_sorted());
+        for cursor in cursors {
             assert_eq!(RoomCursor::parse(&cursor.to_string()), Some(cursor));
         }
-        for wrong in ["", "lobby", "ticket:42", &"A".repeat(22)] {
-            assert_eq!(RoomCursor::parse(wrong), None, "{wrong}");
+        for invalid in ["", "lobby", "ticket:42", &"A".repeat(22)] {
+            assert_eq!(RoomCursor::parse(invalid), None, "{invalid}");
         }
     }
 }

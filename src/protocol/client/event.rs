@@ -1,4 +1,4 @@
-//! What a node tells clients without being asked, other than messages, in no particular encoding.
+//! Server-initiated events other than messages, independent of any encoding.
 
 use std::sync::Arc;
 
@@ -10,29 +10,28 @@ use serde::Serialize;
 use super::conversation::START_BYTES;
 use super::presence::ClientChanges;
 use super::reply::RequestId;
-use super::room::Start;
+use super::room::{Start, Subscription};
 use super::shared::Shared;
-use crate::api::sessions::Subscription;
 
-/// About the size of an event in JSON without its names and texts, in bytes.
+/// Approximate JSON size of an event, excluding its variable-length fields.
 const EVENT_BYTES: usize = 64;
-/// About the further size of a [`Welcome`] in JSON, in bytes.
+/// Approximate additional JSON size of a [`Welcome`].
 const WELCOME_BYTES: usize = 128;
 
-/// The explanation of [`Event::EventsDropped`], for people.
+/// The error message for [`Event::EventsDropped`].
 pub const EVENTS_DROPPED: &str =
-    "events were dropped: ask for `presence`, `members` and `rooms` again";
+    "events were dropped: request `presence`, `members` and `rooms` again";
 
-/// The explanation of [`Event::Unsubscribed`], for people.
+/// The error message for [`Event::Unsubscribed`].
 pub(super) const UNSUBSCRIBED: &str = "a backend has removed the session from the room";
 
-/// Why a client should connect to another node.
+/// The reason that a client is redirected to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    /// Another node has become the owner of the user.
+    /// Another node has become the user's owner.
     Moved,
-    /// This node is about to stop.
+    /// This node is shutting down.
     Drain,
     /// The client connected to a node that does not own the user.
     NotOwner,
@@ -44,114 +43,123 @@ pub struct Welcome {
     pub user: UserId,
     pub session: SessionId,
     pub node: NodeId,
-    /// Where the replay of the inbox starts.
+    /// The position from which the inbox is replayed.
     pub start: Option<Start>,
-    /// The mean time between two pings of the node.
+    /// The mean interval between pings from the node.
     pub heartbeat_ms: u64,
-    /// Maximum size of a message from the client, in bytes.
+    /// The maximum size of a message from the client, in bytes.
     pub message_bytes_max: usize,
-    /// The time for which the repeat of a change is recognised.
+    /// How long a retried change is still recognized as a duplicate.
     pub dedupe_window_ms: u64,
-    /// When the session's token expires, in milliseconds since the Unix epoch, if ever.
+    /// When the session's token expires, in milliseconds since the Unix epoch. `None` if it does
+    /// not expire.
     pub expires_at: Option<u64>,
 }
 
-/// A backend or a membership has added a session to a room. The room's messages follow.
+/// The details of a server-side subscription, created by a backend or by the user's membership. The
+/// room's messages follow this event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscribed {
     pub terms: Arc<Subscription>,
     pub start: Start,
-    /// The user is a member, so its next sessions get the room, too.
+    /// Whether the user is a member, in which case future sessions are subscribed as well.
     pub is_conversation: bool,
 }
 
-/// A change that clients are told of. docs/reference/client-protocol.md describes the fields.
+/// A notification that the node pushes to a client. See `docs/reference/client-protocol.md` for the
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The session is accepted.
+    /// The session has been established.
     Welcome(Box<Welcome>),
-    /// A user has joined or left a room that the session is in.
+    /// A user joined or left a room that the session is in.
     Member {
         room: RoomName,
         user: UserId,
         joined: bool,
     },
-    /// A user has become a member of a room, or is no longer one.
+    /// A user was added to or removed from a room's members.
     Membership {
         room: RoomName,
         user: UserId,
         is_member: bool,
-        /// Set only for the member's own sessions, which get the messages after this position.
+        /// The position after which the session receives the room's messages. Set only for the
+        /// member's own sessions.
         start: Option<Position>,
     },
-    /// A member has read a room up to a position.
+    /// A member's read position advanced.
     Read {
         room: RoomName,
         user: UserId,
         position: Position,
     },
-    /// A room of which the user is a member has this data now.
+    /// The data of one of the user's conversations changed.
     RoomData { room: RoomName, data: Data },
-    /// The user has these settings for a room now.
+    /// The user's preferences for a room changed.
     Prefs { room: RoomName, prefs: Prefs },
-    /// Clients have joined or left a stream in which the session is a follower.
+    /// Clients joined or left a stream that the session
+    /// [follows](super::presence::ProfileFields::follows).
     Clients(Shared<ClientChanges>),
-    /// A user whose presence the session follows has come or gone.
+    /// A user in the session's presence subscriptions came online or went offline.
     UserChanged { user: UserId, online: bool },
-    /// The users have changed in a room whose presence the session follows.
+    /// The users of a room in the session's presence subscriptions changed.
     RoomChanged {
         room: RoomName,
         count: u64,
-        /// The user who has joined (`true`) or left, if known.
+        /// The user who joined (`true`) or left (`false`), if known.
         who: Option<(UserId, bool)>,
     },
-    /// A backend or a membership has added the session to a room.
+    /// The session was subscribed to a room by a backend or through a membership.
     Subscribed(Box<Subscribed>),
-    /// A backend has removed the session, whose user is `user`, from a room.
+    /// A backend removed the session from a room. `user` is the session's user.
     Unsubscribed { room: RoomName, user: UserId },
-    /// A backend has changed when the session expires: to this time in milliseconds since the Unix epoch, or to never.
+    /// A backend changed the session's expiry, given in milliseconds since the Unix epoch. `None`
+    /// means that it no longer expires.
     ExpiryChanged { expires_at: Option<u64> },
-    /// The session's own right to a room has ended, but it stays in the room because
-    /// its user is a member. That right does not expire.
+    /// The session's own permission for a room has lapsed, but it stays subscribed because its user
+    /// is a member. Access through membership does not expire.
     KeptAsMember(RoomName),
-    /// `user` has acknowledged the message `id`, whose sender wanted to know.
+    /// `user` acknowledged message `id`, whose sender requested a delivery notification.
     Delivered { id: RequestId, user: UserId },
-    /// The session's token expires after this time.
+    /// The session's token expires in `in_ms` milliseconds.
     TokenExpiring { in_ms: u64 },
-    /// The client should connect to `url`.
+    /// The client should reconnect to `url`.
     Redirect {
         url: String,
         reason: Reason,
-        /// Time to stay on this connection.
+        /// How long the client should stay on this connection first.
         after_ms: Option<u64>,
     },
-    /// A request without an id has failed.
+    /// A request without an ID failed.
     Error(Rejection),
-    /// The session was removed from a room. With the code
-    /// [`Unknown`](ringpost_base::error::ErrorCode::Unknown) it is still there, but may have missed messages.
+    /// The session was removed from a room. If the code is
+    /// [`Unknown`](ringpost_base::error::ErrorCode::Unknown), the session is still subscribed but
+    /// may have missed messages.
     RoomError {
         room: RoomName,
         rejection: Rejection,
     },
-    /// The session has lost a presence subscription.
+    /// One of the session's presence subscriptions ended.
     PresenceError {
         key: StreamKey,
         rejection: Rejection,
     },
-    /// The client has all messages of a quiet stream up to a position, which stays valid for about `valid_ms` milliseconds.
+    /// Refreshes the client's position in an idle stream. The client has every message up to
+    /// `position`, which stays valid for about `valid_ms` milliseconds.
     Position {
         stream: StreamKey,
         position: Position,
         valid_ms: u64,
     },
-    /// Events were dropped, because the client reads too slowly or its node has missed them.
+    /// Events were dropped, either because the client reads too slowly or because its node missed
+    /// them.
     EventsDropped,
 }
 
 impl Event {
-    /// Returns about the size of the event in JSON, in bytes.
+    /// Returns the approximate JSON size of the event, in bytes.
     pub fn size(&self) -> usize {
-        let texts = match self {
+        let variable_bytes = match self {
             Self::Welcome(welcome) => WELCOME_BYTES + welcome.user.as_str().len(),
             Self::Member { room, user, .. } => room.as_str().len() + user.as_str().len(),
             Self::Membership {
@@ -188,6 +196,6 @@ impl Event {
             Self::Position { stream, .. } => stream.as_str().len(),
             Self::EventsDropped => EVENTS_DROPPED.len(),
         };
-        EVENT_BYTES + texts
+        EVENT_BYTES + variable_bytes
     }
 }

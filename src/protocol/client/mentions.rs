@@ -1,4 +1,4 @@
-//! The users that a request mentions.
+//! The validated `mentions` list of a request.
 
 use std::sync::Arc;
 
@@ -6,15 +6,16 @@ use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::UserId;
 use ringpost_chat::Mentions;
 
-/// The users that a message or an edit mentions. A clone copies no text.
+/// The users that a message or an edit mentions. Cloning is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MentionList(Arc<str>);
 
 impl MentionList {
-    /// Checks the number of users. One that is named twice counts once.
+    /// Creates a list, ignoring duplicates.
     ///
     /// # Errors
-    /// [`ErrorCode::TooLarge`] for more than 50.
+    ///
+    /// Returns [`ErrorCode::TooLarge`] if there are more than 50 distinct users.
     pub fn new(users: &[UserId]) -> Result<Self, Rejection> {
         let users: indexmap::IndexSet<_> = users.iter().map(UserId::as_str).collect();
         if users.len() > Mentions::USERS_MAX {
@@ -27,7 +28,7 @@ impl MentionList {
         Ok(Self(Vec::from_iter(users).join("\n").into()))
     }
 
-    /// Returns the users, as a message carries them.
+    /// Returns the list in the borrowed form that a message's metadata uses.
     pub fn view(&self) -> Mentions<'_> {
         Mentions(&self.0)
     }

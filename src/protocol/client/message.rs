@@ -1,32 +1,32 @@
-//! Messages on their way to clients, in no particular encoding.
+//! Message types, independent of any encoding.
 
 use bytes::Bytes;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_chat::{Meta, MetaFlags, Position};
 use smallvec::SmallVec;
 
-/// About the size of a message in JSON without its names, its id and its body, in bytes.
+/// Approximate JSON size of a message, excluding its sender, recipient, ID and body.
 const MESSAGE_BYTES: usize = 100;
-/// About the size of a position in JSON, in bytes.
+/// Approximate JSON size of a position.
 const POSITION_BYTES: usize = 48;
 
-/// A client's message, reassembled from its frames and checked.
+/// A complete WebSocket message, reassembled from its frames and validated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RawMessage {
-    /// A text, valid UTF-8.
+    /// A text message. The payload is valid UTF-8.
     Text(Bytes),
-    /// Bytes.
+    /// A binary message.
     Binary(Bytes),
 }
 
 impl RawMessage {
-    /// Returns the payload, of either kind.
+    /// Returns the payload.
     pub fn payload(&self) -> &Bytes {
         let (Self::Text(payload) | Self::Binary(payload)) = self;
         payload
     }
 
-    /// Returns a copy with a buffer of its own.
+    /// Returns a deep copy that does not share the original's buffer.
     pub fn copied(&self) -> Self {
         match self {
             Self::Text(text) => Self::Text(Bytes::copy_from_slice(text)),
@@ -35,17 +35,18 @@ impl RawMessage {
     }
 }
 
-/// Who gets a message.
+/// The recipient of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Recipient {
-    /// The sessions of a user, or the members of a room.
+    /// A user's inbox or a room.
     Stream(StreamKey),
-    /// Every session of the cluster; never with [`Qos::AtLeastOnce`](super::Qos::AtLeastOnce).
+    /// Every session in the cluster. Not allowed with
+    /// [`Qos::AtLeastOnce`](super::Qos::AtLeastOnce).
     Everyone,
 }
 
 impl Recipient {
-    /// The stream of the recipient; `None` for everyone.
+    /// Returns the recipient's stream, or `None` for everyone.
     pub fn key(&self) -> Option<&StreamKey> {
         match self {
             Self::Stream(key) => Some(key),
@@ -66,36 +67,36 @@ impl From<&RoomName> for Recipient {
     }
 }
 
-/// One message, stored or transient, as a protocol encodes it.
+/// A borrowed view of a stored or transient message, for a protocol to encode.
 #[derive(Debug, Clone, Copy)]
 pub struct Message<'a> {
-    /// The position in the stream; `None` for a transient message.
+    /// The position in the stream, or `None` for a transient message.
     pub position: Option<Position>,
-    /// The sender's id for the message, unique together with `from` and the stream.
+    /// The ID chosen by the sender. It is unique per sender and stream.
     pub id: &'a str,
     /// The sender.
     pub from: &'a str,
-    /// The recipient; `None` stands for everyone.
+    /// The recipient, or `None` for everyone.
     pub to: Option<&'a StreamKey>,
     /// A JSON value.
     pub body: &'a str,
-    /// What the message carries beside its body.
+    /// The message's metadata, such as its state, tags and mentions.
     pub meta: Meta<'a>,
     /// When a node accepted the message, in milliseconds since the Unix epoch.
     pub ts_ms: u64,
 }
 
-/// A stored message with its position in its stream.
+/// A stored message and its position in the stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredMessage {
-    /// The position after the message.
+    /// The position immediately after the message.
     pub position: Position,
-    /// The sender, the id and the body.
+    /// The message itself.
     pub message: ringpost_chat::Message,
 }
 
 impl StoredMessage {
-    /// Returns the message as a protocol encodes it.
+    /// Returns a borrowed view for encoding.
     pub fn view<'a>(&'a self, stream: &'a StreamKey) -> Message<'a> {
         let (meta, body) = self.message.meta_and_body();
         Message {
@@ -109,23 +110,23 @@ impl StoredMessage {
         }
     }
 
-    /// Returns about the size of the message in JSON, in bytes.
+    /// Returns the approximate JSON size of the message, in bytes.
     pub(super) fn size(&self, stream: &StreamKey) -> usize {
-        overhead(Some(stream)) + POSITION_BYTES + self.message.size() + escapes(self.message.id())
+        overhead(Some(stream)) + POSITION_BYTES + self.message.size() + escape_overhead(self.message.id())
     }
 }
 
-/// Stored messages that follow each other in one stream and one epoch.
+/// A batch of consecutive stored messages from one stream and epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredMessages {
-    /// The inbox or the room.
+    /// The inbox or room.
     pub stream: StreamKey,
-    /// The messages, the oldest first.
+    /// The messages, oldest first.
     pub messages: Vec<StoredMessage>,
 }
 
 impl StoredMessages {
-    /// Creates a list with one message.
+    /// Creates a batch containing a single message.
     pub fn one(stream: &StreamKey, position: Position, message: ringpost_chat::Message) -> Self {
         Self {
             stream: stream.clone(),
@@ -133,12 +134,12 @@ impl StoredMessages {
         }
     }
 
-    /// Returns the messages in their order.
+    /// Iterates over the messages in order.
     pub fn messages(&self) -> impl Iterator<Item = Message<'_>> {
         self.messages.iter().map(|stored| stored.view(&self.stream))
     }
 
-    /// Returns about the size of the messages in JSON, in bytes.
+    /// Returns the approximate JSON size of the batch, in bytes.
     pub fn size(&self) -> usize {
         self.messages
             .iter()
@@ -147,7 +148,7 @@ impl StoredMessages {
     }
 }
 
-/// Transient messages (`qos` 0) that one sender has sent to one recipient at once.
+/// A batch of transient (`qos` 0) messages with the same sender, recipient and timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransientMessages {
     /// The sender.
@@ -156,25 +157,26 @@ pub struct TransientMessages {
     pub to: Recipient,
     /// When a node accepted the messages, in milliseconds since the Unix epoch.
     pub ts_ms: u64,
-    /// The id, the packed [`Meta`] and the body of each message, one after the other. So a message needs no allocation of its own.
+    /// The ID, packed [`Meta`] and body of every message, concatenated to avoid an allocation per
+    /// message.
     text: String,
     lengths: SmallVec<[Lengths; 1]>,
     body_bytes: usize,
-    /// Number of bytes that escaping the ids adds in JSON.
+    /// The number of bytes that JSON escaping adds to the IDs.
     escape_bytes: usize,
 }
 
-/// The lengths of one message's id and body in [`TransientMessages::text`], in
-/// bytes. `parts` describes the packed [`Meta`] between them.
+/// The byte lengths of one message's ID and body within [`TransientMessages::text`]. `meta_flags`
+/// describes the packed [`Meta`] between them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Lengths {
     id: u8,
-    parts: MetaFlags,
+    meta_flags: MetaFlags,
     body: usize,
 }
 
 impl TransientMessages {
-    /// Creates a list without messages.
+    /// Creates an empty batch.
     pub fn new(from: UserId, to: Recipient, ts_ms: u64) -> Self {
         Self {
             from,
@@ -187,45 +189,45 @@ impl TransientMessages {
         }
     }
 
-    /// Makes space for this number of further messages, whose ids and bodies have `bytes` bytes together.
+    /// Reserves capacity for `messages` more messages whose IDs and bodies total `bytes` bytes.
     pub fn reserve(&mut self, messages: usize, bytes: usize) {
         self.lengths.reserve(messages);
         self.text.reserve(bytes);
     }
 
-    /// Adds a message. `id` has 1 to 64 bytes, and `body` is a JSON value.
+    /// Appends a message. `id` must be 1-64 bytes long, and `body` must be a JSON value.
     pub fn push(&mut self, id: &str, body: &str) {
         self.push_with(id, Meta::default(), body);
     }
 
-    /// Like [`Self::push`], for a message that carries more than its body.
+    /// Like [`Self::push`], but with metadata.
     pub fn push_with(&mut self, id: &str, meta: Meta<'_>, body: &str) {
         self.reserve(1, id.len() + meta.text_bytes() + body.len());
         self.body_bytes += body.len();
-        self.escape_bytes += escapes(id);
+        self.escape_bytes += escape_overhead(id);
         self.text.push_str(id);
-        let parts = meta.pack(&mut self.text);
+        let meta_flags = meta.pack(&mut self.text);
         self.text.push_str(body);
         self.lengths.push(Lengths {
-            id: u8::try_from(id.len()).expect("message ids are short"),
-            parts,
+            id: u8::try_from(id.len()).expect("message IDs are at most 64 bytes"),
+            meta_flags,
             body: body.len(),
         });
     }
 
-    /// Frees the spare memory, which [`Self::size`] does not count.
+    /// Releases spare capacity, which [`Self::size`] does not account for.
     pub fn shrink_to_fit(&mut self) {
         self.text.shrink_to_fit();
         self.lengths.shrink_to_fit();
     }
 
-    /// Returns the messages in their order.
+    /// Iterates over the messages in order.
     pub fn messages(&self) -> impl Iterator<Item = Message<'_>> {
         let mut rest = self.text.as_str();
         self.lengths.iter().map(move |lengths| {
             let (id, meta, body);
             (id, rest) = rest.split_at(lengths.id.into());
-            (meta, rest) = lengths.parts.unpack(rest);
+            (meta, rest) = lengths.meta_flags.unpack(rest);
             (body, rest) = rest.split_at(lengths.body);
             Message {
                 position: None,
@@ -239,7 +241,8 @@ impl TransientMessages {
         })
     }
 
-    /// Returns the text that the ids, metas and bodies of [`Self::messages`] are parts of.
+    /// Returns the buffer that the items of [`Self::messages`] borrow their IDs, metadata and
+    /// bodies from.
     pub fn text(&self) -> &str {
         &self.text
     }
@@ -249,29 +252,32 @@ impl TransientMessages {
         self.lengths.len() as u64
     }
 
-    /// Returns the size of all bodies, in bytes.
+    /// Returns the total size of the bodies, in bytes.
     pub fn body_bytes(&self) -> usize {
         self.body_bytes
     }
 
-    /// Returns about the size of the messages in JSON, in bytes.
+    /// Returns the approximate JSON size of the batch, in bytes.
     pub fn size(&self) -> usize {
-        let each = overhead(self.to.key()) + self.from.as_str().len();
-        self.lengths.len() * each + self.text.len() + self.escape_bytes
+        let per_message = overhead(self.to.key()) + self.from.as_str().len();
+        self.lengths.len() * per_message + self.text.len() + self.escape_bytes
     }
 }
 
-/// Returns about the size of a message in JSON without its sender, its id and its
-/// body. A room's name occurs twice: in `stream` and in `to`.
+/// Returns the approximate JSON size of a message, excluding its sender, ID and body.
 fn overhead(to: Option<&StreamKey>) -> usize {
-    let names = to.map_or(0, |key| {
-        key.as_str().len() * (1 + usize::from(key.is_room()))
-    });
+    let names = match to {
+        // A room's name appears in both `stream` and `to`.
+        Some(key) if key.is_room() => 2 * key.as_str().len(),
+        Some(key) => key.as_str().len(),
+        None => 0,
+    };
     MESSAGE_BYTES + names
 }
 
-/// Returns about how many bytes escaping adds to a text in JSON. A control character takes up to six.
-fn escapes(text: &str) -> usize {
+/// Estimates how many bytes JSON escaping adds to `text`. A control character expands to as many as
+/// six.
+fn escape_overhead(text: &str) -> usize {
     let added = |byte: u8| match byte {
         ..b' ' => 5,
         b'"' | b'\\' => 1,

@@ -1,16 +1,21 @@
-//! What clients and nodes say to each other, as types, and the protocols that put it into bytes.
+//! The requests, replies and events exchanged between clients and a node, and the codecs that
+//! serialize them.
 //!
 //! ```text
 //! bytes ─ ClientProtocol::decode ─▶ Request ─▶ session ─▶ router
 //! bytes ◀─ ClientProtocol::encode ─ Outgoing ◀─ outbox ◀─ router
 //! ```
 //!
-//! The session and the router know only the types. [`json`] is Ringpost's own protocol, and [`raw`] passes messages to a
-//! program's handler. A protocol that also needs endpoints of its own has its folder in `frontend`. [`api`](crate::api) is the JSON
-//! of the API for backends.
+//! The session and the router see only the types, never an encoding. The *outbox* is the session's
+//! bounded queue of [`Outgoing`] items.
 //!
-//! *Invariant:* a body is never decoded and encoded again. It goes from [`Request`] to [`Outgoing`] as the sender wrote it.
-//! Only the parts of an open message lose their needless escapes; see `SendRequest::prepare`.
+//! [`json`] implements Ringpost's native protocol, and [`raw`] passes messages through to an
+//! application's handler. Protocols that need their own endpoints, such as Centrifugo's, are
+//! implemented in the `frontend` module of `ringpost-server`.
+//!
+//! *Invariant:* a message body is never decoded and re-encoded. It travels from [`Request`] to
+//! [`Outgoing`] exactly as the sender wrote it. The one exception is that [`SendRequest::prepare`]
+//! removes unnecessary escapes from the content of an open message.
 
 mod body;
 pub mod centrifugo;
@@ -32,8 +37,7 @@ pub mod room;
 mod shared;
 mod tags;
 
-pub use self::body::within_limits;
-pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body};
+pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body, within_limits};
 pub use self::codec::{Abort, ClientProtocol, Decoded, Input};
 pub use self::event::{EVENTS_DROPPED, Event, Reason, Subscribed, Welcome};
 pub use self::mentions::MentionList;
@@ -45,11 +49,9 @@ pub use self::page::{Messages, PAGE_MESSAGES_MAX, Page};
 pub use self::reply::{JoinedRoom, Receipt, Reply, RequestId, RequestIds};
 pub use self::request::{
     Byline, Call, InvalidRequest, JOIN_DATA_BYTES_MAX, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX,
-    Request, RequestLimits, SendKind, SendMeta, SendRequest, is_request_id,
-};
-pub use self::request::{
-    check_qos, checked_around, checked_method, checked_reaction, checked_room, checked_target,
-    checked_timeout, checked_user,
+    Request, RequestLimits, SendKind, SendMeta, SendRequest, check_qos, checked_around,
+    checked_method, checked_reaction, checked_room, checked_target, checked_timeout, checked_user,
+    is_request_id,
 };
 pub use self::shared::Shared;
 pub use self::tags::{TAGS_BYTES_MAX, Tags};

@@ -1,4 +1,4 @@
-//! Everything that can wait in a session's outbox.
+//! The items that can be queued in a session's outbox.
 
 use bytes::Bytes;
 use ringpost_base::error::ErrorCode;
@@ -9,34 +9,37 @@ use super::reply::Reply;
 use super::shared::Shared;
 use crate::websocket::frame;
 
-/// About the size of a frame's header, in bytes.
-const HEAD_BYTES: usize = 4;
+/// Approximate size of a frame header.
+const HEADER_BYTES: usize = 4;
 
-/// Something for a client. It is encoded when it is written, by the [`ClientProtocol`](super::ClientProtocol) of the
-/// connection.
+/// An item to send to a client. The connection's [`ClientProtocol`](super::ClientProtocol) encodes
+/// it just before it is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outgoing {
-    /// Messages with `qos` 1.
+    /// Stored (`qos` 1) messages.
     Stored(Shared<StoredMessages>),
-    /// Messages with `qos` 0.
+    /// Transient (`qos` 0) messages.
     Transient(Shared<TransientMessages>),
-    /// The answer to a request.
+    /// The reply to a request.
     Reply(Box<Reply>),
-    /// A change that the client is told of.
+    /// A server-initiated event.
     Event(Shared<Event>),
-    /// A message of a program that has a protocol of its own.
+    /// A message from an application that implements its own protocol.
     Raw(RawMessage),
-    /// The node's heartbeat, which the client has to answer.
+    /// A heartbeat, to which the client must respond.
     Ping,
-    /// The answer to a Ping frame with this payload.
+    /// The response to a Ping frame, echoing its payload.
     Pong(Bytes),
-    /// The end of the session. Nothing follows it.
+    /// The end of the session. Nothing is sent after it.
     Close(Box<Close>),
 }
 
 impl Outgoing {
-    /// Returns what this counts against the bounds of an outbox, in bytes: about its size in Ringpost's own protocol, and
-    /// never 0. So the bounds are the same for all protocols.
+    /// Returns the number of bytes that this item counts toward the outbox limits, which is never
+    /// 0.
+    ///
+    /// This is the item's approximate size in Ringpost's native protocol, so that the limits behave
+    /// the same for every protocol.
     pub fn size(&self) -> usize {
         let size = match self {
             Self::Stored(messages) => messages.size(),
@@ -48,7 +51,7 @@ impl Outgoing {
             Self::Pong(payload) => payload.len(),
             Self::Close(close) => close.reason.len(),
         };
-        HEAD_BYTES + size
+        HEADER_BYTES + size
     }
 }
 
@@ -70,22 +73,22 @@ impl From<Close> for Outgoing {
     }
 }
 
-/// How a session ends.
+/// The code and reason with which a session is closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Close {
-    /// A [`CloseCode`](ringpost_base::error::CloseCode) or a code of the program. `None` is the
-    /// answer to a client's Close frame without a code.
+    /// A [`CloseCode`](ringpost_base::error::CloseCode) or an application-defined code. `None` when
+    /// replying to a Close frame that had no code.
     pub code: Option<u16>,
-    /// The code that a backend has chosen for protocols other than Ringpost's own. Those protocols send it unchanged.
+    /// A code chosen by a backend for protocols other than the native one, which send it unchanged.
     pub other_code: Option<u16>,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub reason: Box<str>,
-    /// The client is told this error first, with `reason` as its message.
+    /// An error to send before closing, with `reason` as its message.
     pub error: Option<ErrorCode>,
 }
 
 impl Close {
-    /// Creates an end without an error.
+    /// Creates a close that is not preceded by an error.
     pub fn new(code: u16, reason: &str) -> Self {
         Self {
             code: Some(code),
@@ -95,7 +98,7 @@ impl Close {
         }
     }
 
-    /// Returns the Close frame of a WebSocket.
+    /// Encodes the WebSocket Close frame.
     pub fn frame(&self) -> Bytes {
         frame::close(self.code, &self.reason)
     }

@@ -1,4 +1,4 @@
-//! Pages of the stored messages of a stream.
+//! Pagination of a stream's stored messages.
 
 use ringpost_chat::{ArchivePage, MessageName, Position, StreamHistory};
 
@@ -8,19 +8,23 @@ use super::room::PAGE_BYTES;
 /// Maximum number of messages in a page.
 pub const PAGE_MESSAGES_MAX: u32 = 1000;
 
-/// Selects a page of the stored messages of an inbox or a room. A page ends at its `limit`, or after about 64 KB.
+/// Selects a page of stored messages from an inbox or room. The page ends after `limit` messages or
+/// about 64 KB, whichever comes first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// The position that the page follows or precedes. `None` if there is none, or no node of this cluster gave it out.
+    /// The position to read from. `None` if the request has no position, or has one that this
+    /// cluster did not issue.
     pub at: Option<Position>,
-    /// If true, the page has the last messages before the position. Otherwise it has the first ones after it.
+    /// Whether to read the last messages before the position, instead of the first messages after
+    /// it.
     pub is_latest: bool,
-    /// Maximum number of messages, at most [`PAGE_MESSAGES_MAX`].
+    /// The maximum number of messages, up to [`PAGE_MESSAGES_MAX`].
     pub limit: u32,
-    /// If true, a page after a position also has the changes since then. They count towards the limit.
+    /// When reading after a position, whether to include the changes made since then. They count
+    /// toward `limit`.
     pub with_changes: bool,
-    /// Selects the page that has this message, whatever the limit is, and about as many later ones as earlier ones.
-    /// `at` and `is_latest` are then ignored.
+    /// Selects a page centered on this message, which is included regardless of `limit`. Overrides
+    /// `at` and `is_latest`.
     pub around: Option<MessageName>,
 }
 
@@ -37,7 +41,8 @@ impl Default for Page {
 }
 
 impl Page {
-    /// Returns the maximum number of messages if the page ends somewhere, or `None` if it begins after a position.
+    /// Returns the message limit if the page is read backward from its end, or `None` if it is read
+    /// forward from a position.
     pub fn latest(&self) -> Option<u32> {
         match self.around {
             Some(_) => Some(self.limit.max(1)),
@@ -45,20 +50,20 @@ impl Page {
         }
     }
 
-    /// Cuts this page from the owner's answer, which may have more messages.
-    pub fn of(&self, history: &StreamHistory) -> Messages {
+    /// Extracts this page from the owner's response, which may contain additional messages.
+    pub fn extract(&self, history: &StreamHistory) -> Messages {
         let Position { epoch, mut offset } = history.upto;
-        let all = history
+        let candidates: Vec<_> = history
             .messages
             .iter()
-            .filter(|(_, message)| self.with_changes || !message.is_change());
-        let all: Vec<_> = all.collect();
+            .filter(|(_, message)| self.with_changes || !message.is_change())
+            .collect();
         let latest = self.latest();
-        let limit = all.len().min(latest.unwrap_or(self.limit) as usize);
+        let limit = candidates.len().min(latest.unwrap_or(self.limit) as usize);
         let (messages, more) = if latest.is_some() {
             (
-                &all[all.len() - limit..],
-                limit < all.len() || history.position.offset > 0,
+                &candidates[candidates.len() - limit..],
+                limit < candidates.len() || history.position.offset > 0,
             )
         } else {
             let bytes: usize = history
@@ -66,16 +71,16 @@ impl Page {
                 .iter()
                 .map(|(_, message)| message.size())
                 .sum();
-            // The limit cuts the owner's answer short, so the next page begins after the last message that is returned.
-            if limit < all.len() {
-                offset = all[..limit]
+            // If the limit truncates the owner's response, the next page must start after the last
+            // message actually returned.
+            if limit < candidates.len() {
+                offset = candidates[..limit]
                     .last()
                     .map_or(history.position.offset, |last| last.0);
             }
-            (&all[..limit], limit < all.len() || bytes >= PAGE_BYTES)
+            (&candidates[..limit], limit < candidates.len() || bytes >= PAGE_BYTES)
         };
-        let messages = messages.iter().copied().cloned();
-        let messages = messages.map(|(offset, message)| StoredMessage {
+        let messages = messages.iter().copied().cloned().map(|(offset, message)| StoredMessage {
             position: Position { epoch, offset },
             message,
         });
@@ -88,28 +93,30 @@ impl Page {
             },
             recovered: (latest.is_none() || !history.recovered).then_some(history.recovered),
             more,
-            // The owner's answer ends before the next message, or else at the end of the stream.
+            // The owner's response extends up to the next message, or to the end of the stream if
+            // there is none.
             newer: self.around.is_some() && history.upto.offset < history.top,
         }
     }
 }
 
-/// A page of the stored messages of an inbox or a room.
+/// A page of stored messages from an inbox or room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Messages {
-    /// The messages, the oldest first.
+    /// The messages, oldest first.
     pub messages: Vec<StoredMessage>,
-    /// The position to read on from, towards later messages.
+    /// The position to continue from when paging forward.
     pub position: Position,
-    /// The position of the stream's last message or change, or a later one if that is no longer stored. The messages
-    /// have all their changes up to here, and no later ones.
+    /// The position of the stream's last message or change, or a later position if that is no
+    /// longer stored. The messages include all changes up to this position, and none after it.
     pub top: Position,
-    /// True if no message between the requested position and the page is missing. For the latest messages it is `None`,
-    /// unless the owner does not know the position that they should precede.
+    /// Whether the page follows the requested position with no messages missing. When reading
+    /// backward, this is `None` unless the owner does not recognize the position.
     pub recovered: Option<bool>,
-    /// True if there are more messages in the direction of the page: older ones, or later ones for a page after a position.
+    /// Whether there are more messages in the direction being read: older ones, or newer ones when
+    /// reading after a position.
     pub more: bool,
-    /// True if later messages follow a page [around](Page::around) a message.
+    /// For a page [around](Page::around) a message, whether there are newer messages.
     pub newer: bool,
 }
 
@@ -117,10 +124,8 @@ impl From<&ArchivePage> for Messages {
     fn from(page: &ArchivePage) -> Self {
         let (records, more) = page.messages();
         let before = page.query.before.filter(|_| page.is_known);
-        let (last, newer) = (
-            records.last().map(|record| record.position),
-            page.has_newer(),
-        );
+        let last = records.last().map(|record| record.position);
+        let newer = page.has_newer();
         let position = before
             .map(|at| last.unwrap_or(at))
             .or(last.filter(|_| newer));

@@ -1,24 +1,29 @@
-//! Presence for protocols that tell the sessions of a user apart. There, a session in a stream is a *client*.
+//! Per-session presence, for protocols such as Centrifugo's that distinguish between a user's
+//! sessions.
+//!
+//! In this module, a *client* is one session in one stream. Its *info* is application-defined JSON
+//! from its tokens, which other clients can see.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
 use ringpost_base::id::{SessionId, StreamKey, UserId};
 
-/// About the size of a client in JSON without its user and its infos, in bytes.
+/// Approximate JSON size of a client, excluding its user ID and info.
 const CLIENT_BYTES: usize = 64;
-/// Maximum size of the list of clients that a session gets, in bytes. That is about
-/// 3,500 clients without infos, and a quarter of the default outbox.
+/// Maximum size of a client list sent to a session, in bytes. This holds about 3,500 clients
+/// without info, and is a quarter of the default outbox size.
 pub const SESSION_LIST_BYTES: u32 = 256 * 1024;
-/// Maximum size of any list of clients, in bytes. The owner makes it under a shard's lock, in about a millisecond.
+/// Maximum size of any client list, in bytes. The owner builds the list while holding a shard lock,
+/// which takes about a millisecond at this size.
 pub const LIST_BYTES_MAX: u32 = 1024 * 1024;
 
-/// What a `join`, or the token for it, says about the session's presence in a room.
+/// The presence options that a `join` request or its token sets for a room.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinPresence {
-    /// The client asks to be told which clients join and leave.
+    /// Whether the client requested join and leave events for other clients.
     pub asks: bool,
-    /// Replaces the room's option `push_join_leave`.
+    /// Overrides the room's `push_join_leave` option.
     pub push: Option<bool>,
     /// See [`ProfileFields::room_info`].
     pub room_info: Option<Arc<str>>,
@@ -28,29 +33,34 @@ pub struct JoinPresence {
     pub announce: Option<bool>,
 }
 
-/// How a client takes part in the presence of a stream.
+/// A client's presence settings and info in one stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProfileFields {
-    /// The `info` in the session's token, a JSON value.
+    /// The `info` claim of the session's token, as JSON.
     pub session_info: Option<Arc<str>>,
-    /// The `info` in the token for this room, a JSON value.
+    /// The `info` claim of the token for this room, as JSON.
     pub room_info: Option<Arc<str>>,
-    /// The client is left out of lists of clients.
+    /// Whether the client is omitted from client lists.
     pub is_hidden: bool,
-    /// Whether others are told when the client joins and leaves. `None` means that the room's option `announce` decides.
+    /// Whether others are notified when the client joins or leaves. `None` defers to the room's
+    /// `announce` option.
     pub announce: Option<bool>,
-    /// The client is a *follower*: it is told which clients join and leave.
+    /// Whether the client is a *follower*, meaning that it is notified when other clients join or
+    /// leave.
     pub follows: bool,
 }
 
 impl ProfileFields {
-    /// Returns the size of both infos, in bytes.
+    /// Returns the combined size of the session info and room info, in bytes.
     pub fn info_bytes(&self) -> usize {
-        let infos = [&self.session_info, &self.room_info].into_iter().flatten();
-        infos.map(|info| info.len()).sum()
+        [&self.session_info, &self.room_info]
+            .into_iter()
+            .flatten()
+            .map(|info| info.len())
+            .sum()
     }
 
-    /// Returns a profile with these flags and the infos of `other`.
+    /// Returns a profile that combines the flags of `self` with the info of `other`.
     pub fn with_infos_of(&self, other: &Self) -> Profile {
         Profile::from(Self {
             session_info: other.session_info.clone(),
@@ -60,7 +70,8 @@ impl ProfileFields {
     }
 }
 
-/// [`ProfileFields`] behind one pointer. The default, which most clients have, needs no allocation.
+/// A pointer-sized handle to [`ProfileFields`]. The default profile, which most clients have, does
+/// not allocate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Profile(Option<Arc<ProfileFields>>);
 
@@ -85,7 +96,7 @@ impl Deref for Profile {
     }
 }
 
-/// A client, as others see it.
+/// A client, as other clients see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientEntry {
     pub user: UserId,
@@ -94,25 +105,25 @@ pub struct ClientEntry {
 }
 
 impl ClientEntry {
-    /// Returns about the size of the client in JSON, in bytes.
+    /// Returns the approximate JSON size of the entry, in bytes.
     pub fn size(&self) -> usize {
         CLIENT_BYTES + self.user.as_str().len() + self.profile.info_bytes()
     }
 }
 
-/// The clients in a room, or the sessions of a user.
+/// The clients in a room, or a user's sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clients {
-    /// Number of all clients that are not hidden.
+    /// The total number of clients, excluding hidden ones.
     pub clients: u64,
-    /// Number of their users.
+    /// The number of distinct users among those clients.
     pub users: u64,
-    /// The first clients in the order of their users, as many as were asked for.
+    /// The clients, ordered by user ID and truncated to the requested size.
     pub entries: Vec<ClientEntry>,
 }
 
 impl Clients {
-    /// Creates a list with these numbers, and with as many of the `entries` as fit into `bytes_max` bytes.
+    /// Creates a list with the given totals and as many `entries` as fit in `bytes_max` bytes.
     pub fn new(
         clients: u64,
         users: u64,
@@ -131,24 +142,24 @@ impl Clients {
         }
     }
 
-    /// Returns about the size of the list in JSON, in bytes.
+    /// Returns the approximate JSON size of the list, in bytes.
     pub fn size(&self) -> usize {
         self.entries.iter().map(ClientEntry::size).sum()
     }
 }
 
-/// Clients that have joined or left a stream.
+/// A batch of clients that joined or left a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientChanges {
     pub stream: StreamKey,
-    /// True if the clients have joined, false if they have left.
+    /// `true` if the clients joined, or `false` if they left.
     pub joined: bool,
-    /// Empty only in a [gap](Self::gap).
+    /// Empty only for a [gap](Self::gap).
     pub clients: Vec<ClientEntry>,
 }
 
 impl ClientChanges {
-    /// Describes the change of one client.
+    /// Creates a change for a single client.
     pub fn one(stream: StreamKey, joined: bool, client: ClientEntry) -> Self {
         Self {
             stream,
@@ -157,7 +168,8 @@ impl ClientChanges {
         }
     }
 
-    /// Says that some changes are lost, so that followers have to ask for the clients again.
+    /// Creates a marker for lost changes. Followers that receive it must fetch the client list
+    /// again.
     pub fn gap(stream: StreamKey) -> Self {
         Self {
             stream,
@@ -166,12 +178,12 @@ impl ClientChanges {
         }
     }
 
-    /// Returns whether this is a [gap](Self::gap).
+    /// Returns `true` if this is a [gap](Self::gap).
     pub fn is_gap(&self) -> bool {
         self.clients.is_empty()
     }
 
-    /// Returns about the size of the changes in JSON, in bytes.
+    /// Returns the approximate JSON size of the changes, in bytes.
     pub fn size(&self) -> usize {
         let size = |client: &ClientEntry| self.stream.as_str().len() + client.size();
         self.clients.iter().map(size).sum()

@@ -1,4 +1,5 @@
-//! The protocol of programs that have one of their own: messages pass unchanged in both directions.
+//! A pass-through codec for applications that implement their own protocol. Messages are forwarded
+//! unchanged in both directions.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use super::outgoing::Outgoing;
 use super::request::RequestLimits;
 use crate::websocket::frame;
 
-/// The protocol of a node with a [`RawHandler`](crate::RawHandler).
+/// The codec used by a node that has a `RawHandler`.
 #[derive(Debug, Clone, Copy)]
 pub struct RawProtocol;
 
@@ -26,7 +27,7 @@ impl ClientProtocol for RawProtocol {
             Outgoing::Ping => frame::ping(b""),
             Outgoing::Pong(payload) => frame::pong(payload),
             Outgoing::Close(close) => close.frame(),
-            // Only the program writes messages to its clients.
+            // Only the application may send messages to its clients.
             Outgoing::Stored(_)
             | Outgoing::Transient(_)
             | Outgoing::Reply(_)

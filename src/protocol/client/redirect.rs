@@ -1,6 +1,7 @@
-//! Redirects of clients to the node that owns their user.
+//! Redirects that send a client to the node that owns its user.
 //!
-//! *Invariant:* no client is redirected to an address that it has named itself. `Host` is compared, never copied.
+//! *Invariant:* a client is never redirected to an address that it supplied itself. The `Host`
+//! header is only compared, never copied into a response.
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
@@ -9,46 +10,52 @@ use ringpost_base::id::{NodeId, UserId};
 use ringpost_base::util::json::to_vec;
 use serde::Serialize;
 
-/// The answer to a client whose user another node owns.
+/// How to respond to a client whose user is owned by another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RedirectMode {
-    /// Status 307.
+    /// Respond with HTTP 307.
     Http,
-    /// Status 101, a `redirect` message and a Close. Errors have the same form.
+    /// Accept the upgrade, send a `redirect` message, and close. Errors are reported the same way.
     Frame,
-    /// No redirect: this node serves the client and never tells it to move.
+    /// Serve the client on this node, and never redirect it.
     Never,
 }
 
-/// The mode for a client. Browsers do not follow HTTP redirects of a handshake.
-pub fn mode(asked: Option<RedirectMode>, headers: &HeaderMap) -> RedirectMode {
-    asked.unwrap_or(if is_browser(headers) {
+/// Returns the redirect mode for a client. Browsers default to [`RedirectMode::Frame`], because
+/// they do not follow HTTP redirects during a WebSocket handshake.
+pub fn mode(requested: Option<RedirectMode>, headers: &HeaderMap) -> RedirectMode {
+    requested.unwrap_or(if is_browser(headers) {
         RedirectMode::Frame
     } else {
         RedirectMode::Http
     })
 }
 
-/// Returns whether the handshake comes from a browser. Browsers hide the status of a handshake from scripts.
+/// Returns `true` if the handshake comes from a browser. Browsers hide the handshake's HTTP status
+/// from scripts.
 pub fn is_browser(headers: &HeaderMap) -> bool {
     let mut modes = headers.get_all("sec-fetch-mode").iter();
     headers.contains_key(ORIGIN)
         || modes.any(|mode| mode.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// The URL for a client, from a member's advertised URL and the query of [`super::query::Query::onward`].
+/// Builds a redirect URL from a node's advertised URL and the result of
+/// [`Query::onward`](super::query::Query::onward).
 pub fn target_url(advertised_url: &str, onward_query: &str) -> String {
     format!("{}/ws?{onward_query}", advertised_url.trim_end_matches('/'))
 }
 
-/// Returns the `Location` of a redirect to a `ws` or `wss` URL, in the configured form.
+/// Formats a `ws` or `wss` URL as a `Location` header value, in the configured form.
 pub fn location(url: &str, form: RedirectLocation) -> String {
-    let relative = url.strip_prefix("ws:").or_else(|| url.strip_prefix("wss:"));
-    let relative = relative.filter(|_| form == RedirectLocation::SchemeRelative);
-    relative.unwrap_or(url).to_owned()
+    if form == RedirectLocation::SchemeRelative
+        && let Some(relative) = url.strip_prefix("ws:").or_else(|| url.strip_prefix("wss:"))
+    {
+        return relative.to_owned();
+    }
+    url.to_owned()
 }
 
-/// The JSON body of an HTTP redirect.
+/// Returns the JSON body of an HTTP redirect.
 pub fn redirect_body(node: &NodeId, url: &str) -> Vec<u8> {
     #[derive(Serialize)]
     struct Redirect<'a> {
@@ -59,8 +66,10 @@ pub fn redirect_body(node: &NodeId, url: &str) -> Vec<u8> {
     to_vec(&Redirect { node, url })
 }
 
-/// The JSON body of an answer of `/locate`, which clients may use for 30 seconds. Without a `url` the client connects to
-/// the address that it has asked. `digest` is the fingerprint of the ring.
+/// Returns the JSON body of a `/locate` response, which clients may cache for 30 seconds.
+///
+/// If `url` is `None`, the client connects to the address that it queried. `digest` is the ring's
+/// fingerprint.
 pub fn locate_body(user: &UserId, node: &NodeId, url: Option<&str>, digest: &str) -> Vec<u8> {
     #[derive(Serialize)]
     struct Located<'a> {
@@ -88,29 +97,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parameter_overrides_the_default_for_the_client() {
+    fn query_parameter_overrides_the_default_mode() {
         let plain = HeaderMap::new();
         let mut browser = HeaderMap::new();
         browser.insert(ORIGIN, HeaderValue::from_static("null"));
         let mut fetch = HeaderMap::new();
         fetch.insert("sec-fetch-mode", HeaderValue::from_static("websocket"));
-        let mut page = HeaderMap::new();
-        page.insert("sec-fetch-mode", HeaderValue::from_static("navigate"));
-        for (headers, by_itself) in [
+        let mut navigation = HeaderMap::new();
+        navigation.insert("sec-fetch-mode", HeaderValue::from_static("navigate"));
+        for (headers, default_mode) in [
             (&plain, RedirectMode::Http),
-            (&page, RedirectMode::Http),
+            (&navigation, RedirectMode::Http),
             (&browser, RedirectMode::Frame),
             (&fetch, RedirectMode::Frame),
         ] {
-            assert_eq!(mode(None, headers), by_itself);
-            for asked in [RedirectMode::Http, RedirectMode::Frame, RedirectMode::Never] {
-                assert_eq!(mode(Some(asked), headers), asked);
+            assert_eq!(mode(None, headers), default_mode);
+            for requested in [RedirectMode::Http, RedirectMode::Frame, RedirectMode::Never] {
+                assert_eq!(mode(Some(requested), headers), requested);
             }
         }
     }
 
     #[test]
-    fn redirects_use_the_url_of_the_member_with_path_and_query() {
+    fn target_url_extends_the_advertised_url() {
         let url = target_url("ws://n2:7002", "user=a%2Fb&hop=1");
         assert_eq!(url, "ws://n2:7002/ws?user=a%2Fb&hop=1");
         assert_eq!(target_url("wss://n2/", "hop=1"), "wss://n2/ws?hop=1");
@@ -148,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_location_is_the_url_or_its_tail(url in any::<String>()) {
+        fn location_is_a_suffix_of_the_url(url in any::<String>()) {
             prop_assert!(url.ends_with(&location(&url, RedirectLocation::SchemeRelative)));
             prop_assert_eq!(location(&url, RedirectLocation::Absolute), url);
         }

@@ -1,4 +1,4 @@
-//! The answers to a client's requests, in no particular encoding.
+//! Replies to client requests, independent of any encoding.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,36 +15,36 @@ use super::page::Messages;
 use super::presence::Clients;
 use super::room::{RosterPage, Start};
 
-/// About the size of a reply in JSON without its variable parts, in bytes.
+/// Approximate JSON size of a reply, excluding its variable-length fields.
 const REPLY_BYTES: usize = 56;
-/// About the size of an error or a position in JSON without its text, in bytes.
+/// Approximate JSON size of a position, or of an error excluding its message.
 const DETAIL_BYTES: usize = 56;
-/// About the size of the punctuation around a name in a list, in bytes.
+/// Approximate size of the punctuation around a name in a JSON list.
 const ENTRY_BYTES: usize = 8;
 
-/// The id that a protocol has given to a request. It needs no allocation up to 23 bytes.
+/// The ID that a protocol assigned to a request. IDs of up to 23 bytes are stored inline.
 pub type RequestId = SmolStr;
 
-/// The ids of requests with one outcome. A single one needs no allocation.
+/// The IDs of requests that share an outcome. A single ID is stored inline.
 pub type RequestIds = SmallVec<[RequestId; 1]>;
 
 /// The result of sending a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Receipt {
-    /// The message went to at least one session and was not stored (qos 0).
+    /// The transient (`qos` 0) message was dispatched to at least one session.
     Sent,
-    /// The owner and its replicas have stored the message.
+    /// The message was stored by the owner and its followers.
     Accepted {
-        /// The number of nodes that have it.
+        /// The number of replicas that have the message.
         copies: u8,
-        /// The message repeats one that was accepted before.
+        /// Whether the message is a duplicate of one that was already accepted.
         duplicate: bool,
     },
-    /// The message was refused, or its outcome is unknown.
+    /// The message was rejected, or its outcome is unknown.
     Failed {
-        /// The reason, which also tells whether to retry.
+        /// The error code, which also determines whether to retry.
         code: ErrorCode,
-        /// Description for people.
+        /// A human-readable description.
         message: Cow<'static, str>,
         /// See [`Rejection::retry_after`].
         retry_after: Option<Duration>,
@@ -54,7 +54,7 @@ pub enum Receipt {
 }
 
 impl Receipt {
-    /// Returns the time after which an overloaded node wants the message again.
+    /// Returns how long to wait before retrying, if the node was overloaded.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Sent | Self::Accepted { .. } => None,
@@ -80,31 +80,33 @@ impl From<ErrorCode> for Receipt {
     }
 }
 
-/// The outcome of a `join` for one room of a list.
+/// The result for one room in a multi-room `join`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinedRoom {
     pub room: RoomName,
     pub outcome: Result<Start, Rejection>,
 }
 
-/// The answer to the request `id`. docs/reference/client-protocol.md describes the fields.
+/// The reply to the request identified by `id`. See `docs/reference/client-protocol.md` for the
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// The same outcome for one or more messages.
+    /// Receipts for one or more messages with the same outcome.
     Receipts { ids: RequestIds, receipt: Receipt },
-    /// Any request has failed.
+    /// A request failed, and none of the more specific variants applies.
     Failed { id: RequestId, rejection: Rejection },
-    /// A call has failed. It must not be repeated after [`ErrorCode::Unknown`], because nothing recognises a repeat.
+    /// A call failed. Calls are not deduplicated, so one that fails with [`ErrorCode::Unknown`]
+    /// must not be retried.
     CallFailed { id: RequestId, rejection: Rejection },
-    /// The token in a request has expired. The client may get another one and try again.
+    /// The request's token has expired. The client can retry with a new one.
     TokenExpired { id: RequestId, rejection: Rejection },
-    /// A `join` has failed, because the session or its user would be in too many rooms.
+    /// A `join` failed because the session or its user would exceed the room limit.
     OverLimit { id: RequestId, rejection: Rejection },
-    /// A request for history or presence has failed, because a rule gives that to nobody.
+    /// A history or presence request failed because an access rule disables it for everyone.
     TurnedOff { id: RequestId, rejection: Rejection },
-    /// The session is in the one room that it has named.
+    /// The session joined the single room that it requested.
     Joined { id: RequestId, start: Start },
-    /// The outcomes for a list of rooms, in the order of the request.
+    /// The results of a multi-room `join`, in request order.
     JoinedAll {
         id: RequestId,
         rooms: Vec<JoinedRoom>,
@@ -112,55 +114,59 @@ pub enum Reply {
         expires_at: Option<u64>,
         /// See [`Join::token_data`](super::Join::token_data).
         token_data: Option<Arc<str>>,
-        /// The first messages after the client's position, if the list has one room and the client expects them here.
+        /// The first messages after the client's position. Set only if a single room was requested
+        /// and the client expects them in the reply.
         missed: Vec<StoredMessage>,
     },
-    /// The session is not in the room.
+    /// The session is no longer in the room, or never was.
     Left { id: RequestId },
-    /// The users, and whether each is online. If a user is repeated, the first entry counts.
+    /// The online status of each requested user. If a user appears more than once, the first entry
+    /// wins.
     Presence {
         id: RequestId,
         online: Vec<(UserId, bool)>,
     },
-    /// Some of the users in a room.
+    /// A page of the users in a room.
     RoomPresence {
         id: RequestId,
         room: RoomName,
         page: RosterPage,
     },
-    /// The clients of a stream.
+    /// The clients in a stream.
     Clients { id: RequestId, clients: Clients },
-    /// Some of the stored messages of a stream.
+    /// A page of a stream's stored messages.
     History {
         id: RequestId,
         stream: StreamKey,
         page: Messages,
     },
-    /// Some of the rooms of which the user is a member.
+    /// A page of the user's room list.
     Rooms { id: RequestId, page: Conversations },
-    /// Some of the members of a room.
+    /// A page of a room's members.
     Members {
         id: RequestId,
         room: RoomName,
         page: MemberPage,
     },
-    /// The result of a call, a JSON value.
+    /// The result of a call, as JSON.
     Result { id: RequestId, body: Box<str> },
-    /// A fresh token is valid. It expires at this time in milliseconds since the Unix epoch, if ever.
+    /// A new token was accepted. `expires_at` is its expiry in milliseconds since the Unix epoch,
+    /// if it has one.
     Renewed {
         id: RequestId,
-        /// The room that the token is for; `None` for the session's token.
+        /// The room that the token is for, or `None` for the session's token.
         room: Option<RoomName>,
         expires_at: Option<u64>,
-        /// The session's token names other channels in `channels` and `subs` than the one before.
+        /// Whether the new session token's `channels` and `subs` claims list different channels
+        /// than the previous token's.
         has_other_channels: bool,
     },
-    /// The answer to a `ping`.
+    /// The reply to a `ping`.
     Pong { id: Option<RequestId> },
 }
 
 impl Reply {
-    /// Returns the ids of the requests that this answers.
+    /// Returns the IDs of the requests that this reply completes.
     pub fn ids(&self) -> &[RequestId] {
         match self {
             Self::Receipts { ids, .. } => ids,
@@ -184,7 +190,7 @@ impl Reply {
         }
     }
 
-    /// Returns about the size of the reply in JSON, in bytes.
+    /// Returns the approximate JSON size of the reply, in bytes.
     pub fn size(&self) -> usize {
         let name = |user: &UserId| ENTRY_BYTES + user.as_str().len();
         let content = match self {

@@ -1,4 +1,4 @@
-//! The requests of clients, in no particular encoding, and the checks of their fields that all protocols share.
+//! Client requests, independent of any encoding, and the field validation that all protocols share.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -20,30 +20,31 @@ use super::presence::JoinPresence;
 use super::reply::RequestId;
 use super::tags::Tags;
 
-/// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
+/// Maximum length of a request ID, in bytes of UTF-8. The minimum is 1.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
-/// Maximum size of [`JoinRoom::data`], in bytes. It is large enough for a token,
-/// and small because a session may keep one for each room.
+/// Maximum size of [`JoinRoom::data`], in bytes. This fits a token, but is kept small because a
+/// session may retain one value per room.
 pub const JOIN_DATA_BYTES_MAX: usize = 2048;
-/// Maximum length of the name of a method, in bytes.
+/// Maximum length of a method name, in bytes.
 const METHOD_BYTES_MAX: usize = 64;
 
-/// A valid request. docs/reference/client-protocol.md describes the fields.
+/// A validated request. See `docs/reference/client-protocol.md` for the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request<'a> {
-    /// Sends a message, or changes one.
+    /// Sends or changes a message.
     Send(SendRequest<'a>),
-    /// Joins rooms, by the session's rights.
+    /// Joins rooms, subject to the session's permissions.
     Join(Join<'a>),
-    /// Joins rooms that the claims `channels` or `subs` of the session's token name, and the user's conversations.
+    /// Joins the user's conversations and the rooms listed in the session token's `channels` and
+    /// `subs` claims.
     JoinClaimed(Join<'a>),
-    /// Joins a room, by the right of a token for that room. The answer has the form of the answer to a list of rooms.
+    /// Joins a room, authorized by a token for that room. The reply has the multi-room format.
     JoinWithToken {
         id: Cow<'a, str>,
         room: JoinRoom,
         token: Hidden,
     },
-    /// Replaces the token for a room that the session is in.
+    /// Replaces the token for a room that the session has joined.
     RenewRoomToken {
         id: Cow<'a, str>,
         room: RoomName,
@@ -51,76 +52,76 @@ pub enum Request<'a> {
     },
     /// Leaves a room.
     Leave { id: Cow<'a, str>, room: RoomName },
-    /// Acknowledges the inbox up to a position. Has no answer.
+    /// Acknowledges the inbox up to a position. There is no reply.
     Ack {
-        /// `None` if no node of this cluster gave out the epoch. Then nothing is acknowledged.
+        /// `None` if this cluster did not issue the epoch, in which case nothing is acknowledged.
         position: Option<Position>,
     },
-    /// Asks which of some users are online.
+    /// Queries which of the given users are online.
     Presence {
         id: Cow<'a, str>,
-        /// At most [`RequestLimits::presence_users_max`], in the order of the answer.
+        /// Up to [`RequestLimits::presence_users_max`] users. The reply uses the same order.
         users: Vec<UserId>,
         subscribe: Option<bool>,
     },
-    /// Asks for a page of the users in a room.
+    /// Fetches a page of the users in a room.
     RoomPresence {
         id: Cow<'a, str>,
         room: RoomName,
-        /// The last user of the page before.
+        /// The last user on the previous page.
         after: Option<UserId>,
-        /// Starts or ends the subscription to changes; `None` leaves it as it is.
+        /// Subscribes to or unsubscribes from changes. `None` leaves the subscription as is.
         subscribe: Option<bool>,
     },
-    /// Asks which members of a room are online.
+    /// Queries which of a room's members are online.
     MembersPresence {
         id: Cow<'a, str>,
         room: RoomName,
-        /// Starts or ends the subscription to changes; `None` leaves it as it is.
+        /// Subscribes to or unsubscribes from changes. `None` leaves the subscription as is.
         subscribe: Option<bool>,
     },
-    /// Asks for the clients in a room, or the sessions of a user.
+    /// Queries the clients in a room, or a user's sessions.
     Clients {
         id: Cow<'a, str>,
         stream: StreamKey,
-        /// If true, the answer lists the clients. Otherwise it has only their numbers.
+        /// Whether the reply lists the clients, instead of only counting them.
         lists: bool,
     },
-    /// Asks for a page of stored messages.
+    /// Fetches a page of stored messages.
     History {
         id: Cow<'a, str>,
-        /// `None` for the inbox of the session's user.
+        /// The room, or `None` for the user's own inbox.
         room: Option<RoomName>,
         page: Page,
     },
-    /// Asks for a page of the rooms of which the user is a member.
+    /// Fetches part of the user's room list.
     Rooms {
         id: Cow<'a, str>,
         selection: RoomSelection,
     },
-    /// Asks for a page of the members of a room.
+    /// Fetches a page of a room's members.
     Members {
         id: Cow<'a, str>,
         room: RoomName,
         query: MembersQuery,
     },
-    /// Moves the user's read position in a room forward.
+    /// Advances the user's read position in a room.
     Read {
         id: Cow<'a, str>,
         room: RoomName,
-        /// `None` if no node of this cluster gave out the epoch. Then nothing counts as read.
+        /// `None` if this cluster did not issue the epoch, in which case nothing is marked as read.
         position: Option<Position>,
     },
     /// Calls a method.
     Call(Call<'a>),
     /// Replaces the session's token.
     Auth { id: Cow<'a, str>, token: Hidden },
-    /// Asks for a pong with the same id.
+    /// Requests a pong with the same ID.
     Ping { id: Option<Cow<'a, str>> },
 }
 
 impl Request<'_> {
-    /// Returns the id that the answer will have.
+    /// Returns the ID that the reply will carry.
     pub fn id(&self) -> Option<&str> {
         match self {
             Self::Send(SendRequest { id, .. })
@@ -144,7 +145,7 @@ impl Request<'_> {
         }
     }
 
-    /// Returns the JSON value that the request carries.
+    /// Returns the request's JSON body, if it has one.
     pub fn body(&self) -> Option<&str> {
         match self {
             Self::Send(SendRequest { body, .. }) | Self::Call(Call { body, .. }) => Some(body),
@@ -152,9 +153,10 @@ impl Request<'_> {
         }
     }
 
-    /// Returns whether the message rate does not count the request.
+    /// Returns `true` if the request does not count toward the message rate limit.
     pub fn is_free(&self) -> bool {
-        // A `leave` without an id never comes from a client. A protocol makes it, after a request that has already been counted.
+        // Clients cannot send a `leave` without an ID. A protocol generates those after a request
+        // that has already been counted.
         matches!(self, Self::Ack { .. } | Self::Ping { .. })
             || matches!(self, Self::Leave { id, .. } if id.is_empty())
     }
@@ -163,14 +165,14 @@ impl Request<'_> {
 /// The delivery guarantee of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Qos {
-    /// `"qos":0`: only the sessions that are connected now get the message.
+    /// `"qos":0`: the message is delivered only to sessions that are currently connected.
     AtMostOnce,
-    /// `"qos":1`: the message is stored until the recipient has it, and repeats of the sender are recognised.
+    /// `"qos":1`: the message is stored until the recipient has it, and retries are deduplicated.
     AtLeastOnce,
 }
 
 impl Qos {
-    /// Returns the guarantee for a message whose sender has named none.
+    /// Returns the guarantee to use if the sender does not specify one.
     pub fn default_for(to: &Recipient) -> Self {
         match to {
             Recipient::Stream(_) => Self::AtLeastOnce,
@@ -179,90 +181,99 @@ impl Qos {
     }
 }
 
-/// A request to send a message, or to change one; see [`SendMeta::kind`].
+/// A request to send or change a message, depending on [`SendMeta::kind`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SendRequest<'a> {
-    /// The sender's id for the message, 1 to 64 bytes. Empty if the sender wants no receipt, only with [`Qos::AtMostOnce`].
+    /// The ID chosen by the sender, 1-64 bytes long. With [`Qos::AtMostOnce`], it may be empty to
+    /// suppress the receipt.
     pub id: Cow<'a, str>,
     pub to: Recipient,
-    /// A JSON value, byte for byte as it was sent, at most [`BODY_DEPTH_MAX`](super::BODY_DEPTH_MAX) deep.
+    /// A JSON value, exactly as it was sent, nested at most
+    /// [`BODY_DEPTH_MAX`](super::BODY_DEPTH_MAX) levels deep.
     pub body: Cow<'a, str>,
     pub qos: Qos,
-    /// Tell the sender when the recipient, a user, acknowledges the message; never with [`Qos::AtMostOnce`].
+    /// Whether to notify the sender when the recipient acknowledges the message. Requires a user as
+    /// the recipient, and [`Qos::AtLeastOnce`].
     pub notify: bool,
-    /// Deliver the message to the sender, too, if the sender is in the room.
+    /// Whether a sender who is in the room also receives the message.
     pub echo: bool,
     pub meta: SendMeta,
 }
 
-/// What a message is to carry beside its body. The default is nothing.
+/// The metadata of a [`SendRequest`]. The default is a plain message with no metadata.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SendMeta {
     pub byline: Byline,
     pub tags: Tags,
     pub kind: SendKind,
-    /// Only for a message or an edit. An edit without a list keeps the mentions of its target.
+    /// Allowed only for a message or an edit. For an edit, `None` keeps the existing mentions.
     pub mentions: Option<MentionList>,
-    /// The message is never unread. Not for a change.
+    /// Whether the message is excluded from unread counts. Not allowed for a change.
     pub is_silent: bool,
-    /// What the client's right to send depends on. The session sets it.
+    /// The condition under which the client may send. Set by the session.
     pub condition: SendCondition,
 }
 
-/// Says whether a request makes a message or changes something. `target` is the id of a message, by default of the same sender.
+/// Whether a request creates a message or changes something.
+///
+/// A `target` is the ID of an existing message. Unless an `author` is given, it refers to one of
+/// the sender's own messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum SendKind {
     /// A complete message.
     #[default]
     Message,
-    /// A message whose body will grow: a string, or a list of parts.
+    /// An open message, which can be appended to. Its body is a string or a list of parts.
     Open(OpenTimeout),
-    /// Replaces the body of a message.
+    /// Replaces a message's body.
     Edit {
-        /// The id of the message.
+        /// The message ID.
         target: RequestId,
     },
-    /// Deletes a message. The body of the request is `null`.
+    /// Deletes a message. The request body is `null`.
     Delete {
-        /// The id of the message.
+        /// The message ID.
         target: RequestId,
     },
-    /// Adds the body of the request to an open message: a string, or an object with `parts` and perhaps `text`.
+    /// Appends to an open message. The request body is a string, or an object with `parts` and
+    /// optionally `text`.
     Append {
-        /// The id of the message.
+        /// The message ID.
         target: RequestId,
-        /// True if that completes the message.
+        /// Whether this append completes the message.
         done: bool,
     },
-    /// Closes an open message as it is. The body of the request is `null`.
+    /// Closes an open message, keeping its current content. The request body is `null`.
     Cancel {
-        /// The id of the message.
+        /// The message ID.
         target: RequestId,
-        /// The sender of the message, if the request names one.
+        /// The message's sender, if the request specifies one.
         author: Option<UserId>,
     },
-    /// Turns the sender's reaction to a message in a room on or off. The body of the request is its name, as a JSON string.
+    /// Adds or removes the sender's reaction to a room message. The request body is the reaction's
+    /// name, as a JSON string.
     React {
-        /// The id of the message.
+        /// The message ID.
         target: RequestId,
-        /// The sender of the message, if the request names one.
+        /// The message's sender, if the request specifies one.
         author: Option<UserId>,
-        /// False takes the reaction off.
+        /// `true` to add the reaction, or `false` to remove it.
         is_on: bool,
     },
-    /// Patches the data of a room with the body of the request. Only backends send this.
+    /// Applies the request body as a patch to a room's data. Only backends can send this.
     RoomData,
-    /// Patches the sender's settings for a room. The handler of a program does not see these requests.
+    /// Patches the sender's preferences for a room. These requests are not passed to an
+    /// application's handler.
     Prefs,
 }
 
 impl SendKind {
-    /// Returns true if the request changes a message that was sent before, data or settings.
+    /// Returns `true` if the request changes an existing message, room data or preferences.
     pub fn is_change(&self) -> bool {
         !matches!(self, Self::Message | Self::Open(_))
     }
 
-    /// Returns true if the request opens a text that grows, or adds to one.
+    /// Returns `true` if the request creates an open message or appends to one.
     pub fn is_part_of_text(&self) -> bool {
         matches!(self, Self::Open(_) | Self::Append { .. })
     }
@@ -303,7 +314,7 @@ impl SendKind {
 }
 
 impl<'a> SendRequest<'a> {
-    /// Creates the request for a [`SendKind::RoomData`] or a [`SendKind::Prefs`].
+    /// Creates a [`SendKind::RoomData`] or [`SendKind::Prefs`] request.
     pub fn patch(id: Cow<'a, str>, room: &RoomName, kind: SendKind, body: String) -> Self {
         Self {
             id,
@@ -319,10 +330,12 @@ impl<'a> SendRequest<'a> {
         }
     }
 
-    /// Checks that the other fields go with the kind of the request. An error says why they do not.
+    /// Checks that the request's fields are consistent with its kind, and returns an error message
+    /// if they are not.
     ///
-    /// The parts of a text lose the escapes that JSON does not require. Many libraries escape all characters beyond ASCII,
-    /// which makes a text up to six times as long, in memory and for each reader.
+    /// This also removes unnecessary JSON escapes from the content of an open message. Many
+    /// libraries escape every non-ASCII character, which makes the text up to six times larger,
+    /// both in memory and for each reader.
     pub fn prepare(&mut self) -> Result<(), &'static str> {
         let is_stored = self.qos == Qos::AtLeastOnce && self.to.key().is_some();
         match &self.meta.kind {
@@ -337,25 +350,25 @@ impl<'a> SendRequest<'a> {
                 return Err("only a message or an edit can have `mentions`");
             }
             SendKind::React { .. } if !self.to.key().is_some_and(StreamKey::is_room) => {
-                return Err("only messages in rooms take reactions");
+                return Err("only room messages can have reactions");
             }
-            // The backend or the handler may have replaced the body.
+            // Check the name again, because the backend or handler may have replaced the body.
             SendKind::React { .. }
                 if !serde_json::from_str::<String>(&self.body)
                     .is_ok_and(|name| is_reaction_name(&name)) =>
             {
                 return Err(
-                    "the name of a reaction must be a string of 1 to 64 bytes, without control characters",
+                    "a reaction name must be a string of 1 to 64 bytes, without control characters",
                 );
             }
             _ if !is_stored => {
-                return Err("a message that changes needs qos 1, and a user or a room");
+                return Err("open messages and changes need qos 1 and a user or room");
             }
             SendKind::Open(_) if !can_grow(&self.body) => {
                 return Err("`open` needs a string or a list of objects as `body`");
             }
             SendKind::Append { .. } if !Addition::of(&self.body).is_valid() => {
-                return Err(NO_ADDITION);
+                return Err(INVALID_APPEND);
             }
             kind if self.notify && kind.is_change() => return Err("a change cannot have `notify`"),
             _ => {}
@@ -369,64 +382,65 @@ impl<'a> SendRequest<'a> {
     }
 }
 
-/// The refusal of an append whose fields have the wrong types.
-pub(super) const NO_ADDITION: &str = "`text` must be a string, and `parts` a list of objects";
+/// The error message for an append whose fields have the wrong types.
+pub(super) const INVALID_APPEND: &str = "`text` must be a string, and `parts` a list of objects";
 
-/// Checks the `timeout_s` of an open message.
+/// Validates the `timeout_s` of an open message.
 pub fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Rejection> {
-    let rule = || {
+    OpenTimeout::from_seconds(seconds).ok_or_else(|| {
         bad(format!(
             "`timeout_s` must be 1 to {}",
             OpenTimeout::SECONDS_MAX
         ))
-    };
-    OpenTimeout::from_seconds(seconds).ok_or_else(rule)
+    })
 }
 
-/// Checks the id of the message that a change is about.
+/// Validates the ID of the message that a change applies to.
 pub fn checked_target(id: &str) -> Result<RequestId, Rejection> {
-    let rule = || {
-        bad(format!(
+    if !is_request_id(id) {
+        return Err(bad(format!(
             "`target` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes"
-        ))
-    };
-    is_request_id(id).then(|| id.into()).ok_or_else(rule)
+        )));
+    }
+    Ok(id.into())
 }
 
-/// Checks the sender and the id of the message that a page is to be around.
+/// Validates the sender and ID of the message that a page is centered on.
 pub fn checked_around(from: &str, id: &str) -> Result<MessageName, Rejection> {
     if !is_request_id(id) {
-        let rule = format!("the id of a message has 1 to {REQUEST_ID_BYTES_MAX} bytes");
-        return Err(bad(rule));
+        return Err(bad(format!(
+            "a message ID must be 1 to {REQUEST_ID_BYTES_MAX} bytes"
+        )));
     }
     Ok(MessageName::new(checked_user(from)?.as_str(), id))
 }
 
-/// Checks the name of a reaction, and returns the body of its request.
+/// Validates a reaction name, and returns it encoded as a request body.
 pub fn checked_reaction(name: &str) -> Result<String, Rejection> {
-    let rule = || {
-        bad(format!(
-            "`name` must be a string of 1 to {REACTION_NAME_BYTES_MAX} bytes, without control characters"
-        ))
-    };
-    let body = || serde_json::Value::from(name).to_string();
-    is_reaction_name(name).then(body).ok_or_else(rule)
+    if !is_reaction_name(name) {
+        return Err(bad(format!(
+            "`name` must be a string of 1 to {REACTION_NAME_BYTES_MAX} bytes, without control \
+             characters"
+        )));
+    }
+    Ok(serde_json::Value::from(name).to_string())
 }
 
-/// What recipients learn about the sender of a message.
+/// The information about a message's sender that recipients can see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Byline {
-    /// The user.
+    /// The user ID.
     #[default]
     User,
-    /// The user, the session, and what its tokens say about it. Only for a client's message.
+    /// The user ID, the session ID and the info from the session's tokens. Only for client
+    /// messages.
     Session,
-    /// Nothing, in protocols that can leave out the sender. Only for a backend's message.
+    /// Nothing, if the protocol can omit the sender. Only for backend messages.
     Nobody,
 }
 
 impl SendMeta {
-    /// Returns what the message carries, except for what the router adds about a session.
+    /// Returns the message's metadata, without the session details that the router adds.
     pub fn view(&self) -> Meta<'_> {
         let timeout = match self.kind {
             SendKind::Open(timeout) => Some(timeout),
@@ -442,7 +456,7 @@ impl SendMeta {
                 .mentions
                 .as_ref()
                 .map(MentionList::view)
-                .filter(|all| !all.0.is_empty() || self.kind.is_change()),
+                .filter(|list| !list.0.is_empty() || self.kind.is_change()),
             change: self.kind.change(),
             ..Meta::default()
         }
@@ -453,18 +467,18 @@ impl SendMeta {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Join<'a> {
     pub id: Cow<'a, str>,
-    /// Distinct rooms, at least one and at most [`RequestLimits::rooms_max`].
+    /// Between 1 and [`RequestLimits::rooms_max`] distinct rooms.
     pub rooms: Vec<JoinRoom>,
-    /// The request has `room` instead of `rooms`, which changes the form of the answer.
+    /// Whether the request used `room` instead of `rooms`, which determines the reply format.
     pub single: bool,
-    /// When the token that came with the request expires, in milliseconds since the Unix epoch. The session sets it.
+    /// When the request's token expires, in milliseconds since the Unix epoch. Set by the session.
     pub expires_at: Option<u64>,
-    /// The `data` that this token has for the client, as JSON. The session sets it.
+    /// The token's `data` claim as JSON, to be returned to the client. Set by the session.
     pub token_data: Option<Arc<str>>,
 }
 
 impl<'a> Join<'a> {
-    /// Creates a request whose answer names each room.
+    /// Creates a request whose reply has an entry for each room.
     pub fn list(id: Cow<'a, str>, rooms: Vec<JoinRoom>) -> Self {
         Self {
             id,
@@ -476,23 +490,25 @@ impl<'a> Join<'a> {
     }
 }
 
-/// One room of a [`Join`].
+/// One room in a [`Join`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinRoom {
     pub room: RoomName,
-    /// Replay everything after this position; `None` replays nothing.
+    /// Replays the messages after this position. `None` replays nothing.
     pub since: Option<Resume>,
-    /// A JSON value of at most [`JOIN_DATA_BYTES_MAX`] bytes for the backend, if that decides who may join.
+    /// A JSON value of up to [`JOIN_DATA_BYTES_MAX`] bytes, passed to the backend if it authorizes
+    /// the join.
     pub data: Option<Arc<str>>,
-    /// Why the client may not join the room. The access check sets it.
+    /// The reason that the client may not join the room. Set by the access check.
     pub rejected: Option<Rejection>,
     pub presence: JoinPresence,
-    /// The client has not asked for the room, but gets it because its user is a member.
+    /// Whether the room is joined because the user is a member, rather than at the client's
+    /// request.
     pub is_conversation: bool,
 }
 
 impl JoinRoom {
-    /// Creates an entry that is not refused.
+    /// Creates an entry with default options.
     pub fn new(room: RoomName, since: Option<Resume>) -> Self {
         Self {
             room,
@@ -504,7 +520,7 @@ impl JoinRoom {
         }
     }
 
-    /// Creates an entry for a room of which the user is a member.
+    /// Creates an entry for a room that the user is a member of.
     pub fn conversation(room: RoomName, since: Option<Resume>) -> Self {
         Self {
             is_conversation: true,
@@ -513,39 +529,41 @@ impl JoinRoom {
     }
 }
 
-/// A request to call a method of the handler or the backend.
+/// A request to call a method on the handler or the backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call<'a> {
     pub id: Cow<'a, str>,
-    /// The method's name, at most 64 bytes. May be empty.
+    /// The method name, up to 64 bytes. May be empty.
     pub method: Cow<'a, str>,
-    /// The argument: a JSON value, at most [`BODY_DEPTH_MAX`](super::BODY_DEPTH_MAX) deep.
+    /// The argument, a JSON value nested at most [`BODY_DEPTH_MAX`](super::BODY_DEPTH_MAX) levels
+    /// deep.
     pub body: Cow<'a, str>,
 }
 
-/// Checks the name of a [`Call`]'s method.
+/// Validates the method name of a [`Call`].
 pub fn checked_method(method: Cow<'_, str>) -> Result<Cow<'_, str>, Rejection> {
     if method.len() > METHOD_BYTES_MAX {
         return Err(bad(format!(
-            "`method` must have at most {METHOD_BYTES_MAX} bytes"
+            "`method` must be at most {METHOD_BYTES_MAX} bytes"
         )));
     }
     Ok(method)
 }
 
-/// Something that a client has sent and that is no valid request.
+/// A client message that is not a valid request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidRequest {
-    /// The id for the answer, if there is a usable one.
+    /// The ID to reply with, if the message has a valid one.
     pub id: Option<String>,
-    /// The answer.
+    /// The error to reply with.
     pub rejection: Rejection,
-    /// The message does not even look like a request, so the client may be speaking another protocol.
+    /// Whether the message is not recognizable as a request at all, which suggests that the client
+    /// speaks a different protocol.
     pub is_malformed: bool,
 }
 
 impl InvalidRequest {
-    /// Describes a request with a wrong field.
+    /// Creates the error for a request with an invalid field.
     pub fn new(id: Option<String>, rejection: Rejection) -> Self {
         Self {
             id,
@@ -554,7 +572,7 @@ impl InvalidRequest {
         }
     }
 
-    /// Describes a message that does not look like a request.
+    /// Creates the error for a message that is not recognizable as a request.
     pub fn malformed(message: &'static str) -> Self {
         Self {
             id: None,
@@ -564,55 +582,56 @@ impl InvalidRequest {
     }
 }
 
-/// The bounds of the lists in a request.
+/// Limits on the length of lists in a request.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestLimits {
-    /// Maximum number of users in a `presence`.
+    /// Maximum number of users in a `presence` request.
     pub presence_users_max: usize,
-    /// Maximum number of rooms in a `join`.
+    /// Maximum number of rooms in a `join` request.
     pub rooms_max: usize,
 }
 
-/// Returns whether a text can be the id of a request, which is also that of a message.
+/// Returns `true` if `id` is a valid request ID. Message IDs follow the same rule.
 pub fn is_request_id(id: &str) -> bool {
     (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
 }
 
-/// Checks that the options of a message go together. An error says why they do not.
+/// Checks that a message's recipient, `qos` and `notify` are compatible, and returns an error
+/// message if they are not.
 pub fn check_qos(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static str> {
-    let user = matches!(to, Recipient::Stream(StreamKey::Inbox(_)));
+    let is_to_user = matches!(to, Recipient::Stream(StreamKey::Inbox(_)));
     match (to, qos) {
         (Recipient::Everyone, Qos::AtLeastOnce) => Err("a message to everyone needs qos 0"),
         (_, Qos::AtMostOnce) if notify => Err("`notify` needs qos 1"),
-        _ if notify && !user => Err("`notify` needs a user as the recipient"),
+        _ if notify && !is_to_user => Err("`notify` needs a user as the recipient"),
         _ => Ok(()),
     }
 }
 
-/// Checks the name of a user in a request.
+/// Validates a user ID from a request.
 pub fn checked_user(name: &str) -> Result<UserId, Rejection> {
-    UserId::new(name).map_err(|why| bad(format!("not a user id: {why}")))
+    UserId::new(name).map_err(|error| bad(format!("not a user id: {error}")))
 }
 
-/// Checks the name of a room in a request.
+/// Validates a room name from a request.
 pub fn checked_room(name: &str) -> Result<RoomName, Rejection> {
-    RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
+    RoomName::new(name).map_err(|error| bad(format!("not a room: {error}")))
 }
 
-/// Checks a position in a request.
+/// Validates a position from a request.
 pub(crate) fn checked_position(epoch: &str, offset: u64) -> Result<Resume, Rejection> {
     if !is_epoch(epoch) {
         return Err(bad(
-            "`epoch` must be a string of 1 to 64 of A-Z a-z 0-9 _ -",
+            "`epoch` must be a string of 1-64 characters from A-Z a-z 0-9 _ -",
         ));
     }
     if offset >= OFFSET_END {
-        return Err(bad("`offset` must be a whole number below 2^53"));
+        return Err(bad("`offset` must be an integer below 2^53"));
     }
     Ok(Resume::given(epoch, offset))
 }
 
-/// Returns the refusal of a request that is not well formed.
+/// Creates a `bad_request` rejection.
 pub(super) fn bad(message: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection::new(ErrorCode::BadRequest, message)
 }

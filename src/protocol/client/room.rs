@@ -1,22 +1,47 @@
-//! What replies say about a room: where its messages start for a client, and who is in it.
+//! Room types shared by replies and events: server-side subscriptions, start positions and rosters.
 
-use ringpost_base::id::UserId;
-use ringpost_chat::Position;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::{Position, Resume};
 
-/// A page of a roster, ordered by user id.
+use super::presence::JoinPresence;
+
+/// A room subscription created by a backend. Access rules and tokens are not consulted, and cannot
+/// end it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Subscription {
+    pub room: RoomName,
+    /// Replays the messages after this position. `None` replays nothing.
+    pub since: Option<Resume>,
+    /// When the subscription expires, in milliseconds since the Unix epoch.
+    pub expires_at: Option<u64>,
+    /// A JSON value to pass to the client.
+    pub data: Option<Box<str>>,
+    /// How the sessions participate in the room's presence.
+    pub presence: JoinPresence,
+    /// Whether to tell the client that it can resume from its position, if its protocol supports
+    /// that.
+    pub is_recoverable: bool,
+    /// Whether to tell the client that it will be notified of gaps, if its protocol supports that.
+    pub is_positioned: bool,
+}
+
+/// A page of a room's roster (the users who have joined it), ordered by user ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RosterPage {
-    /// Number of all users in the room.
+    /// The total number of users in the room.
     pub count: u64,
-    /// The users of this page.
+    /// The users on this page.
     pub users: Vec<UserId>,
-    /// True if another page follows.
+    /// Whether another page follows.
     pub more: bool,
 }
 
 /// Maximum size of one page of missed messages, in bytes.
 pub const PAGE_BYTES: usize = 64 * 1024;
 
-/// The position after which a client gets the messages of a stream, and whether its resume was complete:
-/// true if nothing after the client's own position is missing, `None` if the client gave no position.
+/// The position after which a client receives a stream's messages, and whether it resumed without a
+/// gap.
+///
+/// The flag is `Some(true)` if no messages after the client's position are missing, and `None` if
+/// the client did not supply a position.
 pub type Start = (Position, Option<bool>);

@@ -1,4 +1,5 @@
-//! Values that many clients get, and that are encoded once for all clients with the same format.
+//! Caching of encoded values, so that a message sent to many clients is encoded only once per
+//! format.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-/// A value with its encodings. A clone copies neither.
+/// A reference-counted value that caches its encodings. Cloning is cheap.
 pub struct Shared<T>(Arc<Inner<T>>);
 
 struct Inner<T> {
@@ -14,7 +15,8 @@ struct Inner<T> {
     encodings: OnceLock<Encoding>,
 }
 
-/// An entry in a linked list that only grows. The list has one entry for each format among the recipients, so nearly always one.
+/// A node in an append-only linked list with one entry per format. Recipients nearly always share a
+/// format, so the list rarely has a second entry.
 struct Encoding {
     format: &'static str,
     bytes: Bytes,
@@ -22,31 +24,35 @@ struct Encoding {
 }
 
 impl<T> Shared<T> {
-    /// Wraps a value that is not encoded yet.
+    /// Wraps a value that has not been encoded yet.
     pub fn new(value: T) -> Self {
         let encodings = OnceLock::new();
         Self(Arc::new(Inner { value, encodings }))
     }
 
-    /// Returns the value in a format. Only the first caller with this format runs `encode`, so the result must depend on
-    /// nothing but the value and the format. The name of a format must be unique among all protocols.
+    /// Returns the value encoded in `format`, calling `encode` only if it is not already cached.
+    ///
+    /// The result of `encode` must depend only on the value and the format, and `format` must be
+    /// unique across all protocols.
     pub fn encoded(&self, format: &'static str, encode: impl Fn(&T) -> Bytes) -> Bytes {
         let Inner { value, encodings } = &*self.0;
         if Arc::strong_count(&self.0) == 1 && encodings.get().is_none() {
-            // There is no other recipient, so do not cache. Bytes that are not shared also stay out of the compressor's cache.
+            // With no other recipient, there is nothing to gain from caching. Returning unshared
+            // bytes also keeps them out of the compressor's cache.
             return encode(value);
         }
         let new = || Encoding {
             format,
-            // Drop the spare capacity, because a slow recipient can keep these bytes for long.
+            // Release spare capacity, because a slow recipient can hold on to these bytes for a
+            // long time.
             bytes: Vec::from(encode(value)).into_boxed_slice().into(),
             next: OnceLock::new(),
         };
-        let mut known = encodings.get_or_init(new);
-        while known.format != format {
-            known = known.next.get_or_init(|| Box::new(new()));
+        let mut entry = encodings.get_or_init(new);
+        while entry.format != format {
+            entry = entry.next.get_or_init(|| Box::new(new()));
         }
-        known.bytes.clone()
+        entry.bytes.clone()
     }
 }
 
@@ -85,10 +91,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_encoded_once_for_each_format() {
+    fn encodes_once_per_format() {
         let calls = Cell::new(0);
         let recipients = vec![Shared::new(7); 9];
-        // Each recipient drops its clone, so the last one is the only owner.
+        // Each recipient drops its clone, which leaves the last one as the sole owner.
         for (shared, format) in recipients.into_iter().zip(["a", "b", "c"].iter().cycle()) {
             let bytes = shared.encoded(format, |value| {
                 calls.set(calls.get() + 1);
@@ -100,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_with_one_recipient_keeps_no_encoding() {
+    fn does_not_cache_for_a_single_recipient() {
         let shared = Shared::new(7);
         assert!(shared.encoded("a", |_| vec![7].into()).is_unique());
     }

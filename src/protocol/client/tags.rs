@@ -1,35 +1,37 @@
-//! The tags that a backend gives a message.
+//! Tags, the string key-value pairs that a backend can attach to a message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ringpost_base::error::{ErrorCode, Rejection};
 
-/// Maximum size of a message's tags as a JSON object, in bytes. An estimate: tags
-/// name and classify a message, and its data is in the body.
+/// Maximum size of a message's tags as a JSON object, in bytes. The value is a judgment call: tags
+/// only label a message, and its data belongs in the body.
 pub const TAGS_BYTES_MAX: usize = 8 * 1024;
 
-/// Begins the names of the tags that the node adds to describe a change.
+/// The name prefix of the tags that the node adds to describe a change.
 pub(super) const RESERVED_PREFIX: &str = "ringpost.";
 
-/// The tags of a message: texts by name. The default has none. A clone copies no text.
+/// A message's tags. The default is empty, and cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Arc<str>>);
 
 impl Tags {
-    /// Checks tags against their limit.
+    /// Validates `tags` and encodes them as JSON.
     ///
     /// # Errors
-    /// [`ErrorCode::TooLarge`] above [`TAGS_BYTES_MAX`]. [`ErrorCode::BadRequest`] for a name that begins with `ringpost.`.
+    ///
+    /// Returns [`ErrorCode::TooLarge`] if they exceed [`TAGS_BYTES_MAX`], or
+    /// [`ErrorCode::BadRequest`] if a name starts with `ringpost.`.
     pub fn new(tags: &BTreeMap<String, String>) -> Result<Self, Rejection> {
         if tags.is_empty() {
             return Ok(Self::default());
         }
         if tags.keys().any(|name| name.starts_with(RESERVED_PREFIX)) {
-            let message = format!("names of tags that begin with `{RESERVED_PREFIX}` are reserved");
+            let message = format!("tag names that start with `{RESERVED_PREFIX}` are reserved");
             return Err(Rejection::new(ErrorCode::BadRequest, message));
         }
-        let json = serde_json::to_string(tags).expect("a map of strings has a JSON form");
+        let json = serde_json::to_string(tags).expect("a string map always serializes");
         if json.len() > TAGS_BYTES_MAX {
             let message = format!("the tags may have at most {TAGS_BYTES_MAX} bytes");
             return Err(Rejection::new(ErrorCode::TooLarge, message));
@@ -37,7 +39,7 @@ impl Tags {
         Ok(Self(Some(json.into())))
     }
 
-    /// Returns the tags as a JSON object, or an empty text if there are none.
+    /// Returns the tags as a JSON object, or an empty string if there are none.
     pub fn as_str(&self) -> &str {
         self.0.as_deref().unwrap_or_default()
     }
@@ -48,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_are_bounded_by_the_size_of_their_json() {
+    fn limits_the_encoded_size() {
         let tags = |bytes| Tags::new(&[("a".to_owned(), "v".repeat(bytes))].into());
         assert_eq!(tags(1).unwrap().as_str(), r#"{"a":"v"}"#);
         assert!(tags(TAGS_BYTES_MAX - 8).is_ok());
@@ -58,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_the_nodes_own_tags_are_rejected() {
+    fn rejects_reserved_names() {
         let tags = Tags::new(&[("ringpost.type".to_owned(), "changed".to_owned())].into());
         assert_eq!(tags.unwrap_err().code, ErrorCode::BadRequest);
     }

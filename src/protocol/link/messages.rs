@@ -591,7 +591,7 @@ impl Answer {
     /// Returns the messages, if this answers [`Question::page`] with some.
     pub fn page(&self, page: &Page) -> Option<Messages> {
         match self {
-            Self::History(history) => Some(page.of(history)),
+            Self::History(history) => Some(page.extract(history)),
             Self::Page(messages) => Some(Messages::clone(messages)),
             _ => None,
         }

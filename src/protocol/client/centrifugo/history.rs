@@ -1,30 +1,35 @@
-//! Collects the messages for a `history` command from the pages of a stream. The caller fetches the pages.
+//! Assembles the reply to a Centrifugo `history` command, which can span several pages of a stream.
+//!
+//! The caller fetches the page that [`HistoryReader::next_page`] selects and passes it to
+//! [`HistoryReader::add`], until that returns `false`.
 
 use ringpost_chat::Position;
 
 use super::position::position_of;
 use crate::client::{Messages, PAGE_MESSAGES_MAX, Page, StoredMessage};
 
-/// Why a `history` command fails. A repeat makes no sense.
+/// The reason that a `history` command failed. Retrying will not help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryError {
-    /// It reads backwards from the offset 0.
+    /// The command reads backward from offset 0.
     BeforeStart,
-    /// The epoch is unknown, or messages behind the position are gone.
+    /// The epoch is unknown, or messages after the position are no longer available.
     Unrecoverable,
 }
 
 /// A `history` command in progress.
 #[derive(Debug)]
 pub struct HistoryReader {
-    /// See [`Page::at`].
+    /// The position to read from next. See [`Page::at`].
     at: Option<Position>,
     is_reversed: bool,
-    /// Number of messages that are still wanted.
-    left: u32,
-    /// If true, missing messages are an error. The caller cannot see them from the offsets, which have gaps anyway.
+    /// The number of messages still to be read.
+    remaining: u32,
+    /// Whether missing messages are an error. The caller cannot detect them itself, because offsets
+    /// are not contiguous.
     is_strict: bool,
-    /// The caller continues from a position, so it needs the changes to the messages that it already has.
+    /// Whether to include changes. A caller that resumes from a position needs the changes to
+    /// messages that it already has.
     with_changes: bool,
     messages: Vec<StoredMessage>,
     bytes: usize,
@@ -32,7 +37,8 @@ pub struct HistoryReader {
 }
 
 impl HistoryReader {
-    /// Begins to read up to `limit` messages. `since` is an epoch and an offset, as the caller has given them.
+    /// Starts reading up to `limit` messages. `since` is the unvalidated epoch and offset from the
+    /// command.
     pub fn new(
         since: Option<(&str, u64)>,
         is_reversed: bool,
@@ -48,8 +54,8 @@ impl HistoryReader {
         Ok(Self {
             at,
             is_reversed,
-            left: limit,
-            // From the offset 0 the caller wants whatever is still stored.
+            remaining: limit,
+            // Reading from offset 0 means "whatever is still stored".
             is_strict: is_reversed || since.is_some_and(|(_, offset)| offset > 0),
             with_changes: !is_reversed && since.is_some_and(|(_, offset)| offset > 0),
             messages: Vec::new(),
@@ -62,50 +68,48 @@ impl HistoryReader {
     pub fn next_page(&self) -> Page {
         Page {
             at: self.at,
-            // With the limit 0 the caller only wants the position of the last message.
-            is_latest: self.is_reversed || self.left == 0,
+            // A limit of 0 requests only the position of the last message.
+            is_latest: self.is_reversed || self.remaining == 0,
             with_changes: self.with_changes,
-            limit: self.left.min(PAGE_MESSAGES_MAX),
+            limit: self.remaining.min(PAGE_MESSAGES_MAX),
             around: None,
         }
     }
 
-    /// Takes that page. Returns whether the caller wants another one.
+    /// Adds a fetched page. Returns `true` if another page is needed.
     pub fn add(&mut self, page: &Messages) -> Result<bool, HistoryError> {
         if self.is_strict && page.recovered == Some(false) {
             return Err(HistoryError::Unrecoverable);
         }
-        let all = page.messages.iter();
-        self.bytes += all
-            .clone()
-            .map(|stored| stored.message.size())
-            .sum::<usize>();
+        for stored in &page.messages {
+            self.bytes += stored.message.size();
+        }
         if self.is_reversed {
             self.top.get_or_insert(page.top);
-            self.messages.extend(all.rev().cloned());
+            self.messages.extend(page.messages.iter().rev().cloned());
             self.at = page.messages.first().map(|stored| stored.position);
         } else {
             self.top = Some(page.top);
-            self.messages.extend(all.cloned());
+            self.messages.extend_from_slice(&page.messages);
             self.at = Some(page.position);
         }
         let count = u32::try_from(page.messages.len()).unwrap_or(u32::MAX);
-        self.left = self.left.saturating_sub(count);
-        Ok(page.more && count > 0 && self.left > 0)
+        self.remaining = self.remaining.saturating_sub(count);
+        Ok(page.more && count > 0 && self.remaining > 0)
     }
 
-    /// Returns the messages so far, in the order of the reply.
+    /// Returns the messages read so far, in reply order.
     pub fn messages(&self) -> &[StoredMessage] {
         &self.messages
     }
 
-    /// Returns the end of the stream at the time when the newest messages were read. When
-    /// reading backwards, that was the first page; the reply lacks what has arrived since.
+    /// Returns the end of the stream as of the page with the newest messages. When reading
+    /// backward, that is the first page, since the reply omits anything that arrived later.
     pub fn top(&self) -> Position {
         self.top.unwrap_or(Position::START)
     }
 
-    /// Returns the size of the messages in bytes.
+    /// Returns the total size of the messages, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -116,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_top_is_that_of_the_page_with_the_newest_messages() {
+    fn top_comes_from_the_newest_page() {
         for (is_reversed, expected) in [(true, 10), (false, 12)] {
             let mut reader = HistoryReader::new(None, is_reversed, 50).unwrap();
             for offset in [10, 12] {

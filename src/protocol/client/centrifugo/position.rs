@@ -1,8 +1,11 @@
-//! The positions that clients and backends give.
+//! Validation of stream positions supplied by Centrifugo clients and backends.
 
 use ringpost_chat::{OFFSET_END, Position, Resume};
 
-/// Checks a position. An empty epoch matches any. Returns `None` for an epoch that no node gave out, such as Centrifugo's.
+/// Parses a position. An empty epoch matches any epoch.
+///
+/// Returns `None` if the offset is out of range, or if the epoch was not issued by a Ringpost node
+/// (for example, because it came from Centrifugo).
 pub fn position_of(epoch: &str, offset: u64) -> Option<Position> {
     match epoch {
         _ if offset >= OFFSET_END => None,

@@ -1,4 +1,4 @@
-//! The types that are generated from `proto/centrifuge.proto`.
+//! Types generated from `proto/centrifuge.proto`.
 
 #![allow(missing_docs, clippy::pedantic, reason = "generated")]
 

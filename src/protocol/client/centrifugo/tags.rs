@@ -1,4 +1,5 @@
-//! The tags of a publication: those that a backend has given, and those with which the node describes a change.
+//! Publication tags, which combine the tags set by a backend with those that the node adds to
+//! describe a change.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +8,11 @@ use ringpost_chat::ChangeKind;
 use crate::client::Message;
 use crate::client::tags::RESERVED_PREFIX;
 
-/// Returns the tags of a message or a change. docs/reference/centrifugo-protocol.md lists them.
+/// Returns the tags for a message or change. See `docs/reference/centrifugo-protocol.md` for the
+/// full list.
 ///
-/// A user's message gets the tag `id`. A publication from Centrifugo's API has only
-/// the tags that were given, unless it is changed.
+/// A user's message is tagged with its `id`. A publication from the Centrifugo server API carries
+/// only the backend's tags, unless it has been changed.
 pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
     let Message { id, from, meta, .. } = *message;
     let kind = meta.change.map(|change| match change.kind {
@@ -18,45 +20,45 @@ pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
         ChangeKind::React | ChangeKind::Unreact => "reacted",
         _ => "changed",
     });
-    let is_whole = kind.is_none_or(|kind| kind == "changed");
+    let has_full_body = kind.is_none_or(|kind| kind == "changed");
     let mut tags = BTreeMap::<String, String>::new();
     if !meta.tags.is_empty() {
         tags = serde_json::from_str(meta.tags).unwrap_or_default();
-        // Such names are refused in requests, but a restored backup may contain them.
+        // Requests cannot set reserved names, but a restored backup may contain them.
         tags.retain(|name, _| !name.starts_with(RESERVED_PREFIX));
-    } else if !meta.is_unsigned && is_whole {
+    } else if !meta.is_unsigned && has_full_body {
         let id = meta.change.map_or(id, |change| change.target);
         tags.insert("id".to_owned(), id.to_owned());
     }
-    let mut own = |name, value: &str| {
+    let mut add_reserved = |name, value: &str| {
         tags.insert([RESERVED_PREFIX, name].concat(), value.to_owned());
     };
     if let Some((change, kind)) = meta.change.zip(kind) {
-        own("type", kind);
-        own("from", from);
-        own("target", change.target);
-        own("offset", itoa::Buffer::new().format(change.offset));
+        add_reserved("type", kind);
+        add_reserved("from", from);
+        add_reserved("target", change.target);
+        add_reserved("offset", itoa::Buffer::new().format(change.offset));
         if change.kind.is_reaction() {
-            own("author", change.author);
-            own(
+            add_reserved("author", change.author);
+            add_reserved(
                 "name",
                 &serde_json::from_str::<String>(message.body).unwrap_or_default(),
             );
-            own("on", &(change.kind == ChangeKind::React).to_string());
-            own("count", itoa::Buffer::new().format(change.count));
+            add_reserved("on", &(change.kind == ChangeKind::React).to_string());
+            add_reserved("count", itoa::Buffer::new().format(change.count));
         }
     }
-    if let Some(state) = meta.state.filter(|_| is_whole) {
-        own("state", state.as_str());
+    if let Some(state) = meta.state.filter(|_| has_full_body) {
+        add_reserved("state", state.as_str());
     }
     if let Some(mentions) = meta.mentions {
-        own("mentions", &serde_json::json!(mentions).to_string());
+        add_reserved("mentions", &serde_json::json!(mentions).to_string());
     }
     if meta.is_silent {
-        own("silent", "true");
+        add_reserved("silent", "true");
     }
     if !meta.reactions.is_empty() {
-        own("reactions", meta.reactions);
+        add_reserved("reactions", meta.reactions);
     }
     tags
 }
@@ -81,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_names_its_kind_and_its_target() {
+    fn changes_are_tagged_with_kind_and_target() {
         let change = |kind, state| Meta {
             state,
             change: Some(MessageChange {
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tags_of_a_backend_cannot_pass_for_those_of_the_node() {
+    fn backends_cannot_spoof_reserved_tags() {
         let meta = Meta {
             tags: r#"{"type":"changed","ringpost.type":"changed","ringpost.state":"deleted"}"#,
             is_unsigned: true,

@@ -1,4 +1,5 @@
-//! The JSON of conversations, which clients and backends share: the lists of members and of rooms, and changes of members.
+//! The JSON format of member lists, room lists and membership updates, which is shared by the
+//! client protocol and the backend API.
 
 use ringpost_base::error::{ErrorCode, Rejection};
 use ringpost_base::id::{RoomName, StreamKey, UserId};
@@ -16,7 +17,7 @@ use crate::client::conversation::{
 };
 use crate::client::request::{bad, checked_user};
 
-/// The reply to `members` or `rooms`: a page with the type and the id of the request.
+/// The reply to a `members` or `rooms` request: a page, plus the request's type and ID.
 #[derive(Serialize)]
 pub struct PageReply<'a, P> {
     #[serde(rename = "type")]
@@ -26,17 +27,17 @@ pub struct PageReply<'a, P> {
     pub page: P,
 }
 
-/// The fields of a page of the members of a room.
+/// A page of a room's members.
 #[derive(Serialize, ToSchema)]
 #[schema(as = RoomMembers)]
 pub struct MemberList<'a> {
     room: &'a str,
-    /// Number of members on all pages.
+    /// The total number of members across all pages.
     count: u64,
-    /// The members of this page.
+    /// The members on this page.
     #[schema(inline)]
     members: Vec<MemberObject<'a>>,
-    /// The `after` of the next page. Absent on the last page.
+    /// Pass this as `after` to fetch the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'a str>,
 }
@@ -53,7 +54,7 @@ struct MemberObject<'a> {
 }
 
 impl<'a> MemberList<'a> {
-    /// Describes a page of this room.
+    /// Creates the JSON view of `page`.
     pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
         let members = page.members.iter().map(|member| MemberObject {
             user: member.user.as_str(),
@@ -70,21 +71,21 @@ impl<'a> MemberList<'a> {
     }
 }
 
-/// The fields of a page of the rooms of a user.
+/// A page of a user's room list.
 #[derive(Serialize, ToSchema)]
 #[schema(as = UserRooms)]
 pub struct RoomList<'a> {
-    /// Number of unread messages in the rooms of all pages, as far as the `alerts` of each room count them.
+    /// The total number of unread messages across all pages, subject to each room's `alerts`.
     unread: u64,
-    /// Rooms without `last` come last.
+    /// The rooms, most recent first. Sorted by `last.ts`, or by `added_ts` if there is no `last`.
     #[schema(value_type = Vec<UserRoom>)]
     rooms: Vec<RoomObject<'a>>,
-    /// The `after` of the next page. Absent on the last page.
+    /// Pass this as `after` to fetch the next page. Omitted on the last page.
     #[schema(value_type = Option<String>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<AsText<&'a RoomCursor>>,
-    /// Rooms that wait for absent nodes, or whose owners did not answer within 5 s. They are on no page, and do not count in
-    /// `unread`. Absent if there are none.
+    /// Rooms whose nodes are down or did not respond within 5 seconds. They are excluded from all
+    /// pages and from `unread`. Omitted if empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unavailable: Vec<&'a str>,
 }
@@ -106,14 +107,15 @@ struct UserRoom<'a> {
     #[schema(value_type = schemas::Permissions)]
     #[serde(rename = "rights")]
     permissions: &'static str,
-    /// Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end.
+    /// The number of messages from other users after `read`, including any that are no longer
+    /// stored. A streamed message counts at the position where it ended.
     unread: u64,
-    /// Number of those that mention the user.
+    /// The number of unread messages that mention the user.
     mentions: u64,
     read: PositionFields,
-    /// The position for which the other fields are true.
+    /// The other fields describe the room as of this position.
     top: PositionFields,
-    /// Only for clients.
+    /// Sent only to clients.
     #[schema(ignore)]
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<PositionFields>,
@@ -122,8 +124,8 @@ struct UserRoom<'a> {
     prefs: PrefsFields<'a>,
     /// When the user became a member, in milliseconds since the Unix epoch.
     added_ts: u64,
-    /// The last message that is not silent, with a body of at most 512 bytes. Absent if the member
-    /// may see none.
+    /// The last non-silent message, with a body of at most 512 bytes. Omitted if the member cannot
+    /// see any.
     #[serde(skip_serializing_if = "Option::is_none")]
     last: Option<MessageObject<'a>>,
 }
@@ -154,7 +156,8 @@ impl Serialize for RoomObject<'_> {
     }
 }
 
-/// Parses the body of a backend's call that adds one member. It may be empty. Unknown fields are refused.
+/// Parses the body of a backend request that adds one member. The body may be empty. Unknown fields
+/// are rejected.
 pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Rejection> {
     if body.is_empty() {
         return Ok(MemberOptions::default());
@@ -164,40 +167,41 @@ pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Rejection> {
     options(&fields)
 }
 
-/// Parses the body of a backend's call that adds and removes members. Unknown fields are refused.
+/// Parses the body of a backend request that adds and removes members. Unknown fields are rejected.
 pub fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Rejection> {
     let fields = object(body)?;
     fields.allow_only(&["add", "remove", "rights", "history", "data"])?;
     if fields.get("add")?.or(fields.get("remove")?).is_none() {
-        return Err(bad("`add` or `remove` is needed"));
+        return Err(bad("`add` or `remove` is required"));
     }
     let users = |name| -> Result<Vec<UserId>, Rejection> {
-        let names = serde_json::from_str::<Vec<Text<'_>>>(fields.get(name)?.unwrap_or("[]"));
-        let names = names.map_err(|_| bad(format!("`{name}` must be a list of strings")))?;
+        let names = serde_json::from_str::<Vec<Text<'_>>>(fields.get(name)?.unwrap_or("[]"))
+            .map_err(|_| bad(format!("`{name}` must be a list of strings")))?;
         names.iter().map(|name| checked_user(&name.0)).collect()
     };
     MemberUpdate::new(users("add")?, users("remove")?, options(&fields)?)
 }
 
-/// Parses the body of a backend's call that patches the data of a room.
+/// Parses the body of a backend request that patches a room's data.
 pub fn parse_data(body: &[u8]) -> Result<Data, Rejection> {
     let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
     data(text, "the body")
 }
 
-/// Parses the body of a backend's call that patches the settings of a member. Unknown fields are refused.
+/// Parses the body of a backend request that patches a member's preferences. Unknown fields are
+/// rejected.
 pub fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Rejection> {
     let fields = object(body)?;
     fields.allow_only(&["alerts", "data"])?;
     prefs_patch(&fields)
 }
 
-/// Reads the fields `alerts` and `data`.
+/// Parses the `alerts` and `data` fields.
 pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Rejection> {
-    let wrong = |_| bad(r#"`alerts` must be "all", "mentions" or "none""#);
+    let invalid = |_| bad(r#"`alerts` must be "all", "mentions" or "none""#);
     let alerts = fields.get("alerts")?.map(|_| {
         let name = serde_json::Value::from(fields.string("alerts")?);
-        serde_json::from_value(name).map_err(wrong)
+        serde_json::from_value(name).map_err(invalid)
     });
     Ok(PrefsPatch {
         alerts: alerts.transpose()?,
@@ -212,33 +216,37 @@ fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Rejection> {
         .transpose()
 }
 
-/// Reads data, or a patch of it. The owner parses a patch under a lock, so even one that only removes keys is bounded.
+/// Parses a data object or a patch to one. `what` names the value in error messages.
+///
+/// The owner parses patches while holding a lock, so their size is limited even if they only remove
+/// keys.
 fn data(json: &str, what: &str) -> Result<Data, Rejection> {
     const PATCH_BYTES_MAX: usize = 32 * 1024;
-    let data = Data::parse(check_body(json)?);
-    let data = data.ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
+    let data = Data::parse(check_body(json)?).ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
     if data.size() > PATCH_BYTES_MAX {
         let message =
-            "the data of a room may have 8 KiB, and that of a member or of settings 1 KiB";
+            "room data is limited to 8 KiB, and member data and preferences to 1 KiB";
         return Err(Rejection::new(ErrorCode::TooLarge, message));
     }
     Ok(data)
 }
 
 fn object(body: &[u8]) -> Result<Fields<'_>, Rejection> {
-    let text = std::str::from_utf8(body).ok();
-    let fields = text.and_then(|text| Fields::of(text).ok());
-    fields.ok_or_else(|| bad("the body must be a JSON object"))
+    std::str::from_utf8(body)
+        .ok()
+        .and_then(|text| Fields::parse(text).ok())
+        .ok_or_else(|| bad("the body must be a JSON object"))
 }
 
 fn options(fields: &Fields<'_>) -> Result<MemberOptions, Rejection> {
     let mut options = MemberOptions::default();
     if fields.get("rights")?.is_some() {
         let name = fields.string("rights")?;
-        let mut all = [Permissions::ReadWrite, Permissions::Read].into_iter();
-        let permissions = all.find(|permissions| name_of(*permissions) == name);
-        options.permissions =
-            Some(permissions.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
+        let permissions = [Permissions::ReadWrite, Permissions::Read]
+            .into_iter()
+            .find(|permissions| name_of(*permissions) == name)
+            .ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?;
+        options.permissions = Some(permissions);
     }
     options.history = fields.flag("history")?;
     options.data = data_field(fields)?;
@@ -250,20 +258,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_have_defaults_and_nothing_in_them_is_ignored() {
+    fn options_have_defaults_and_reject_invalid_fields() {
         let parse = |text: &str| parse_member_options(text.as_bytes());
         assert_eq!(parse(""), Ok(MemberOptions::default()));
         let (permissions, history) = (Some(Permissions::Read), Some(false));
-        let given = parse(r#"{"rights":"r","history":false}"#);
+        let parsed = parse(r#"{"rights":"r","history":false}"#);
         assert_eq!(
-            given,
+            parsed,
             Ok(MemberOptions {
                 permissions,
                 history,
                 data: None
             })
         );
-        for wrong in [
+        for invalid in [
             "[]",
             r#"{"rights":"w"}"#,
             r#"{"rights":null}"#,
@@ -271,17 +279,17 @@ mod tests {
             r#"{"data":[]}"#,
             r#"{"add":[]}"#,
         ] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn an_update_needs_a_list_of_users() {
+    fn updates_require_a_list_of_users() {
         let parse = |text: &str| parse_member_update(text.as_bytes());
         let update = parse(r#"{"add":["a","b"],"remove":["c"]}"#).unwrap();
         assert_eq!((update.added().len(), update.removed().len()), (2, 1));
-        for wrong in ["", "{}", r#"{"add":"a"}"#, r#"{"add":["a",""]}"#] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "{}", r#"{"add":"a"}"#, r#"{"add":["a",""]}"#] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

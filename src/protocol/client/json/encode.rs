@@ -1,4 +1,4 @@
-//! Turns what a node has for a client into JSON objects, each in a WebSocket frame.
+//! Encodes outgoing items as JSON objects, one per WebSocket text frame.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,11 @@ use crate::client::outgoing::Outgoing;
 use crate::client::reply::Reply;
 use crate::websocket::frame;
 
-/// The name of this format in a [`Shared`](crate::client::Shared) value.
+/// The key under which a [`Shared`](crate::client::Shared) value caches this encoding.
 const FORMAT: &str = "json";
 
-/// Returns the frames for a client, one after the other. The result is empty for things that only other protocols express.
+/// Encodes `outgoing` as consecutive WebSocket frames. The result is empty for items that only
+/// other protocols can represent.
 pub fn encode(outgoing: &Outgoing) -> Bytes {
     match outgoing {
         Outgoing::Stored(stored) => {
@@ -30,7 +31,7 @@ pub fn encode(outgoing: &Outgoing) -> Bytes {
         Outgoing::Transient(transient) => {
             transient.encoded(FORMAT, |batch| messages(batch.messages(), batch.size()))
         }
-        Outgoing::Reply(answer) => reply(answer),
+        Outgoing::Reply(boxed) => reply(boxed),
         Outgoing::Event(shared) => shared.encoded(FORMAT, event),
         Outgoing::Raw(_) => Bytes::new(),
         Outgoing::Ping => frame::ping(b""),
@@ -44,9 +45,9 @@ pub fn encode(outgoing: &Outgoing) -> Bytes {
     }
 }
 
-/// Returns a text frame for each object. `size` is about their size together, in bytes.
+/// Encodes each object as a text frame. `size` is their estimated total size, in bytes.
 fn frames(objects: impl IntoIterator<Item = impl Serialize>, size: usize) -> Bytes {
-    // With some spare space, so that the buffer seldom has to grow.
+    // Leave some headroom so that the buffer rarely has to grow.
     let mut frames = Vec::with_capacity(size + size / 8);
     for object in objects {
         frame::append_text(&mut frames, |json| objects::write(json, &object));
@@ -97,14 +98,14 @@ fn reply(reply: &Reply) -> Bytes {
         }
         Reply::Left { id } => receipt(id, Status::Left),
         Reply::Renewed { id, .. } => receipt(id, Status::Renewed),
-        Reply::Presence { id, online: all } => {
+        Reply::Presence { id, online: users } => {
             let mut online = BTreeMap::new();
-            for (user, is_online) in all {
+            for (user, is_online) in users {
                 online.entry(user.as_str()).or_insert(*is_online);
             }
             object(Object::Presence { id, online })
         }
-        // This protocol has no request for clients, so it never gets this reply.
+        // This protocol has no `Clients` request, so this reply never occurs.
         Reply::Clients { .. } => Bytes::new(),
         Reply::RoomPresence { id, room, page } => {
             let page = Roster::new(room, page);
@@ -176,8 +177,8 @@ fn event(event: &Event) -> Bytes {
             online: *online,
         }),
         Event::RoomChanged { room, count, who } => {
-            let name = |wanted| {
-                let who = who.as_ref().filter(|(_, joined)| *joined == wanted);
+            let name = |has_joined| {
+                let who = who.as_ref().filter(|(_, joined)| *joined == has_joined);
                 who.map(|(user, _)| user.as_str())
             };
             object(Object::RoomChanged {
@@ -194,10 +195,10 @@ fn event(event: &Event) -> Bytes {
         }),
         Event::Unsubscribed { room, user } => {
             let (room, user) = (room.as_str(), user.as_str());
-            let why = ErrorFields::new(ErrorCode::NotAllowed, UNSUBSCRIBED);
+            let fields = ErrorFields::new(ErrorCode::NotAllowed, UNSUBSCRIBED);
             let both = [
                 Object::Left { room, user },
-                error(why, Some(ErrorSubject::Room(room))),
+                error(fields, Some(ErrorSubject::Room(room))),
             ];
             frames(both, event.size())
         }
@@ -224,7 +225,7 @@ fn event(event: &Event) -> Bytes {
             rejection.into(),
             Some(ErrorSubject::Presence(key.into())),
         )),
-        // This protocol has no form for these.
+        // These events have no representation in this protocol.
         Event::Clients(_)
         | Event::ExpiryChanged { .. }
         | Event::KeptAsMember(_)

@@ -1,4 +1,5 @@
-//! The fields of a JSON object, each as the text that the sender wrote.
+//! Shallow parsing of JSON objects. Each field's value is kept as the raw text that the sender
+//! wrote.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,43 +13,45 @@ use smallvec::SmallVec;
 
 use crate::client::request::bad;
 
-/// A string, borrowed unless it has escapes.
+/// A JSON string, which borrows from the input unless it contains escapes.
 #[derive(Deserialize)]
 pub(super) struct Text<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
-/// The text of a JSON string; `None` for any other value. `raw` is valid JSON.
-pub(super) fn text_of(raw: &str) -> Option<Cow<'_, str>> {
+/// Returns the contents of a JSON string, or `None` for any other type of value. `raw` must be
+/// valid JSON.
+pub(super) fn as_string(raw: &str) -> Option<Cow<'_, str>> {
     let text = raw.strip_prefix('"')?.strip_suffix('"')?;
     if !text.contains('\\') {
         return Some(Cow::Borrowed(text));
     }
-    let text = serde_json::from_str::<Text<'_>>(raw).ok();
-    text.map(|text| text.0)
+    let Text(unescaped) = serde_json::from_str::<Text<'_>>(raw).ok()?;
+    Some(unescaped)
 }
 
-/// The fields of a JSON object, in their order. `null` is a value like any other. Nearly all requests have few enough to
-/// need no allocation.
+/// The fields of a JSON object, in input order. A `null` field counts as present.
+///
+/// The inline capacity covers nearly all requests, so parsing usually does not allocate.
 #[derive(Default)]
 pub(super) struct Fields<'a>(SmallVec<[(Cow<'a, str>, &'a str); 8]>);
 
 impl<'a> Fields<'a> {
-    /// Reads an object. Its values are checked to be JSON.
-    pub fn of(json: &'a str) -> serde_json::Result<Self> {
+    /// Parses an object, checking that each of its values is valid JSON.
+    pub fn parse(json: &'a str) -> serde_json::Result<Self> {
         let mut fields = Self::default();
-        let mut from = serde_json::Deserializer::from_str(json);
-        from.deserialize_map(&mut fields)?;
-        from.end()?;
+        let mut deserializer = serde_json::Deserializer::from_str(json);
+        deserializer.deserialize_map(&mut fields)?;
+        deserializer.end()?;
         Ok(fields)
     }
 
-    /// Returns the JSON of a field, and fails if the field occurs twice. Inlined,
-    /// because a comparison with a constant name is fast.
+    /// Returns the raw JSON of a field. Fails if the field appears more than once.
+    // Inlining turns the comparison into one against a constant, which is faster.
     #[inline]
     pub fn get(&self, name: &str) -> Result<Option<&'a str>, Rejection> {
         let mut found = None;
         for (other, value) in &self.0 {
             if other == name && found.replace(*value).is_some() {
-                return Err(bad(format!("the field `{name}` is given twice")));
+                return Err(bad(format!("the field `{name}` appears more than once")));
             }
         }
         Ok(found)
@@ -59,7 +62,7 @@ impl<'a> Fields<'a> {
         self.0.len()
     }
 
-    /// Refuses the first field that is not one of `known`.
+    /// Fails if there is a field that is not in `known`.
     pub fn allow_only(&self, known: &[&str]) -> Result<(), Rejection> {
         let mut names = self.0.iter().map(|(name, _)| &**name);
         let Some(name) = names.find(|name| !known.contains(name)) else {
@@ -69,19 +72,17 @@ impl<'a> Fields<'a> {
         Err(bad(format!("unknown field {name}; the fields are {known}")))
     }
 
-    /// The JSON of a field that must be there.
+    /// Returns the raw JSON of a required field.
     pub fn required(&self, name: &str) -> Result<&'a str, Rejection> {
-        let value = self.get(name)?;
-        value.ok_or_else(|| bad(format!("`{name}` is missing")))
+        self.get(name)?.ok_or_else(|| bad(format!("`{name}` is missing")))
     }
 
-    /// The text of a field that must be a string.
+    /// Returns the value of a required string field.
     pub fn string(&self, name: &str) -> Result<Cow<'a, str>, Rejection> {
-        let text = text_of(self.required(name)?);
-        text.ok_or_else(|| bad(format!("`{name}` must be a string")))
+        as_string(self.required(name)?).ok_or_else(|| bad(format!("`{name}` must be a string")))
     }
 
-    /// The value of a field that must be `true` or `false`, or absent.
+    /// Returns the value of an optional boolean field.
     pub fn flag(&self, name: &str) -> Result<Option<bool>, Rejection> {
         match self.get(name)? {
             None => Ok(None),

@@ -1,4 +1,5 @@
-//! Ringpost's own protocol, `ringpost.v1.json`: one JSON object in each text message. docs/reference/client-protocol.md describes it.
+//! Ringpost's native protocol, `ringpost.v1.json`, in which each WebSocket text message contains
+//! one JSON object. It is specified in `docs/reference/client-protocol.md`.
 
 pub mod conversations;
 mod encode;
@@ -22,24 +23,27 @@ use super::message::RawMessage;
 use super::outgoing::Outgoing;
 use super::request::{InvalidRequest, RequestLimits};
 
-/// The protocol of Ringpost's own clients. It has no state.
+/// The stateless codec for Ringpost's native protocol.
 #[derive(Debug, Clone, Copy)]
 pub struct JsonProtocol;
 
 impl ClientProtocol for JsonProtocol {
     fn decode<'m>(&mut self, message: &'m RawMessage, limits: &RequestLimits) -> Decoded<'m> {
         let parsed = match message {
-            // The frame decoder has checked that the text is valid UTF-8.
+            // The frame decoder has already validated the UTF-8.
             RawMessage::Text(text) => parse(std::str::from_utf8(text).unwrap_or_default(), limits),
             RawMessage::Binary(_) => Err(InvalidRequest::malformed(
-                "this protocol has no binary messages",
+                "this protocol does not support binary messages",
             )),
         };
         Input::from(parsed).into()
     }
 
     fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
-        out.extend(Some(encode(outgoing)).filter(|frames| !frames.is_empty()));
+        let frames = encode(outgoing);
+        if !frames.is_empty() {
+            out.push_back(frames);
+        }
         Ok(())
     }
 }

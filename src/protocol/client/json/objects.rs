@@ -1,4 +1,6 @@
-//! The JSON objects that a node writes. serde derives their encoding, with the fields in the order of their declaration.
+//! The JSON objects that a node sends. Fields are serialized in declaration order.
+//!
+//! Doc comments on types that derive `ToSchema` are published in `api/openapi.json`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +22,7 @@ use crate::client::page::Messages;
 use crate::client::reply::{JoinedRoom, Receipt};
 use crate::client::room::{RosterPage, Start};
 
-/// Appends an object in compact JSON.
+/// Serializes `object` as compact JSON and appends it to `out`.
 pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
     let mut serializer = serde_json::Serializer::with_formatter(out, BytesVerbatim);
     object
@@ -28,8 +30,8 @@ pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
         .expect("writing to a Vec cannot fail");
 }
 
-/// A formatter for compact JSON that writes byte arrays unchanged, which is how
-/// [`CheckedJson`] gets into the output. `RawValue` would parse each body again.
+/// A compact JSON formatter that writes byte arrays verbatim, which is how [`CheckedJson`] is
+/// embedded in the output. Using `RawValue` instead would parse every body a second time.
 struct BytesVerbatim;
 
 impl serde_json::ser::Formatter for BytesVerbatim {
@@ -42,7 +44,8 @@ impl serde_json::ser::Formatter for BytesVerbatim {
     }
 }
 
-/// A checked JSON value, which [`write()`] passes on byte for byte. It must not be given to another serializer.
+/// An already validated JSON value, which [`write()`] emits byte for byte. It must not be used with
+/// any other serializer.
 pub struct CheckedJson<'a>(pub &'a str);
 
 impl Serialize for CheckedJson<'_> {
@@ -51,7 +54,7 @@ impl Serialize for CheckedJson<'_> {
     }
 }
 
-/// An object for a client, other than a message or a receipt.
+/// Any object sent to a client, other than a message or a receipt.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Object<'a> {
@@ -158,7 +161,7 @@ pub enum Object<'a> {
     },
 }
 
-/// The subject of an `error`.
+/// The subscription that an `error` event refers to.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorSubject<'a> {
@@ -167,7 +170,7 @@ pub enum ErrorSubject<'a> {
     Presence(Address<'a>),
 }
 
-/// `{"user":…}`, `{"room":…}` or `"everyone"`.
+/// A recipient, serialized as `{"user":…}`, `{"room":…}` or `"everyone"`.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Address<'a> {
@@ -185,7 +188,7 @@ impl<'a> From<&'a StreamKey> for Address<'a> {
     }
 }
 
-/// A `message`, in the form in which clients get it. A stored one is shown as it is now.
+/// A message, in the format that clients receive. A stored message reflects any changes made to it.
 #[derive(Serialize, ToSchema)]
 #[schema(as = StoredMessage)]
 pub struct MessageObject<'a> {
@@ -201,38 +204,38 @@ pub struct MessageObject<'a> {
     from: &'a str,
     #[schema(value_type = schemas::Recipient)]
     to: Address<'a>,
-    /// Any JSON value. `null` if the message is deleted.
+    /// Any JSON value, or `null` if the message has been deleted.
     #[schema(value_type = Value)]
     body: CheckedJson<'a>,
-    /// Present if a backend has given some.
+    /// The tags set by the backend, if any.
     #[schema(value_type = Option<BTreeMap<String, String>>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     tags: Option<CheckedJson<'a>>,
-    /// Absent if the message is complete, and as it was sent.
+    /// Omitted if the message is complete and unchanged.
     #[schema(value_type = Option<schemas::MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
-    /// Only in `last`: the body exceeds 512 bytes, and `body` is a preview of it.
+    /// Whether `body` is a preview of a body longer than 512 bytes. Appears only in `last`.
     #[schema(value_type = Option<bool>)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
-    /// The users that it mentions, if there are any.
+    /// The users that the message mentions, if any.
     #[schema(value_type = Option<Vec<String>>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     mentions: Option<Mentions<'a>>,
-    /// It is never unread, and causes no push.
+    /// A silent message never counts as unread and triggers no push notification.
     #[schema(value_type = Option<bool>)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     silent: bool,
-    /// Its reactions by their names, if there are any.
+    /// The message's reactions, keyed by name. Omitted if there are none.
     #[schema(value_type = Option<BTreeMap<String, schemas::Reaction>>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     reactions: Option<CheckedJson<'a>>,
-    /// When it was accepted, in milliseconds since the Unix epoch.
+    /// When the message was accepted, in milliseconds since the Unix epoch.
     ts: u64,
 }
 
-// A field of its own, because the derived schema would lack the `tag` of a struct.
+// This is an explicit field because the derived schema ignores `#[serde(tag)]` on a struct.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum MessageTag {
@@ -261,7 +264,7 @@ impl<'a> From<Message<'a>> for MessageObject<'a> {
     }
 }
 
-/// What a stream has for a client: a `message`, a `changed`, an `appended` or a `reacted`.
+/// An entry in a stream: a `message`, `changed`, `appended` or `reacted` event.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub enum StreamObject<'a> {
@@ -271,7 +274,7 @@ pub enum StreamObject<'a> {
     Reacted(Reacted<'a>),
 }
 
-/// A `reacted`.
+/// A `reacted` event.
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "reacted")]
 pub struct Reacted<'a> {
@@ -282,7 +285,7 @@ pub struct Reacted<'a> {
     reaction: ReactionFields<'a>,
 }
 
-/// Says who has turned which reaction on or off.
+/// A reaction that a user added to or removed from a message.
 #[derive(Serialize)]
 pub struct ReactionFields<'a> {
     author: &'a str,
@@ -294,7 +297,7 @@ pub struct ReactionFields<'a> {
 }
 
 impl<'a> ReactionFields<'a> {
-    /// Describes a message whose change is a reaction.
+    /// Extracts the fields from `message`, whose `change` must be a reaction.
     pub fn new(message: &Message<'a>, change: MessageChange<'a>) -> Self {
         Self {
             author: change.author,
@@ -307,7 +310,7 @@ impl<'a> ReactionFields<'a> {
     }
 }
 
-/// A `changed`.
+/// A `changed` event, which carries the new version of a message.
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "changed")]
 pub struct Changed<'a> {
@@ -317,7 +320,7 @@ pub struct Changed<'a> {
     message: MessageObject<'a>,
 }
 
-/// An `appended`.
+/// An `appended` event, which carries the content added to an open message.
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "appended")]
 pub struct Appended<'a> {
@@ -360,7 +363,8 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
                 text: addition.text.map(CheckedJson),
             });
         }
-        // The change has its own position. The message inside it gets the position at which it was first stored.
+        // The event carries the position of the change, whereas the nested message keeps the
+        // position at which it was first stored.
         let offset = change.offset;
         let target = Message {
             position: message.position.map(|at| Position { offset, ..at }),
@@ -375,7 +379,7 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
     }
 }
 
-/// The name of a recipient's stream. `None` stands for everyone.
+/// Serializes as the name of a recipient's stream. `None` means everyone.
 struct StreamName<'a>(Option<&'a StreamKey>);
 
 impl Serialize for StreamName<'_> {
@@ -388,7 +392,7 @@ impl Serialize for StreamName<'_> {
     }
 }
 
-/// A `receipt`. Only a backend's message without a usable id gets one without an id.
+/// A `receipt`. The `id` is omitted only for a backend message that has no valid ID.
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "receipt")]
 pub struct ReceiptObject<'a> {
@@ -398,7 +402,7 @@ pub struct ReceiptObject<'a> {
     pub status: Status<'a>,
 }
 
-/// The `status` of a receipt, with the fields that belong to it.
+/// A receipt's `status`, with the fields that accompany it.
 #[derive(Serialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 pub enum Status<'a> {
@@ -441,7 +445,7 @@ impl<'a> From<&'a Receipt> for Status<'a> {
     }
 }
 
-/// One of the `rooms` in the receipt of a `join`.
+/// An entry in the `rooms` list of a `join` receipt.
 #[derive(Serialize)]
 pub struct RoomEntry<'a> {
     room: &'a str,
@@ -461,27 +465,28 @@ impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
     }
 }
 
-/// The fields of an error.
+/// The details of an error.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Error)]
 pub struct ErrorFields<'a> {
     #[schema(schema_with = schemas::error_code)]
     code: &'static str,
     message: &'a str,
-    /// The same request may succeed later.
+    /// Whether the same request may succeed later.
     pub retry: bool,
-    /// Only if the node is overloaded: it has done nothing, and wants the request again after this time. A response with the
-    /// status 429 or 503 has the same time as `Retry-After`, in whole seconds.
+    /// How long to wait before retrying, in milliseconds. Present only if the node is overloaded,
+    /// in which case the request had no effect. A 429 or 503 response also has this delay in its
+    /// `Retry-After` header, in whole seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    /// With `closed`: the state of the message. Absent if it is complete.
+    /// For the code `closed`, the state of the message. Omitted if the message is complete.
     #[schema(value_type = Option<schemas::MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
 }
 
 impl<'a> ErrorFields<'a> {
-    /// Creates an error whose code decides whether to retry.
+    /// Creates an error, deriving `retry` from `code`.
     pub fn new(code: ErrorCode, message: &'a str) -> Self {
         Self {
             code: code.as_str(),
@@ -492,7 +497,7 @@ impl<'a> ErrorFields<'a> {
         }
     }
 
-    /// Adds the time after which to repeat the request, if there is one.
+    /// Sets the delay before the request should be retried.
     #[must_use]
     pub fn with_retry_after(mut self, wait: Option<Duration>) -> Self {
         self.retry_after_ms = wait.map(millis_rounded_up);
@@ -500,7 +505,8 @@ impl<'a> ErrorFields<'a> {
     }
 }
 
-/// Returns a waiting time in milliseconds. It is rounded up, because a client that comes too early is refused again.
+/// Converts a retry delay to milliseconds. Rounds up, because a client that retries too early is
+/// rejected again.
 pub fn millis_rounded_up(wait: Duration) -> u64 {
     u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
@@ -511,7 +517,7 @@ impl<'a> From<&'a Rejection> for ErrorFields<'a> {
     }
 }
 
-/// A member's own settings for a room.
+/// A member's private preferences for a room.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Prefs)]
 pub struct PrefsFields<'a> {
@@ -530,7 +536,7 @@ impl<'a> From<&'a Prefs> for PrefsFields<'a> {
     }
 }
 
-/// The fields of a position.
+/// A position in a stream.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Position)]
 pub struct PositionFields {
@@ -548,13 +554,14 @@ impl From<Position> for PositionFields {
     }
 }
 
-/// The fields that say where a client continues in a stream.
+/// The position from which a client continues reading a stream.
 #[derive(Serialize, ToSchema)]
 pub struct StartFields {
     #[schema(inline)]
     #[serde(flatten)]
     position: PositionFields,
-    /// Present with `since`. False if messages behind the position are gone.
+    /// Present if the request has `since`. `false` if some messages after that position are no
+    /// longer available.
     #[serde(skip_serializing_if = "Option::is_none")]
     recovered: Option<bool>,
 }
@@ -569,21 +576,21 @@ impl From<Start> for StartFields {
     }
 }
 
-/// The fields of a page of the users in a room.
+/// A page of the users in a room.
 #[derive(Serialize, ToSchema)]
 pub struct Roster<'a> {
     room: &'a str,
-    /// The number of users in the room.
+    /// The total number of users in the room.
     count: u64,
-    /// Some of them, sorted by their bytes.
+    /// The users on this page, in byte order.
     users: Vec<&'a str>,
-    /// Present if there are more users: the `after` of the next page.
+    /// Pass this as `after` to fetch the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'a str>,
 }
 
 impl<'a> Roster<'a> {
-    /// Describes a page of this room.
+    /// Creates the JSON view of `page`.
     pub fn new(room: &'a RoomName, page: &'a RosterPage) -> Self {
         Self {
             room: room.as_str(),
@@ -594,28 +601,29 @@ impl<'a> Roster<'a> {
     }
 }
 
-/// A page of stored messages. `epoch` and `offset` are the position up to which it reads: the `since` of the next page.
+/// A page of stored messages. `epoch` and `offset` mark the end of the page. Pass them as `since`
+/// to fetch the next one.
 #[derive(Serialize, ToSchema)]
 pub struct History<'a> {
     #[schema(inline)]
     #[serde(flatten)]
     start: StartFields,
-    /// The oldest first.
+    /// The messages, oldest first.
     #[schema(value_type = Vec<MessageObject>)]
     messages: Vec<StreamObject<'a>>,
-    /// There are older messages, or with `since` later ones.
+    /// Whether there are older messages or, with `since`, newer ones.
     more: bool,
-    /// Later messages follow a page around a message.
+    /// For a page around a message, whether there are newer messages.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     newer: bool,
-    /// The messages have all their changes up to this position, and no later ones.
+    /// The messages include all changes up to this position, and none after it.
     #[schema(inline)]
     top: PositionFields,
 }
 
 impl<'a> History<'a> {
-    /// Describes a page of this stream.
+    /// Creates the JSON view of `page`.
     pub fn new(stream: &'a StreamKey, page: &'a Messages) -> Self {
         Self {
             start: (page.position, page.recovered).into(),

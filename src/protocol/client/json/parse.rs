@@ -1,4 +1,4 @@
-//! Parses the requests of clients, and the messages of backends, which have the same form.
+//! Parses client requests, and backend messages, which use the same format.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -10,7 +10,7 @@ use ringpost_chat::{Addition, MessageName, Resume};
 use serde_json::value::RawValue;
 
 use super::conversations::prefs_patch;
-use super::fields::{Fields, Text, text_of};
+use super::fields::{Fields, Text, as_string};
 use crate::client::body::within_limits;
 use crate::client::conversation::{
     ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor, RoomSelection, RoomsQuery,
@@ -19,42 +19,44 @@ use crate::client::mentions::MentionList;
 use crate::client::message::Recipient;
 use crate::client::page::{PAGE_MESSAGES_MAX, Page};
 use crate::client::request::{
-    Call, InvalidRequest, Join, JoinRoom, NO_ADDITION, Qos, REQUEST_ID_BYTES_MAX, Request,
+    Call, InvalidRequest, Join, JoinRoom, INVALID_APPEND, Qos, REQUEST_ID_BYTES_MAX, Request,
     RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_around, checked_method,
     checked_position, checked_reaction, checked_room, checked_target, checked_timeout,
     checked_user, is_request_id,
 };
 
-/// Parses a text message of a client. Unknown fields are ignored.
+/// Parses a text message from a client. Unknown fields are ignored.
 pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, InvalidRequest> {
-    let fields = fields_of(text)?;
+    let fields = parse_object(text)?;
     let kind = fields
         .get("type")
-        .map_err(|rejection| reject(&fields, rejection))?;
-    let kind = kind.and_then(text_of);
-    let kind = kind.ok_or_else(|| InvalidRequest::malformed("`type` is missing or no string"))?;
+        .map_err(|rejection| reject(&fields, rejection))?
+        .and_then(as_string)
+        .ok_or_else(|| InvalidRequest::malformed("`type` is missing or not a string"))?;
     request(&kind, &fields, limits).map_err(|rejection| reject(&fields, rejection))
 }
 
-/// Parses the fields of `rooms`, for another protocol that carries them and has an `id` of its own.
+/// Parses the fields of a `rooms` request that is embedded in another protocol, which supplies the
+/// `id`.
 pub fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    let selection = room_selection(&fields_of(text).map_err(|invalid| invalid.rejection)?)?;
+    let selection = room_selection(&parse_object(text).map_err(|invalid| invalid.rejection)?)?;
     Ok(Request::Rooms { id, selection })
 }
 
-/// Like [`parse_rooms`], for `read`.
+/// Like [`parse_rooms`], but for `read`.
 pub fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    read(id, &fields_of(text).map_err(|invalid| invalid.rejection)?)
+    read(id, &parse_object(text).map_err(|invalid| invalid.rejection)?)
 }
 
-/// Like [`parse_rooms`], for `prefs`.
+/// Like [`parse_rooms`], but for `prefs`.
 pub fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    prefs(id, &fields_of(text).map_err(|invalid| invalid.rejection)?)
+    prefs(id, &parse_object(text).map_err(|invalid| invalid.rejection)?)
 }
 
-/// Like [`parse_rooms`], for `react`. The room may be in `room`, as in the others.
+/// Like [`parse_rooms`], but for `react`. For consistency with the other embedded requests, `room`
+/// is accepted in place of `to`.
 pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Rejection> {
-    let fields = fields_of(text).map_err(|invalid| invalid.rejection)?;
+    let fields = parse_object(text).map_err(|invalid| invalid.rejection)?;
     let to = match fields.get("to")? {
         Some(to) => recipient(to)?,
         None => Recipient::from(&checked_room(&fields.string("room")?)?),
@@ -76,8 +78,8 @@ pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Reje
     Ok(Request::Send(send))
 }
 
-/// Returns the fields that a backend's message with this `type` may have. `echo` is
-/// accepted but has no effect, because a backend has no session.
+/// Returns the fields allowed in a backend message of the given `type`. `echo` is accepted but has
+/// no effect, because a backend has no session.
 pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> {
     Ok(match kind {
         "send" => &[
@@ -115,28 +117,35 @@ pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Rejection> 
     })
 }
 
-/// A parsed message of a backend.
+/// A parsed backend message.
 pub(crate) struct BackendMessage<'a> {
-    /// The JSON list in `"to":{"users":[…]}`, also if the message is invalid.
+    /// The raw JSON list from `"to":{"users":[…]}`. Set even if the message is invalid.
     pub users: Option<&'a str>,
-    /// The sender and the message. With `users`, the recipient is a placeholder that the caller must replace.
+    /// The sender and the message. If `users` is set, the recipient is a placeholder that the
+    /// caller must replace.
     pub message: Result<(UserId, SendRequest<'a>), InvalidRequest>,
 }
 
-/// Parses a message of a backend: a `send` that needs no `type`, or a change, with the sender in `from`. Unknown fields are refused.
+/// Parses a backend message, which is a send or a change that names its sender in `from`. `type`
+/// defaults to `send`. Unknown fields are rejected.
 pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
     let mut users = None;
-    let message = fields_of(text).and_then(|fields| {
-        let to = fields.required("to").ok();
-        let to = to.and_then(|to| Fields::of(to).ok()).unwrap_or_default();
+    let message = parse_object(text).and_then(|fields| {
+        let to = fields
+            .required("to")
+            .ok()
+            .and_then(|to| Fields::parse(to).ok())
+            .unwrap_or_default();
         users = to
             .required("users")
             .ok()
             .filter(|json| json.starts_with('['));
         let read = || {
             id(&fields)?;
-            let kind = fields.get("type")?.map(|_| fields.string("type"));
-            let kind = kind.transpose()?.unwrap_or(Cow::Borrowed("send"));
+            let kind = match fields.get("type")? {
+                Some(_) => fields.string("type")?,
+                None => Cow::Borrowed("send"),
+            };
             fields.allow_only(backend_fields(&kind)?)?;
             to.allow_only(&["user", "users", "room"])?;
             let from = checked_user(&fields.string("from")?)?;
@@ -152,8 +161,8 @@ pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
     BackendMessage { users, message }
 }
 
-fn fields_of(text: &str) -> Result<Fields<'_>, InvalidRequest> {
-    Fields::of(text).map_err(|error| match error.classify() {
+fn parse_object(text: &str) -> Result<Fields<'_>, InvalidRequest> {
+    Fields::parse(text).map_err(|error| match error.classify() {
         serde_json::error::Category::Data => {
             InvalidRequest::malformed("the message is not a JSON object")
         }
@@ -205,18 +214,22 @@ fn request<'a>(
     })
 }
 
-/// Returns the id of the request, if it is valid and so can be used in the answer.
+/// Returns the request ID, if it is valid and can therefore be echoed in the reply.
 fn id<'a>(fields: &Fields<'a>) -> Result<Cow<'a, str>, Rejection> {
-    let rule = || format!("`id` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes");
-    let id = fields.string("id").ok().filter(|id| is_request_id(id));
-    id.ok_or_else(|| bad(rule()))
+    match fields.string("id") {
+        Ok(id) if is_request_id(&id) => Ok(id),
+        _ => Err(bad(format!(
+            "`id` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes"
+        ))),
+    }
 }
 
 fn send<'a>(kind: &str, fields: &Fields<'a>) -> Result<SendRequest<'a>, Rejection> {
     send_to(kind, fields, recipient(fields.required("to")?)?)
 }
 
-/// Reads the fields in which a `send` and the changes differ. Returns what the request is, and its body.
+/// Parses the fields that are specific to a `send` or to one type of change. Returns the request's
+/// kind and body.
 fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str>), Rejection> {
     let target = || checked_target(&fields.string("target")?);
     let (kind, body) = match kind {
@@ -228,12 +241,12 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
         "append" => {
             let (target, done) = (target()?, fields.flag("done")?.unwrap_or(false));
             let (parts, text) = (fields.get("parts")?, fields.get("text")?);
-            if parts.or(text).is_none() && !done {
+            if parts.is_none() && text.is_none() && !done {
                 return Err(bad("an append needs `text`, `parts` or `done`"));
             }
-            // Otherwise an object in `text` would pass for a body with parts.
+            // Otherwise, an object in `text` would be mistaken for a body with parts.
             if text.is_some_and(|text| !text.starts_with('"')) {
-                return Err(bad(NO_ADDITION));
+                return Err(bad(INVALID_APPEND));
             }
             return Ok((
                 SendKind::Append { target, done },
@@ -245,19 +258,19 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
             (SendKind::Cancel { target, author }, "null")
         }
         "react" => return reaction(fields).map(|(kind, body)| (kind, body.into())),
-        _ => (opening(fields)?, fields.required("body")?),
+        _ => (send_kind(fields)?, fields.required("body")?),
     };
     Ok((kind, body.into()))
 }
 
 fn author(fields: &Fields<'_>) -> Result<Option<UserId>, Rejection> {
-    let author = fields.get("author")?;
-    author
+    fields
+        .get("author")?
         .map(|_| checked_user(&fields.string("author")?))
         .transpose()
 }
 
-/// Like [`content`], for a `react`.
+/// Like [`content`], but for `react`.
 fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Rejection> {
     let kind = SendKind::React {
         target: checked_target(&fields.string("target")?)?,
@@ -268,8 +281,7 @@ fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Rejection> {
 }
 
 fn mentions(list: &str) -> Result<MentionList, Rejection> {
-    let names = serde_json::from_str::<Vec<Text<'_>>>(list);
-    let names = names.map_err(|_| bad("`mentions` must be a list of strings"))?;
+    let names = serde_json::from_str::<Vec<Text<'_>>>(list).map_err(|_| bad("`mentions` must be a list of strings"))?;
     let users = names.iter().map(|name| checked_user(&name.0));
     MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)
 }
@@ -284,9 +296,9 @@ fn prefs<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Rejec
     )))
 }
 
-/// Reads whether a `send` makes a complete message or an open one.
-fn opening(fields: &Fields<'_>) -> Result<SendKind, Rejection> {
-    // A field of another type is refused like a wrong value.
+/// Determines whether a `send` creates a complete message or an open one.
+fn send_kind(fields: &Fields<'_>) -> Result<SendKind, Rejection> {
+    // A value of the wrong type is mapped to an invalid one, so both produce the same error.
     let timeout = fields
         .get("timeout_s")?
         .map(|raw| checked_timeout(raw.parse().unwrap_or(0)));
@@ -297,7 +309,7 @@ fn opening(fields: &Fields<'_>) -> Result<SendKind, Rejection> {
     }
 }
 
-/// Reads all fields of a `send` or of a change except `to`.
+/// Parses every field of a `send` or a change except `to`.
 fn send_to<'a>(
     kind: &str,
     fields: &Fields<'a>,
@@ -344,23 +356,22 @@ fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
 }
 
 fn recipient(raw: &str) -> Result<Recipient, Rejection> {
-    let wrong = || bad("`to` must be {\"user\":…}, {\"room\":…} or \"everyone\"");
+    let invalid = || bad("`to` must be {\"user\":…}, {\"room\":…} or \"everyone\"");
     if raw == "\"everyone\"" {
         return Ok(Recipient::Everyone);
     }
-    let to = Fields::of(raw).map_err(|_| wrong())?;
+    let to = Fields::parse(raw).map_err(|_| invalid())?;
     match (to.get("user")?, to.get("room")?) {
         (Some(_), None) => checked_user(&to.string("user")?).map(StreamKey::Inbox),
         (None, Some(_)) => checked_room(&to.string("room")?).map(StreamKey::Room),
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
     .map(Recipient::Stream)
 }
 
 fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection> {
     let id = id(fields)?;
-    let list = fields.get("rooms")?;
-    let Some(list) = list else {
+    let Some(list) = fields.get("rooms")? else {
         let rooms = vec![room_to_join(fields)?];
         return Ok(Join {
             single: true,
@@ -371,13 +382,12 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection
         let reason = "`rooms` excludes `room` and `since`: each entry has its own `since`";
         return Err(bad(reason));
     }
-    let list = serde_json::from_str::<Vec<&RawValue>>(list);
-    let list = list.map_err(|_| bad("`rooms` must be a list"))?;
+    let list = serde_json::from_str::<Vec<&RawValue>>(list).map_err(|_| bad("`rooms` must be a list"))?;
     if list.len() > rooms_max {
         return Err(too_many("rooms", rooms_max));
     }
-    let wrong = |_| bad("each of `rooms` must be {\"room\":…}, optionally with `since`");
-    let join = |raw: &RawValue| room_to_join(&Fields::of(raw.get()).map_err(wrong)?);
+    let invalid = |_| bad("each of `rooms` must be {\"room\":…}, optionally with `since`");
+    let join = |raw: &RawValue| room_to_join(&Fields::parse(raw.get()).map_err(invalid)?);
     let rooms = list.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
     let names: HashSet<_> = rooms.iter().map(|join| &join.room).collect();
     if rooms.is_empty() || names.len() < rooms.len() {
@@ -388,21 +398,21 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Rejection
 }
 
 fn room_to_join(fields: &Fields<'_>) -> Result<JoinRoom, Rejection> {
-    let wrong = |_| bad("`since` must be {\"epoch\":…,\"offset\":…}");
-    let since = |raw| position(&Fields::of(raw).map_err(wrong)?);
+    let invalid = |_| bad("`since` must be {\"epoch\":…,\"offset\":…}");
+    let since = |raw| position(&Fields::parse(raw).map_err(invalid)?);
     let since = fields.get("since")?.map(since).transpose()?;
     Ok(JoinRoom::new(checked_room(&fields.string("room")?)?, since))
 }
 
-fn too_many(what: &str, most: usize) -> Rejection {
-    let message = format!("at most {most} {what} in one request");
+fn too_many(what: &str, max: usize) -> Rejection {
+    let message = format!("at most {max} {what} in one request");
     Rejection::new(ErrorCode::TooLarge, message)
 }
 
 fn ack<'a>(fields: &Fields<'_>) -> Result<Request<'a>, Rejection> {
-    if fields.get("stream")?.and_then(text_of).as_deref() != Some("inbox") {
-        let rule = "`stream` must be \"inbox\": messages of rooms need no ack";
-        return Err(bad(rule));
+    if fields.get("stream")?.and_then(as_string).as_deref() != Some("inbox") {
+        let message = "`stream` must be \"inbox\": room messages are not acknowledged";
+        return Err(bad(message));
     }
     let position = position(fields)?.position();
     Ok(Request::Ack { position })
@@ -416,36 +426,35 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
         None => return Err(bad("`stream` must be \"inbox\" or \"room:NAME\"")),
     };
     let (before, since) = (fields.get("before")?, fields.get("since")?);
-    if before.and(since).is_some() {
+    if before.is_some() && since.is_some() {
         return Err(bad("`before` excludes `since`"));
     }
-    let wrong = |_| bad("a position must be {\"epoch\":…,\"offset\":…}");
-    let (at, named) = (before.or(since), fields.get("around")?);
-    if at.and(named).is_some() {
+    let invalid = |_| bad("a position must be {\"epoch\":…,\"offset\":…}");
+    let (at, anchor) = (before.or(since), fields.get("around")?);
+    if at.is_some() && anchor.is_some() {
         return Err(bad("`around` excludes `before` and `since`"));
     }
-    let at = at.map(|raw| position(&Fields::of(raw).map_err(wrong)?));
+    let at = at.map(|raw| position(&Fields::parse(raw).map_err(invalid)?));
     let mut page = Page {
         at: at.transpose()?.and_then(Resume::position),
         is_latest: since.is_none(),
         with_changes: fields.flag("changes")?.unwrap_or(false),
-        around: named.map(around).transpose()?,
+        around: anchor.map(around).transpose()?,
         ..Page::default()
     };
     if let Some(limit) = fields.get("limit")? {
-        let limit = limit
+        page.limit = limit
             .parse()
             .ok()
-            .filter(|limit| *limit <= PAGE_MESSAGES_MAX);
-        let rule = || bad(format!("`limit` must be 0 to {PAGE_MESSAGES_MAX}"));
-        page.limit = limit.ok_or_else(rule)?;
+            .filter(|limit| *limit <= PAGE_MESSAGES_MAX)
+            .ok_or_else(|| bad(format!("`limit` must be 0 to {PAGE_MESSAGES_MAX}")))?;
     }
     let id = id(fields)?;
     Ok(Request::History { id, room, page })
 }
 
 fn around(json: &str) -> Result<MessageName, Rejection> {
-    let name = Fields::of(json).map_err(|_| bad("`around` must be {\"from\":…,\"id\":…}"))?;
+    let name = Fields::parse(json).map_err(|_| bad("`around` must be {\"from\":…,\"id\":…}"))?;
     checked_around(&name.string("from")?, &name.string("id")?)
 }
 
@@ -476,7 +485,7 @@ fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Rejection> {
         let after = RoomCursor::parse(&fields.string("after")?);
         query.after = Some(after.ok_or_else(|| bad(NOT_A_CURSOR))?);
     }
-    query.limit = entries(fields)?.unwrap_or(query.limit);
+    query.limit = list_limit(fields)?.unwrap_or(query.limit);
     Ok(query)
 }
 
@@ -493,41 +502,40 @@ fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Rejection> {
     if fields.get("after")?.is_some() {
         query.after = Some(checked_user(&fields.string("after")?)?);
     }
-    query.limit = entries(fields)?.unwrap_or(query.limit);
+    query.limit = list_limit(fields)?.unwrap_or(query.limit);
     let (id, room) = (id(fields)?, checked_room(&fields.string("room")?)?);
     Ok(Request::Members { id, room, query })
 }
 
-/// Reads the `limit` of a page of rooms or members.
-fn entries(fields: &Fields<'_>) -> Result<Option<u32>, Rejection> {
-    let check = |raw: &str| {
-        let limit = raw
-            .parse()
-            .ok()
-            .filter(|limit| (1..=ENTRIES_MAX).contains(limit));
-        limit.ok_or_else(|| bad(format!("`limit` must be 1 to {ENTRIES_MAX}")))
+/// Parses the `limit` for a page of rooms or members.
+fn list_limit(fields: &Fields<'_>) -> Result<Option<u32>, Rejection> {
+    let Some(raw) = fields.get("limit")? else {
+        return Ok(None);
     };
-    fields.get("limit")?.map(check).transpose()
+    match raw.parse::<u32>() {
+        Ok(limit) if (1..=ENTRIES_MAX).contains(&limit) => Ok(Some(limit)),
+        _ => Err(bad(format!("`limit` must be 1 to {ENTRIES_MAX}"))),
+    }
 }
 
 fn position(fields: &Fields<'_>) -> Result<Resume, Rejection> {
-    let epoch = fields.get("epoch")?.and_then(text_of);
+    let epoch = fields.get("epoch")?.and_then(as_string);
     let offset = fields.get("offset")?.and_then(|raw| raw.parse().ok());
-    // A field of another type is refused like a wrong value.
+    // A value of the wrong type is mapped to an invalid one, so both produce the same error.
     checked_position(&epoch.unwrap_or_default(), offset.unwrap_or(u64::MAX))
 }
 
 fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Rejection> {
     let id = id(fields)?;
     let subscribe = fields.flag("subscribe")?;
-    let is_of_members = fields.flag("members")? == Some(true);
+    let members_only = fields.flag("members")? == Some(true);
     match (fields.get("users")?, fields.get("room")?) {
-        (None, Some(_)) if is_of_members => Ok(Request::MembersPresence {
+        (None, Some(_)) if members_only => Ok(Request::MembersPresence {
             id,
             room: checked_room(&fields.string("room")?)?,
             subscribe,
         }),
-        _ if is_of_members => Err(bad("`members` needs `room`, and excludes `users`")),
+        _ if members_only => Err(bad("`members` needs `room`, and excludes `users`")),
         (None, Some(_)) => {
             let after = fields.get("after")?;
             let after = after.map(|_| checked_user(&fields.string("after")?));
@@ -539,8 +547,7 @@ fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Re
             })
         }
         (Some(users), None) => {
-            let names = serde_json::from_str::<Vec<Text<'_>>>(users);
-            let names = names.map_err(|_| bad("`users` must be a list of strings"))?;
+            let names = serde_json::from_str::<Vec<Text<'_>>>(users).map_err(|_| bad("`users` must be a list of strings"))?;
             if names.len() > users_max {
                 return Err(too_many("users", users_max));
             }
@@ -551,6 +558,6 @@ fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Re
                 subscribe,
             })
         }
-        _ => Err(bad("either `users` or `room` is needed")),
+        _ => Err(bad("either `users` or `room` is required")),
     }
 }

@@ -1,4 +1,5 @@
-//! Describes for `api/openapi.json` the values that the objects of this folder write as plain strings or by hand.
+//! Schemas for `api/openapi.json`, covering the values that this module serializes by hand or as
+//! plain strings. The types exist only to derive their schemas.
 
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
@@ -27,7 +28,7 @@ impl PartialSchema for Name {
 
 impl ToSchema for Name {}
 
-/// A member with `r` may not send.
+/// A member's permissions: `rw` to read and send, or `r` for read-only access.
 #[derive(ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = Permissions)]
@@ -36,7 +37,7 @@ pub enum Permissions {
     R,
 }
 
-/// Has either `user` or `room`.
+/// The recipient of a message. Contains either `user` or `room`.
 #[derive(ToSchema)]
 pub struct Recipient {
     user: Option<String>,
@@ -53,7 +54,7 @@ pub enum MessageState {
     TimedOut,
 }
 
-/// Returns the schema of the `code` of an error.
+/// Returns the schema of an error's `code` field.
 pub(super) fn error_code() -> ObjectBuilder {
     let codes = ErrorCode::value_variants().iter().map(|code| code.as_str());
     ObjectBuilder::new()
@@ -61,12 +62,12 @@ pub(super) fn error_code() -> ObjectBuilder {
         .enum_values(Some(codes))
 }
 
-/// A JSON object that the node stores and does not interpret.
+/// A JSON object that the node stores without interpreting it.
 #[derive(ToSchema)]
 #[schema(value_type = std::collections::BTreeMap<String, serde_json::Value>)]
 pub struct Data(());
 
-/// Which unread messages of a room count in the total, and cause the event `unread`.
+/// Which of a room's unread messages count toward the total and trigger the `unread` event.
 #[derive(ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Alerts {
@@ -75,11 +76,12 @@ pub enum Alerts {
     None,
 }
 
-/// The users who have one reaction.
+/// The users who reacted to a message with the same reaction.
 #[derive(ToSchema)]
 pub struct Reaction {
-    /// Their number.
+    /// The total number of users.
     count: u64,
-    /// The first 20 of them. A client's page also has the client's own user, if that is a later one.
+    /// The first 20 users. In a page fetched by a client, this also includes the client's own user
+    /// if they reacted later.
     users: Vec<String>,
 }

@@ -30,7 +30,7 @@ fn room(name: &str) -> RoomName {
     RoomName::new(name).unwrap()
 }
 
-fn failed(text: &str) -> (String, ErrorCode) {
+fn rejected_with_id(text: &str) -> (String, ErrorCode) {
     match read(text) {
         Err(InvalidRequest {
             id: Some(id),
@@ -41,7 +41,7 @@ fn failed(text: &str) -> (String, ErrorCode) {
     }
 }
 
-fn nameless(text: &str) -> ErrorCode {
+fn rejected_without_id(text: &str) -> ErrorCode {
     match read(text) {
         Err(InvalidRequest {
             id: None,
@@ -60,12 +60,12 @@ fn body(text: &str) -> Cow<'_, str> {
 }
 
 #[test]
-fn a_change_with_a_missing_or_wrong_field_is_rejected() {
+fn rejects_changes_with_missing_or_invalid_fields() {
     let limits = RequestLimits {
         presence_users_max: 1,
         rooms_max: 1,
     };
-    for (fields, wrong) in [
+    for (fields, invalid) in [
         (r#""type":"send","body":1,"open":true"#, "`open`"),
         (r#""type":"send","body":"","open":true,"qos":0"#, "qos 1"),
         (r#""type":"edit","target":"m""#, "`body`"),
@@ -84,12 +84,12 @@ fn a_change_with_a_missing_or_wrong_field_is_rejected() {
         let text = format!(r#"{{"id":"1","to":{{"user":"b"}},{fields}}}"#);
         let rejection = super::parse::parse(&text, &limits).unwrap_err().rejection;
         assert_eq!(rejection.code, ErrorCode::BadRequest, "{text}");
-        assert!(rejection.message.contains(wrong), "{text}: {rejection:?}");
+        assert!(rejection.message.contains(invalid), "{text}: {rejection:?}");
     }
 }
 
 #[test]
-fn a_send_has_an_id_a_recipient_and_an_unchanged_body() {
+fn parses_a_send_without_altering_its_body() {
     let text = r#" {"type":"send","id":"m1","to":{"user":"bob"},"body": { "a" : [1.0, 1e400] } } "#;
     let Ok(Request::Send(send)) = read(text) else {
         panic!("{:?}", read(text));
@@ -102,7 +102,7 @@ fn a_send_has_an_id_a_recipient_and_an_unchanged_body() {
 }
 
 #[test]
-fn a_sender_is_read_from_backends_and_ignored_from_clients() {
+fn only_backends_can_set_the_sender() {
     let text = r#"{"from":"sh\u006fp","to":{"user":"bob"},"id":"m1","body":1,"notify":true}"#;
     let (from, send) = parse_of_backend(text).message.unwrap();
     assert_eq!((from.as_str(), send.to), ("shop", inbox("bob")));
@@ -110,21 +110,21 @@ fn a_sender_is_read_from_backends_and_ignored_from_clients() {
     let text = r#"{"type":"send","from":1,"x":2,"x":3,"to":{"user":"bob"},"id":"m1","body":1}"#;
     assert!(matches!(read(text), Ok(Request::Send(_))));
     let text = r#"{"from":"a","from":"b","to":{"user":"bob"},"id":"m1","body":1}"#;
-    let twice = parse_of_backend(text).message.unwrap_err();
+    let duplicate = parse_of_backend(text).message.unwrap_err();
     assert_eq!(
-        (twice.id.as_deref(), twice.rejection.code),
+        (duplicate.id.as_deref(), duplicate.rejection.code),
         (Some("m1"), ErrorCode::BadRequest)
     );
 }
 
 #[test]
-fn a_separate_body_is_one_json_value_of_bounded_depth() {
+fn standalone_body_must_be_one_value_of_bounded_depth() {
     let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
     assert_eq!(check_body(" { \"a\" : 1e400 } "), Ok("{ \"a\" : 1e400 }"));
     assert!(check_body(&nested(BODY_DEPTH_MAX)).is_ok());
     assert!(check_body(&nested(BODY_DEPTH_MAX + 1)).is_err());
-    for wrong in ["", "{", "1 2", "nul", "'x'"] {
-        assert!(check_body(wrong).is_err(), "{wrong}");
+    for invalid in ["", "{", "1 2", "nul", "'x'"] {
+        assert!(check_body(invalid).is_err(), "{invalid}");
     }
 }
 
@@ -142,7 +142,7 @@ fn field_order_escapes_and_unknown_fields_do_not_matter() {
 }
 
 #[test]
-fn a_message_without_a_string_type_is_not_part_of_the_protocol() {
+fn messages_without_a_string_type_are_malformed() {
     for text in [
         "",
         " ",
@@ -172,11 +172,11 @@ fn a_message_without_a_string_type_is_not_part_of_the_protocol() {
     }
 }
 
-/// Expects that each of these requests is refused with its id.
-fn all_rejected(kind: &str, code: ErrorCode, fields: &[&str]) {
+/// Asserts that each request is rejected with `code`, and that the error carries the request's ID.
+fn assert_all_rejected(kind: &str, code: ErrorCode, fields: &[&str]) {
     for fields in fields {
         let text = format!(r#"{{"type":"{kind}","id":"a",{fields}}}"#);
-        assert_eq!(failed(&text), ("a".to_owned(), code), "{text}");
+        assert_eq!(rejected_with_id(&text), ("a".to_owned(), code), "{text}");
     }
 }
 
@@ -207,7 +207,7 @@ fn an_invalid_send_is_rejected_with_its_id() {
         r#""to":{"user":"b"},"body":1,"notify":null"#,
         r#""to":{"user":"b"},"body":1,"notify":true,"qos":0"#,
     ];
-    all_rejected("send", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("send", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
@@ -222,13 +222,13 @@ fn an_invalid_presence_request_is_rejected_with_its_id() {
         r#""room":1"#,
         r#""users":[],"subscribe":"yes""#,
     ];
-    all_rejected("presence", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("presence", ErrorCode::BadRequest, &fields);
     let too_many = [r#""users":["a","b","c","d"]"#];
-    all_rejected("presence", ErrorCode::TooLarge, &too_many);
+    assert_all_rejected("presence", ErrorCode::TooLarge, &too_many);
 }
 
 #[test]
-fn a_new_token_is_passed_on_unchanged() {
+fn parses_auth_requests() {
     let token = Hidden::new("a.b");
     let id = "i".into();
     assert_eq!(
@@ -236,18 +236,18 @@ fn a_new_token_is_passed_on_unchanged() {
         Ok(Request::Auth { id, token })
     );
     let fields = [r#""room":"x""#, r#""token":null"#, r#""token":["x"]"#];
-    all_rejected("auth", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("auth", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
 fn an_unknown_type_is_rejected_with_its_id() {
     for kind in ["", "Send", "dance"] {
-        all_rejected(kind, ErrorCode::BadRequest, &[r#""room":"x""#]);
+        assert_all_rejected(kind, ErrorCode::BadRequest, &[r#""room":"x""#]);
     }
 }
 
 #[test]
-fn without_a_valid_id_the_error_has_none() {
+fn errors_omit_an_invalid_id() {
     use ErrorCode::BadRequest;
     let long = format!(r#"{{"type":"ping","id":"{}"}}"#, "i".repeat(65));
     for (text, code) in [
@@ -292,7 +292,7 @@ fn without_a_valid_id_the_error_has_none() {
         (r#"{"type":"auth","token":"x"}"#, BadRequest),
         (&long, BadRequest),
     ] {
-        assert_eq!(nameless(text), code, "{text}");
+        assert_eq!(rejected_without_id(text), code, "{text}");
     }
 }
 
@@ -324,7 +324,7 @@ fn ack(epoch: &str, offset: &str) -> String {
 }
 
 #[test]
-fn an_ack_has_a_position_unless_its_epoch_is_of_another_cluster() {
+fn acks_with_a_foreign_epoch_have_no_position() {
     let last = OFFSET_END - 1;
     let root = |offset| Position {
         epoch: EpochId::ZERO,
@@ -338,9 +338,9 @@ fn an_ack_has_a_position_unless_its_epoch_is_of_another_cluster() {
         let text = ack(epoch, &offset.to_string());
         assert_eq!(read(&text), Ok(Request::Ack { position }), "{text}");
     }
-    let named = r#"{"offset":1,"id":"a","epoch":"0","type":"ack","stream":"inb\u006fx"}"#;
+    let reordered = r#"{"offset":1,"id":"a","epoch":"0","type":"ack","stream":"inb\u006fx"}"#;
     let position = Some(root(1));
-    assert_eq!(read(named), Ok(Request::Ack { position }));
+    assert_eq!(read(reordered), Ok(Request::Ack { position }));
 }
 
 #[test]
@@ -364,14 +364,14 @@ fn an_invalid_ack_is_rejected() {
         r#""stream":"inbox","epoch":"0","offset":99999999999999999999999"#,
         r#""stream":"inbox","epoch":"0","offset":1,"offset":1"#,
     ];
-    all_rejected("ack", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("ack", ErrorCode::BadRequest, &fields);
     let long = "e".repeat(65);
-    assert_eq!(nameless(&ack(&long, "1")), ErrorCode::BadRequest);
-    assert_eq!(nameless(&ack("0", "true")), ErrorCode::BadRequest);
+    assert_eq!(rejected_without_id(&ack(&long, "1")), ErrorCode::BadRequest);
+    assert_eq!(rejected_without_id(&ack("0", "true")), ErrorCode::BadRequest);
 }
 
 #[test]
-fn the_length_of_an_id_is_counted_in_bytes_after_unescaping() {
+fn id_length_is_measured_in_unescaped_bytes() {
     let ping = |id: &str| format!(r#"{{"type":"ping","id":"{id}"}}"#);
     assert!(read(&ping(&"é".repeat(32))).is_ok());
     assert!(read(&ping(&r"\u0061".repeat(64))).is_ok());
@@ -401,7 +401,7 @@ fn pings_and_presence_requests_for_users_are_parsed() {
 }
 
 #[test]
-fn a_body_may_have_the_depth_that_other_parsers_accept_in_a_message() {
+fn depth_limit_matches_what_serde_json_can_parse() {
     let nested = |depth: usize| {
         let body = format!("{}{}", "[".repeat(depth), "]".repeat(depth));
         format!(r#"{{"type":"send","id":"a","to":{{"user":"b"}},"body":{body}}}"#)
@@ -412,8 +412,8 @@ fn a_body_may_have_the_depth_that_other_parsers_accept_in_a_message() {
     let message = format!("[{message}]");
     assert!(serde_json::from_str::<serde_json::Value>(&message).is_err());
     let too_deep = nested(BODY_DEPTH_MAX + 1);
-    assert_eq!(failed(&too_deep), ("a".to_owned(), ErrorCode::BadRequest));
-    assert_eq!(failed(&nested(1_000_000)).1, ErrorCode::BadRequest);
+    assert_eq!(rejected_with_id(&too_deep), ("a".to_owned(), ErrorCode::BadRequest));
+    assert_eq!(rejected_with_id(&nested(1_000_000)).1, ErrorCode::BadRequest);
 }
 
 #[test]
@@ -437,12 +437,12 @@ fn deep_nesting_outside_the_body_uses_no_stack() {
 
 proptest! {
     #[test]
-    fn no_text_causes_a_panic(text in ".{0,200}") {
+    fn arbitrary_text_never_panics(text in ".{0,200}") {
         let _ = read(&text);
     }
 
     #[test]
-    fn no_almost_valid_text_causes_a_panic(
+    fn almost_valid_text_never_panics(
         pieces in prop::collection::vec(prop::sample::select(vec![
             "{", "}", "[", "]", ",", ":", "\"type\"", "\"id\"", "\"to\"", "\"body\"", "\"send\"",
             "\"ping\"", "\"user\"", "\"everyone\"", "null", "1", "\"", "\\", "\\u", " ",
@@ -453,7 +453,7 @@ proptest! {
     }
 
     #[test]
-    fn an_invalid_value_in_any_field_causes_one_answer_with_the_id(
+    fn request_id_survives_an_invalid_value_in_any_field(
         field in prop::sample::select(vec![
             "to", "body", "qos", "notify", "users", "room", "subscribe", "stream", "epoch", "offset",
             "rooms", "since", "echo", "after",
@@ -473,7 +473,7 @@ proptest! {
     }
 
     #[test]
-    fn an_ack_contains_exactly_the_given_position(
+    fn ack_positions_round_trip(
         generation in 1_u32.., number in 1_u32.., began_us in any::<u64>(), offset in 0..OFFSET_END,
     ) {
         let epoch = EpochId { generation, number, began_us };
@@ -484,7 +484,7 @@ proptest! {
 }
 
 #[test]
-fn a_message_may_go_to_a_room_or_to_everyone() {
+fn parses_sends_to_a_room_or_everyone() {
     for (fields, to, qos, echo) in [
         (
             r#""to":{"room":"lobby"}"#,
@@ -517,11 +517,11 @@ fn a_message_may_go_to_a_room_or_to_everyone() {
         r#""to":{"room":"b"},"body":1,"echo":0"#,
         r#""to":{"room":""},"body":1"#,
     ];
-    all_rejected("send", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("send", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
-fn a_client_joins_and_leaves_rooms() {
+fn parses_join_and_leave() {
     let at = |offset| {
         Some(Resume::After(Position {
             epoch: EpochId::ZERO,
@@ -561,7 +561,7 @@ fn a_client_joins_and_leaves_rooms() {
     let leave = r#"{"type":"leave","id":"l","room":"a"}"#;
     let (id, room) = ("l".into(), room("a"));
     assert_eq!(read(leave), Ok(Request::Leave { id, room }));
-    all_rejected("leave", ErrorCode::BadRequest, &[r#""x":1"#]);
+    assert_all_rejected("leave", ErrorCode::BadRequest, &[r#""x":1"#]);
 }
 
 #[test]
@@ -582,13 +582,13 @@ fn an_invalid_join_is_rejected_with_its_id() {
         r#""rooms":[{"room":"a"},{"room":"a"}]"#,
         r#""rooms":[{"since":{"epoch":"0","offset":1}}]"#,
     ];
-    all_rejected("join", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("join", ErrorCode::BadRequest, &fields);
     let too_many = [r#""rooms":[{"room":"a"},{"room":"b"},{"room":"c"},{"room":"d"}]"#];
-    all_rejected("join", ErrorCode::TooLarge, &too_many);
+    assert_all_rejected("join", ErrorCode::TooLarge, &too_many);
 }
 
 #[test]
-fn the_users_of_a_room_are_requested_in_pages() {
+fn parses_paginated_room_presence() {
     let text = r#"{"type":"presence","id":"p","room":"a","after":"bob"}"#;
     let expected = Request::RoomPresence {
         id: "p".into(),
@@ -598,11 +598,11 @@ fn the_users_of_a_room_are_requested_in_pages() {
     };
     assert_eq!(read(text), Ok(expected));
     let fields = [r#""room":"a","after":1"#, r#""room":"a","after":"""#];
-    all_rejected("presence", ErrorCode::BadRequest, &fields);
+    assert_all_rejected("presence", ErrorCode::BadRequest, &fields);
 }
 
 #[test]
-fn a_page_of_history_is_before_or_after_a_position() {
+fn parses_history_before_or_after_a_position() {
     let page = |text: &str| match read(text) {
         Ok(Request::History { room, page, .. }) => (room.map(|room| room.to_string()), page),
         other => panic!("{text}: {other:?}"),
@@ -644,7 +644,7 @@ fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
-/// Returns the texts of the frames for a client, one in each line.
+/// Encodes `outgoing` and returns the frame payloads, one per line.
 fn text(outgoing: impl Into<Outgoing>) -> String {
     let frames = encode(&outgoing.into());
     let texts = frame::each(&frames).map(|bytes| String::from_utf8_lossy(frame::parts(bytes).1));
@@ -665,14 +665,14 @@ fn accepted(copies: u8, duplicate: bool) -> Receipt {
 }
 
 fn transient(to: Recipient, messages: &[(&str, &str)]) -> Outgoing {
-    let mut all = TransientMessages::new(user("alice"), to, 1_732_350_000_123);
+    let mut batch = TransientMessages::new(user("alice"), to, 1_732_350_000_123);
     for (id, body) in messages {
-        all.push(id, body);
+        batch.push(id, body);
     }
-    Outgoing::Transient(Shared::new(all))
+    Outgoing::Transient(Shared::new(batch))
 }
 
-/// A position of a usual size. `PLACE` in an expected text stands for its fields.
+/// A position of typical length. `POSITION` in an expected string expands to its fields.
 const AT: Position = Position {
     epoch: EpochId {
         generation: 1,
@@ -686,22 +686,23 @@ fn stored() -> ringpost_chat::Message {
     ringpost_chat::Message::new(&user("alice"), "m1", "1", 1_732_350_000_123, false)
 }
 
-/// Checks the texts, and that what each counts against the outbox is near its size.
+/// Asserts that each item has the expected encoding, and that its estimated size is close to its
+/// actual size.
 fn assert_texts<T: Into<Outgoing>>(cases: impl IntoIterator<Item = (T, &'static str)>) {
-    let place = format!(r#""epoch":"{}","offset":12"#, AT.epoch);
+    let position_fields = format!(r#""epoch":"{}","offset":12"#, AT.epoch);
     for (outgoing, expected) in cases {
         let outgoing = outgoing.into();
-        let (counted, size) = (outgoing.size(), encode(&outgoing).len());
-        assert_eq!(text(outgoing), expected.replace("PLACE", &place));
+        let (estimate, size) = (outgoing.size(), encode(&outgoing).len());
+        assert_eq!(text(outgoing), expected.replace("POSITION", &position_fields));
         assert!(
-            counted.abs_diff(size) <= 48.max(size / 4),
-            "{counted} for {size} bytes: {expected}"
+            estimate.abs_diff(size) <= 48.max(size / 4),
+            "{estimate} for {size} bytes: {expected}"
         );
     }
 }
 
 #[test]
-fn messages_are_compact_and_have_their_fields_in_the_documented_order() {
+fn encodes_messages_in_the_documented_format() {
     let in_room = StoredMessages::one(&StreamKey::Room(room("a\"b")), AT, stored());
     assert_texts([
         (
@@ -715,13 +716,13 @@ fn messages_are_compact_and_have_their_fields_in_the_documented_order() {
         ),
         (
             Outgoing::Stored(Shared::new(in_room)),
-            r#"{"type":"message","stream":"room:a\"b",PLACE,"id":"m1","from":"alice","to":{"room":"a\"b"},"body":1,"ts":1732350000123}"#,
+            r#"{"type":"message","stream":"room:a\"b",POSITION,"id":"m1","from":"alice","to":{"room":"a\"b"},"body":1,"ts":1732350000123}"#,
         ),
     ]);
 }
 
 #[test]
-fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
+fn encodes_receipts_in_the_documented_format() {
     let id = || RequestId::new("m\n1");
     let rejection = |code| Rejection::new(code, "no");
     let rooms = vec![
@@ -771,7 +772,7 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
                 id: id(),
                 start: (AT, None),
             },
-            r#"{"type":"receipt","id":"m\n1","status":"joined",PLACE}"#,
+            r#"{"type":"receipt","id":"m\n1","status":"joined",POSITION}"#,
         ),
         (
             Reply::JoinedAll {
@@ -781,7 +782,7 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
                 token_data: None,
                 missed: Vec::new(),
             },
-            r#"{"type":"receipt","id":"m\n1","status":"joined","rooms":[{"room":"a",PLACE,"recovered":false},{"room":"b","error":{"code":"not_allowed","message":"no","retry":false}}]}"#,
+            r#"{"type":"receipt","id":"m\n1","status":"joined","rooms":[{"room":"a",POSITION,"recovered":false},{"room":"b","error":{"code":"not_allowed","message":"no","retry":false}}]}"#,
         ),
         (
             Reply::Left { id: id() },
@@ -800,7 +801,7 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
 }
 
 #[test]
-fn other_replies_have_the_documented_order() {
+fn encodes_other_replies_in_the_documented_format() {
     let (id, alice, bob) = (|| RequestId::new("p1"), user("alice"), user("b\"o\\b"));
     let roster = RosterPage {
         count: 7,
@@ -825,7 +826,7 @@ fn other_replies_have_the_documented_order() {
                 stream: StreamKey::from(&alice),
                 page,
             },
-            r#"{"type":"history","id":"p1",PLACE,"recovered":true,"messages":[{"type":"message","stream":"inbox",PLACE,"id":"m1","from":"alice","to":{"user":"alice"},"body":1,"ts":1732350000123}],"more":false,"top":{PLACE}}"#,
+            r#"{"type":"history","id":"p1",POSITION,"recovered":true,"messages":[{"type":"message","stream":"inbox",POSITION,"id":"m1","from":"alice","to":{"user":"alice"},"body":1,"ts":1732350000123}],"more":false,"top":{POSITION}}"#,
         ),
         (
             Reply::Presence {
@@ -865,7 +866,7 @@ fn other_replies_have_the_documented_order() {
 }
 
 #[test]
-fn the_position_in_a_welcome_follows_the_node() {
+fn welcome_lists_the_position_after_the_node() {
     let welcome = |start| {
         Event::Welcome(Box::new(Welcome {
             user: user("alice"),
@@ -880,12 +881,12 @@ fn the_position_in_a_welcome_follows_the_node() {
     };
     let without = r#"{"type":"welcome","user":"alice","session":"000000000000001f","node":"n2","heartbeat_ms":25000,"max_message_bytes":65536,"dedupe_window_ms":600000}"#;
     assert_eq!(text(welcome(None)), without);
-    for (recovered, said) in [
+    for (recovered, extra_field) in [
         (None, ""),
         (Some(true), r#","recovered":true"#),
         (Some(false), r#","recovered":false"#),
     ] {
-        let fields = format!(r#""n2","epoch":"{}","offset":12{said}"#, AT.epoch);
+        let fields = format!(r#""n2","epoch":"{}","offset":12{extra_field}"#, AT.epoch);
         assert_eq!(
             text(welcome(Some((AT, recovered)))),
             without.replace(r#""n2""#, &fields)
@@ -894,7 +895,7 @@ fn the_position_in_a_welcome_follows_the_node() {
 }
 
 #[test]
-fn events_have_the_documented_order() {
+fn encodes_events_in_the_documented_format() {
     let (bob, lobby) = (|| user("bob"), || room("a\"b"));
     let rejection = |code| Rejection::new(code, "no");
     assert_texts([
@@ -978,21 +979,21 @@ fn events_have_the_documented_order() {
 }
 
 #[test]
-fn a_rejection_with_a_waiting_time_has_it_in_milliseconds_rounded_up() {
+fn retry_delay_is_rounded_up_to_milliseconds() {
     let wait = Duration::from_micros(249_001);
     let rejection = Rejection::new(ErrorCode::RateLimited, "busy").with_retry_after(wait);
     let fields = r#""code":"rate_limited","message":"busy","retry":true,"retry_after_ms":250"#;
     let receipt =
         format!(r#"{{"type":"receipt","id":"m","status":"failed","error":{{{fields}}}}}"#);
-    let of_request = Reply::Failed {
+    let request_reply = Reply::Failed {
         id: "m".into(),
         rejection: rejection.clone(),
     };
-    let of_message = Reply::Receipts {
+    let message_reply = Reply::Receipts {
         ids: ["m".into()].into(),
         receipt: rejection.clone().into(),
     };
-    for reply in [of_request, of_message] {
+    for reply in [request_reply, message_reply] {
         assert_eq!(encode(&reply.into()), frame::text(receipt.as_bytes()));
     }
     let error = format!(r#"{{"type":"error",{fields}}}"#);
@@ -1003,7 +1004,7 @@ fn a_rejection_with_a_waiting_time_has_it_in_milliseconds_rounded_up() {
 }
 
 #[test]
-fn an_end_with_an_error_is_that_error_and_a_close_frame() {
+fn close_with_an_error_sends_the_error_first() {
     let close = Close::new(4509, "full");
     assert_eq!(
         encode(&close.clone().into()),
@@ -1016,7 +1017,7 @@ fn an_end_with_an_error_is_that_error_and_a_close_frame() {
 }
 
 #[test]
-fn an_invalid_request_has_its_id_if_there_is_one() {
+fn invalid_requests_keep_their_id() {
     for (request, id) in [
         ("x", None),
         (r#"{"type":"x"}"#, None),
@@ -1030,7 +1031,7 @@ fn an_invalid_request_has_its_id_if_there_is_one() {
     }
 }
 
-/// Returns JSON with unusual whitespace, escapes, and numbers that exceed every type.
+/// Generates JSON with unusual whitespace and escapes, and numbers too large for any numeric type.
 fn odd_json() -> impl Strategy<Value = String> {
     let space = "[ \t\r\n]{0,2}";
     let string = prop::collection::vec(
@@ -1053,8 +1054,8 @@ fn odd_json() -> impl Strategy<Value = String> {
         let member = (space, string.clone(), space, spaced.clone())
             .prop_map(|(a, name, b, json)| format!("{a}{name}{b}:{json}"));
         prop_oneof![
-            prop::collection::vec(spaced, 1..4).prop_map(|all| format!("[{}]", all.join(","))),
-            prop::collection::vec(member, 1..4).prop_map(|all| format!("{{{}}}", all.join(","))),
+            prop::collection::vec(spaced, 1..4).prop_map(|items| format!("[{}]", items.join(","))),
+            prop::collection::vec(member, 1..4).prop_map(|items| format!("{{{}}}", items.join(","))),
         ]
     })
 }
@@ -1080,7 +1081,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_in_any_field_is_encoded_correctly(
+    fn escapes_arbitrary_text_in_every_field(
         id in "\\PC{1,20}|.{1,20}", name in "\\PC{1,20}", message in any::<String>(),
     ) {
         let reply = value(Reply::Failed { id: (&id).into(), rejection: Rejection::new(ErrorCode::Unknown, message.clone()) });
@@ -1098,26 +1099,26 @@ proptest! {
 }
 
 #[test]
-fn a_number_of_more_than_1000_digits_is_rejected_by_every_parser() {
+fn every_parser_rejects_numbers_over_1000_digits() {
     let send =
         |body: &str| format!(r#"{{"type":"send","id":"a","to":{{"user":"b"}},"body":{body}}}"#);
     for (digits, is_valid) in [(1000, true), (1001, false)] {
         let body = "1".repeat(digits);
         let call = format!(r#"{{"type":"call","id":"a","method":"m","body":{body}}}"#);
-        let of_backend = format!(r#"{{"id":"a","from":"a","to":{{"user":"b"}},"body":{body}}}"#);
+        let from_backend = format!(r#"{{"id":"a","from":"a","to":{{"user":"b"}},"body":{body}}}"#);
         assert_eq!(read(&send(&body)).is_ok(), is_valid);
         assert_eq!(read(&call).is_ok(), is_valid);
-        assert_eq!(parse_of_backend(&of_backend).message.is_ok(), is_valid);
+        assert_eq!(parse_of_backend(&from_backend).message.is_ok(), is_valid);
         assert_eq!(check_body(&body).is_ok(), is_valid);
     }
 }
 
 #[test]
-fn the_method_of_a_call_is_checked_before_its_id() {
+fn call_method_is_validated_before_the_id() {
     let call = format!(r#"{{"type":"call","method":"{}"}}"#, "m".repeat(65));
     let rejected = read(&call).unwrap_err();
     assert!(
-        format!("{rejected:?}").contains("`method` must have"),
+        format!("{rejected:?}").contains("`method` must be"),
         "{rejected:?}"
     );
 }

@@ -6,7 +6,7 @@ use ringpost_chat::{EpochId, Position};
 use super::*;
 
 fn user(raw: &str) -> Option<String> {
-    let query = Query::parse(raw).unwrap_or_else(|why| panic!("{raw}: {why}"));
+    let query = Query::parse(raw).unwrap_or_else(|error| panic!("{raw}: {error}"));
     query.user.map(|user| user.as_str().to_owned())
 }
 
@@ -82,8 +82,8 @@ fn invalid_queries_are_rejected() {
         "epoch=0&offset=99999999999999999999999",
         &long,
     ] {
-        let answer = Query::parse(raw);
-        assert!(answer.is_err(), "{raw}: {answer:?}");
+        let result = Query::parse(raw);
+        assert!(result.is_err(), "{raw}: {result:?}");
     }
 }
 
@@ -99,7 +99,7 @@ fn a_position_needs_both_epoch_and_offset() {
         (&last, at(epoch, OFFSET_END - 1)),
         ("epoch=another-clusters&offset=5", Resume::Unknown),
     ] {
-        let query = Query::parse(raw).unwrap_or_else(|why| panic!("{raw}: {why}"));
+        let query = Query::parse(raw).unwrap_or_else(|error| panic!("{raw}: {error}"));
         assert_eq!(query.resume, resume, "{raw}");
     }
     for raw in ["epoch=0", "user=a&offset=0&hop=1", "epoch=others"] {
@@ -124,7 +124,7 @@ fn errors_do_not_contain_the_token() {
 }
 
 #[test]
-fn the_onward_query_keeps_the_parameters_of_the_client_unchanged() {
+fn redirect_query_preserves_client_parameters() {
     for (raw, onward) in [
         ("user=alice", "user=alice&hop=1"),
         ("", "hop=1"),
@@ -144,7 +144,7 @@ fn the_onward_query_keeps_the_parameters_of_the_client_unchanged() {
 }
 
 #[test]
-fn the_onward_query_for_a_later_move_drops_the_position() {
+fn mid_session_redirect_query_drops_the_position() {
     for (raw, onward) in [
         ("user=alice", "user=alice&hop=1"),
         ("offset=1&user=a&epoch=e", "user=a&hop=1"),
@@ -160,7 +160,7 @@ fn the_onward_query_for_a_later_move_drops_the_position() {
 
 proptest! {
     #[test]
-    fn no_query_causes_a_panic(raw in any::<String>()) {
+    fn arbitrary_queries_never_panic(raw in any::<String>()) {
         let _ = Query::parse(&raw);
         for onward in [Query::onward(&raw), Query::onward_later(&raw)] {
             prop_assert!(onward.bytes().all(|byte| byte.is_ascii_graphic()));
@@ -168,7 +168,7 @@ proptest! {
     }
 
     #[test]
-    fn the_onward_query_has_the_same_meaning_without_the_token(
+    fn redirect_query_is_equivalent_except_for_the_token(
         name in "\\PC{1,30}",
         position in proptest::option::of(("[A-Za-z0-9_-]{1,64}|[1-9a-f]-[1-9a-f]{16}", 0..OFFSET_END)),
         mode in proptest::option::of("http|frame|never"), token in proptest::option::of("[a-z]{1,9}"),
@@ -186,10 +186,10 @@ proptest! {
                 write!(raw, "&{key}={value}").unwrap();
             }
         }
-        let asked = Query::parse(&raw).unwrap();
+        let original = Query::parse(&raw).unwrap();
         let onward = Query::onward(&raw);
-        prop_assert_eq!(asked.resume == Resume::Unread, position.is_none());
-        let expected = Query { hop: true, redirect: None, token: None, ..asked };
+        prop_assert_eq!(original.resume == Resume::Unread, position.is_none());
+        let expected = Query { hop: true, redirect: None, token: None, ..original };
         prop_assert_eq!(expected.user.as_ref().map(UserId::as_str), Some(&*name));
         let later = Query { resume: Resume::Unread, ..expected.clone() };
         prop_assert_eq!(Query::parse(&onward), Ok(expected));
