@@ -1,28 +1,30 @@
-//! Compiles `proto/` with protox, so that building needs no `protoc`.
+//! Compiles the schemas in `proto/`. Uses protox, so that building does not require `protoc`.
 //!
-//! This is the build script of `ringpost-protocol`. That crate reaches it and `proto/` through
-//! symbolic links, which `cargo package` resolves.
+//! This is the build script for `ringpost-protocol`. That crate refers to this file and to `proto/`
+//! through symbolic links, which `cargo package` resolves.
 
 use std::error::Error;
 
-/// The API for backends.
+/// The gRPC API for backends.
 const API: &str = "ringpost/v1/api.proto";
 
-/// The calls between nodes and the format on disk. Both import what a partition stores.
+/// The peer protocol and the on-disk format. Both import the schema for partition data.
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 const FILES: &str = "ringpost/disk/v1/files.proto";
-/// The partition map: its calls and its files.
+/// The RPCs and files used to replicate the partition map.
 const CONSENSUS: &str = "ringpost/map/v1/consensus.proto";
-/// The file of a backup, and the calls that make and restore one.
+/// The backup file format, and the RPCs that create and restore a backup.
 const BACKUP: &str = "ringpost/backup/v1/backup.proto";
 
-/// The protocol of Centrifugo's clients, which is also spoken in JSON. Fields with their default value are left out.
+/// The package of the Centrifugo client protocol, which also has a JSON encoding. That encoding
+/// omits fields that have their default value.
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
 const JSON_TYPE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 const JSON_FIELD: &str = r#"#[serde(skip_serializing_if = "super::json::is_default")]"#;
-/// The messages that have their default values, too, as with Centrifugo. Programs would get `undefined` for a count of 0.
-const JSON_COMPLETE: [&str; 3] = ["PresenceResult", "PresenceStatsResult", "HistoryResult"];
+/// Messages whose JSON includes default values, as it does in Centrifugo. Otherwise, applications
+/// would see `undefined` for a count of 0.
+const JSON_WITH_DEFAULTS: [&str; 3] = ["PresenceResult", "PresenceStatsResult", "HistoryResult"];
 const JSON_BYTES: &str = r#"#[serde(with = "super::json")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -30,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::wire::BoundedCodec")
         .bytes(".ringpost")
-        // Most messages have none, and should not grow by its size.
+        // Box large fields that are usually absent, to keep the enclosing types small.
         .boxed(".ringpost.store.v1.Message.meta")
         .boxed(".ringpost.store.v1.Entry.revision")
         .boxed(".ringpost.store.v1.Operation.feed")
@@ -45,22 +47,23 @@ fn main() -> Result<(), Box<dyn Error>> {
             ["proto"],
         )?)?;
     let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
-    let files = descriptors
+    let sparse_messages = descriptors
         .file
         .iter()
-        .filter(|file| CENTRIFUGE[1..] == *file.package());
-    let messages = files.flat_map(|file| &file.message_type);
-    let sparse = messages.filter(|message| !JSON_COMPLETE.contains(&message.name()));
-    sparse
-        .fold(tonic_prost_build::configure(), |builder, message| {
-            builder.field_attribute(format!("{CENTRIFUGE}.{}", message.name()), JSON_FIELD)
-        })
+        .filter(|file| CENTRIFUGE[1..] == *file.package())
+        .flat_map(|file| &file.message_type)
+        .filter(|message| !JSON_WITH_DEFAULTS.contains(&message.name()));
+    let mut builder = tonic_prost_build::configure();
+    for message in sparse_messages {
+        builder = builder.field_attribute(format!("{CENTRIFUGE}.{}", message.name()), JSON_FIELD);
+    }
+    builder
         .type_attribute(CENTRIFUGE, JSON_TYPE)
         .field_attribute("data", JSON_BYTES)
         .field_attribute("conn_info", JSON_BYTES)
         .field_attribute("chan_info", JSON_BYTES)
         .btree_map(".ringpost.centrifuge.Publication.tags")
-        // These are large and rare, and each command and reply is moved several times.
+        // These fields are large and rare, and every command and reply is moved several times.
         .boxed(".ringpost.centrifuge.Command.connect")
         .boxed(".ringpost.centrifuge.Command.subscribe")
         .boxed(".ringpost.centrifuge.Reply.connect")

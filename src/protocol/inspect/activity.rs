@@ -1,4 +1,5 @@
-//! One thing that has happened to a message or a session. docs/reference/inspection.md describes its JSON.
+//! Activity records, each of which describes one event in the life of a message or session. See
+//! `docs/reference/inspection.md` for their JSON format.
 
 use ringpost_base::error::ErrorCode;
 use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
@@ -9,56 +10,57 @@ use utoipa::ToSchema;
 use crate::client::json::schemas::Recipient;
 use crate::client::{Message, SendRequest};
 
-/// A longer body is cut, in bytes.
+/// Bodies are truncated to this many bytes.
 const BODY_BYTES_MAX: usize = 1024;
-/// A longer explanation is cut, in bytes. Backends and handlers write some of them.
+/// Details are truncated to this many bytes, since some come from backends and handlers.
 const DETAIL_BYTES_MAX: usize = 320;
-/// About the size of an activity in JSON without the texts that users choose, in bytes.
+/// Approximate JSON size of an activity, excluding its user-controlled strings.
 const FIXED_BYTES: usize = 200;
 
-/// What has happened.
+/// The type of event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ActivityKind {
     /// A stored message was replicated and accepted.
     Accepted,
-    /// A transient message was sent on towards its recipients.
+    /// A transient message was dispatched to its recipients.
     Sent,
-    /// A message, another request or a login has failed.
+    /// A message, login or other request failed.
     #[serde(rename = "refused")]
     Rejected,
     /// A message is being written to a client's connection.
     Delivered,
-    /// A client has missed a transient message, because it reads too slowly.
+    /// A transient message was dropped because a client reads too slowly.
     Dropped,
-    /// A client has acknowledged its inbox, or marked a room as read.
+    /// A client acknowledged its inbox or marked a room as read.
     Acknowledged,
     Connected,
     Closed,
-    /// A tail has missed activity.
+    /// The tail missed some activity.
     Gap,
 }
 
-/// The facts of an [`Activity`] in borrowed form. It is copied only if a tail or the recent activity keeps it.
+/// A borrowed form of [`Activity`]. Its fields are copied only if a tail or the recent activity log
+/// retains it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Observation<'a> {
-    /// The user of the client; `None` for a backend.
+    /// The client's user, or `None` for a backend.
     pub user: Option<&'a UserId>,
     pub session: Option<SessionId>,
     pub from: Option<&'a str>,
     pub to: Option<&'a StreamKey>,
-    /// The id of the message or the request.
+    /// The message or request ID.
     pub id: Option<&'a str>,
     pub position: Option<Position>,
     pub code: Option<ErrorCode>,
     pub close_code: Option<u16>,
-    /// An explanation for people.
+    /// A human-readable explanation.
     pub detail: Option<&'a str>,
     pub body: Option<&'a str>,
 }
 
 impl<'a> Observation<'a> {
-    /// Adds the fields of a message.
+    /// Fills in the fields from a message.
     pub fn with_message(self, message: &Message<'a>) -> Self {
         Self {
             from: Some(message.from),
@@ -70,7 +72,7 @@ impl<'a> Observation<'a> {
         }
     }
 
-    /// Adds the fields of a request to send.
+    /// Fills in the fields from a send request.
     pub fn with_send(self, from: &'a UserId, send: &'a SendRequest<'_>) -> Self {
         Self {
             from: Some(from.as_str()),
@@ -81,23 +83,23 @@ impl<'a> Observation<'a> {
         }
     }
 
-    /// Adds the reason for a refusal.
-    pub fn with_rejection(self, code: ErrorCode, why: &'a str) -> Self {
-        let (code, detail) = (Some(code), Some(why));
+    /// Fills in the error code and reason for a rejection.
+    pub fn with_rejection(self, code: ErrorCode, reason: &'a str) -> Self {
         Self {
-            code,
-            detail,
+            code: Some(code),
+            detail: Some(reason),
             ..self
         }
     }
 
-    /// Returns whether this is about the room, or about a user as client, sender or recipient.
+    /// Returns `true` if `subject` is the destination room, or a user involved as the client,
+    /// sender or recipient.
     pub fn concerns(&self, subject: &StreamKey) -> bool {
         let users = [self.user.map(UserId::as_str), self.from];
         self.to == Some(subject) || !subject.is_room() && users.contains(&Some(subject.as_str()))
     }
 
-    /// Copies the facts. `at` is in milliseconds since the Unix epoch.
+    /// Converts to an owned record. `at` is in milliseconds since the Unix epoch.
     pub fn to_activity(self, event: ActivityKind, node: &NodeId, at: u64) -> Activity {
         let position =
             |position: Position| format!("{}:{}", position.epoch, position.offset).into();
@@ -123,7 +125,7 @@ impl<'a> Observation<'a> {
     }
 }
 
-/// The recipient of a message, as in the client protocol.
+/// The recipient of a message, in the same format as in the client protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Addressee {
@@ -131,15 +133,15 @@ pub enum Addressee {
     Room(Box<str>),
 }
 
-/// Something that has happened to a message or a session, as operators get it.
+/// An event that involves a message or a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Activity {
-    /// Milliseconds since the Unix epoch, by the clock of `node`.
+    /// When the event occurred according to `node`, in milliseconds since the Unix epoch.
     pub at: u64,
     pub node: Box<str>,
     #[schema(inline)]
     pub event: ActivityKind,
-    /// The user of the client. Absent for a backend.
+    /// The client's user. Omitted for a backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,10 +151,10 @@ pub struct Activity {
     #[schema(value_type = Option<Recipient>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Addressee>,
-    /// The id of the message or the request.
+    /// The message or request ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<Box<str>>,
-    /// `EPOCH:OFFSET`
+    /// The stream position, as `EPOCH:OFFSET`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<Box<str>>,
     /// The error code.
@@ -160,13 +162,14 @@ pub struct Activity {
     pub code: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub close_code: Option<u16>,
-    /// An explanation for people.
+    /// A human-readable explanation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<Box<str>>,
-    /// How often it has happened, if more than once. For a gap: how much is missing, if that is known.
+    /// The number of occurrences, if more than one. For a gap, the number of missed events, if
+    /// known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
-    /// The JSON text of the body, cut after 1 KiB. Only in a tail with `bodies`.
+    /// The body as JSON text, truncated to 1 KiB. Included only in a tail that requests `bodies`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<Box<str>>,
 }
@@ -186,14 +189,14 @@ impl Activity {
         }
     }
 
-    /// Returns whether `other` is the same kind of event, with the same parties and the same reason.
-    pub(super) fn repeats(&self, other: &Self) -> bool {
+    /// Returns `true` if `other` has the same event type, participants and reason.
+    pub(super) fn is_duplicate_of(&self, other: &Self) -> bool {
         (self.event, self.close_code) == (other.event, other.close_code)
             && (&self.user, &self.from, &self.to) == (&other.user, &other.from, &other.to)
             && (&self.code, &self.detail) == (&other.code, &other.detail)
     }
 
-    /// Returns about the size in JSON, in bytes.
+    /// Returns the approximate JSON size, in bytes.
     pub(super) fn size(&self) -> usize {
         let to = self
             .to
@@ -205,7 +208,8 @@ impl Activity {
     }
 }
 
-/// Returns the text unchanged if it has at most `bytes_max` bytes, and otherwise its beginning and an ellipsis.
+/// Truncates `text` to at most `bytes_max` bytes at a character boundary, and appends an ellipsis
+/// if anything was removed.
 pub fn cut(text: &str, bytes_max: usize) -> Box<str> {
     if text.len() <= bytes_max {
         return text.into();
@@ -221,27 +225,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_cut_between_characters() {
+    fn truncates_at_a_character_boundary() {
         assert_eq!(&*cut("Zoë", 4), "Zoë");
         assert_eq!(&*cut("Zoë", 3), "Zo…");
     }
 
     #[test]
-    fn a_user_and_a_room_of_one_name_are_different_subjects() {
+    fn distinguishes_a_user_from_a_room_with_the_same_name() {
         let user = |name| StreamKey::Inbox(UserId::new(name).unwrap());
         let room = |name| StreamKey::Room(RoomName::new(name).unwrap());
         let (reader, to) = (UserId::new("bob").unwrap(), room("lobby"));
-        let seen = Observation {
+        let observation = Observation {
             user: Some(&reader),
             from: Some("alice"),
             to: Some(&to),
             ..Observation::default()
         };
-        let kept = seen.to_activity(ActivityKind::Delivered, &NodeId::new("n1").unwrap(), 0);
+        let activity = observation.to_activity(ActivityKind::Delivered, &NodeId::new("n1").unwrap(), 0);
         for (name, is_user) in [("alice", true), ("bob", true), ("lobby", false)] {
             for (subject, expected) in [(user(name), is_user), (room(name), !is_user)] {
-                assert_eq!(seen.concerns(&subject), expected, "{subject:?}");
-                assert_eq!(kept.concerns(&subject), expected, "{subject:?}");
+                assert_eq!(observation.concerns(&subject), expected, "{subject:?}");
+                assert_eq!(activity.concerns(&subject), expected, "{subject:?}");
             }
         }
     }

@@ -1,11 +1,12 @@
-//! What operators can find out about a user or a room, and the bounded memory that it takes.
+//! The data that operators use to debug a user or room, and the bounded buffers that hold it.
 //!
-//! | file | subject |
-//! | --- | --- |
-//! | `activity` | one thing that has happened to a message or a session |
-//! | `recent` | the last refusals and closes, which a node always keeps |
-//! | `tail` | all activity of a user or room, which a node keeps only while somebody asks for it |
-//! | `report` | the questions of one node to the others, and their answers |
+//! The user or room being inspected is called the *subject*. See `docs/reference/inspection.md` for
+//! the endpoints built on this module.
+//!
+//! - `activity` defines the record of a single message or session event.
+//! - `recent` retains the latest rejections and session closes. It is always on.
+//! - `tail` collects all activity for a subject, but only while an operator is watching.
+//! - `report` defines the queries that one node sends to the others, and their responses.
 
 mod activity;
 mod recent;
@@ -14,9 +15,7 @@ mod tail;
 
 pub use self::activity::{Activity, ActivityKind, Observation, cut};
 pub use self::recent::{RecentActivity, keep_latest};
-pub use self::report::Inspection;
 pub use self::report::{
-    ClientInfo, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
+    ClientInfo, Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
 };
-pub use self::tail::TailRequest;
-pub use self::tail::{TAILS_MAX, TailBatch, TailCursor, Tails};
+pub use self::tail::{TAILS_MAX, TailBatch, TailCursor, TailRequest, Tails};

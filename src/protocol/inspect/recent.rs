@@ -1,4 +1,5 @@
-//! The recent refusals and closes of a node, for an operator who asks after they have happened.
+//! A bounded log of a node's recent rejections and session closes, which lets operators investigate
+//! them after the fact.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -8,114 +9,127 @@ use ringpost_base::id::StreamKey;
 
 use super::activity::{Activity, ActivityKind};
 
-/// Maximum number of entries; beyond it the oldest is dropped. They take about 6 MB, and 20 MB with the longest names.
+/// Maximum number of entries, beyond which the oldest is dropped. A full log takes about 6 MB, or
+/// 20 MB with maximum-length names.
 const ENTRIES_MAX: usize = 10_000;
-/// Maximum number of entries of one account; beyond it the account's oldest is
-/// dropped. So one client cannot push out the entries of all others.
+/// Maximum number of entries per account, beyond which that account's oldest is dropped. This
+/// prevents one client from evicting everyone else's entries.
 const ACCOUNT_ENTRIES_MAX: usize = 16;
-/// An entry is dropped at this age, the default of `--inbox-age`.
+/// How long an entry is retained. Matches the default of `--inbox-age`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of entries in an answer. [`keep_latest`] applies it separately to
-/// closes, refusals with `offline`, and other refusals.
+/// Maximum number of entries in a response. [`keep_latest`] applies this separately to closes,
+/// `offline` rejections and other rejections.
 const REPORTED_MAX: usize = 25;
 
 #[derive(Debug)]
 struct Entry {
     account: StreamKey,
     activity: Activity,
-    /// When the entry expires, as time since the start of the node.
-    until: Duration,
+    /// When the entry expires, measured from node startup.
+    expires_at: Duration,
 }
 
-/// Activity in the order of its arrival. A repeat replaces the earlier entry, and raises its count.
+/// A log of activity in arrival order. A duplicate replaces the earlier entry and increments its
+/// count.
 #[derive(Debug, Default)]
 pub struct RecentActivity {
-    /// By their numbers.
+    /// The entries, keyed by sequence number.
     entries: BTreeMap<u64, Box<Entry>>,
-    /// The numbers of each account's entries, rising. No list is empty.
+    /// The sequence numbers of each account's entries, in ascending order. Never contains an empty
+    /// list.
     accounts: HashMap<StreamKey, Vec<u64>>,
-    next: u64,
+    last_seq: u64,
 }
 
 impl RecentActivity {
-    /// Adds an activity. It counts towards the share of `account`.
+    /// Records an activity, charging it to the quota of `account`.
     pub fn push(&mut self, account: StreamKey, mut activity: Activity, now: Duration) {
-        let own = self.accounts.get(&account).map_or(&[][..], Vec::as_slice);
-        let earlier = |number: &u64| &self.entries[number].activity;
-        let replaced = if let Some(same) =
-            own.iter().rfind(|number| activity.repeats(earlier(number)))
+        let account_seqs = self.accounts.get(&account).map_or(&[][..], Vec::as_slice);
+        let earlier = |seq: &u64| &self.entries[seq].activity;
+        let replaced = if let Some(duplicate) =
+            account_seqs.iter().rfind(|seq| activity.is_duplicate_of(earlier(seq)))
         {
-            activity.count = Some(earlier(same).count.unwrap_or(1) + activity.count.unwrap_or(1));
-            Some(same)
-        } else if own.len() >= ACCOUNT_ENTRIES_MAX {
-            own.first()
+            activity.count = Some(earlier(duplicate).count.unwrap_or(1) + activity.count.unwrap_or(1));
+            Some(duplicate)
+        } else if account_seqs.len() >= ACCOUNT_ENTRIES_MAX {
+            account_seqs.first()
+        } else if self.entries.len() >= ENTRIES_MAX {
+            self.entries.keys().next()
         } else {
-            let is_full = self.entries.len() >= ENTRIES_MAX;
-            self.entries.keys().next().filter(|_| is_full)
+            None
         };
-        if let Some(&number) = replaced {
-            self.remove(number);
+        if let Some(&seq) = replaced {
+            self.remove(seq);
         }
-        self.next += 1;
+        self.last_seq += 1;
         self.accounts
             .entry(account.clone())
             .or_default()
-            .push(self.next);
+            .push(self.last_seq);
         self.entries.insert(
-            self.next,
+            self.last_seq,
             Box::new(Entry {
                 account,
                 activity,
-                until: now + AGE_MAX,
+                expires_at: now + AGE_MAX,
             }),
         );
     }
 
-    /// Returns the latest entries about a user or room, the oldest first. It visits all entries.
+    /// Returns the latest entries for a user or room, oldest first. This is a linear scan.
     pub fn about(&self, subject: &StreamKey) -> Vec<Activity> {
-        let all = self.entries.values().rev().map(|entry| &entry.activity);
-        let found = all
+        let mut found: Vec<_> = self
+            .entries
+            .values()
+            .rev()
+            .map(|entry| &entry.activity)
             .filter(|activity| activity.concerns(subject))
-            .take(REPORTED_MAX);
-        let mut found: Vec<_> = found.cloned().collect();
+            .take(REPORTED_MAX)
+            .cloned()
+            .collect();
         found.reverse();
         found
     }
 
-    /// Removes all entries about a user or room.
+    /// Removes all entries for a user or room.
     pub fn forget(&mut self, subject: &StreamKey) {
-        let found = self
+        let matching: Vec<_> = self
             .entries
             .iter()
-            .filter(|(_, entry)| entry.activity.concerns(subject));
-        for number in found.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.remove(number);
+            .filter(|(_, entry)| entry.activity.concerns(subject))
+            .map(|(seq, _)| *seq)
+            .collect();
+        for seq in matching {
+            self.remove(seq);
         }
     }
 
-    /// Removes old entries.
+    /// Removes expired entries.
     pub fn expire(&mut self, now: Duration) {
-        while let Some((&number, oldest)) = self.entries.first_key_value()
-            && oldest.until <= now
+        while let Some((&seq, oldest)) = self.entries.first_key_value()
+            && oldest.expires_at <= now
         {
-            self.remove(number);
+            self.remove(seq);
         }
     }
 
-    fn remove(&mut self, number: u64) {
-        if let Some(entry) = self.entries.remove(&number)
-            && let Some(own) = self.accounts.get_mut(&entry.account)
+    fn remove(&mut self, seq: u64) {
+        if let Some(entry) = self.entries.remove(&seq)
+            && let Some(account_seqs) = self.accounts.get_mut(&entry.account)
         {
-            own.retain(|other| *other != number);
-            if own.is_empty() {
+            account_seqs.retain(|other| *other != seq);
+            if account_seqs.is_empty() {
                 self.accounts.remove(&entry.account);
             }
         }
     }
 }
 
-/// Sorts the entries of several sources by time, and keeps the latest [`REPORTED_MAX`] of each of three groups. With one limit
-/// for all, refusals, which other users can cause, could hide closes, and routine refusals with `offline` could hide the others.
+/// Sorts entries merged from several sources by time, and keeps the latest [`REPORTED_MAX`] in each
+/// of three categories.
+///
+/// With a single limit, rejections (which other users can cause) could crowd out closes, and
+/// routine `offline` rejections could crowd out all the others.
 pub fn keep_latest(entries: &mut Vec<Activity>) {
     entries.sort_by_key(|activity| activity.at);
     let (mut closes, mut offline, mut failures) = (0, 0, 0);
@@ -147,20 +161,20 @@ mod tests {
 
     fn reject(recent: &mut RecentActivity, from: &str, to: &str, at: u64) {
         let (to, node) = (user(to), NodeId::new("n1").unwrap());
-        let seen = Observation {
+        let observation = Observation {
             from: Some(from),
             to: Some(&to),
             ..Observation::default()
         };
         recent.push(
             user(from),
-            seen.to_activity(ActivityKind::Rejected, &node, at),
+            observation.to_activity(ActivityKind::Rejected, &node, at),
             Duration::from_millis(at),
         );
     }
 
     #[test]
-    fn repeats_are_counted_and_a_greedy_sender_replaces_only_its_own_entries() {
+    fn merges_duplicates_and_isolates_noisy_accounts() {
         let mut recent = RecentActivity::default();
         (1..=3).for_each(|at| reject(&mut recent, "alice", "bob", at));
         (0..2 * ENTRIES_MAX).for_each(|to| reject(&mut recent, "eve", &to.to_string(), 4));
@@ -170,24 +184,24 @@ mod tests {
     }
 
     #[test]
-    fn many_rejections_with_offline_hide_no_other_rejection_and_no_close() {
-        let (node, seen) = (NodeId::new("n1").unwrap(), Observation::default());
+    fn offline_rejections_do_not_crowd_out_other_entries() {
+        let (node, observation) = (NodeId::new("n1").unwrap(), Observation::default());
         let rejection = |code, at| {
-            let seen = seen.with_rejection(code, "why");
-            seen.to_activity(ActivityKind::Rejected, &node, at)
+            let observation = observation.with_rejection(code, "why");
+            observation.to_activity(ActivityKind::Rejected, &node, at)
         };
         let mut entries: Vec<_> = (2..100)
             .map(|at| rejection(ErrorCode::Offline, at))
             .collect();
         entries.push(rejection(ErrorCode::InboxFull, 1));
-        entries.push(seen.to_activity(ActivityKind::Closed, &node, 0));
+        entries.push(observation.to_activity(ActivityKind::Closed, &node, 0));
         keep_latest(&mut entries);
         let times: Vec<_> = entries.iter().map(|activity| activity.at).collect();
         assert_eq!(times, (0..2).chain(75..100).collect::<Vec<_>>());
     }
 
     #[test]
-    fn entries_go_when_they_are_too_many_too_old_or_forgotten() {
+    fn removes_excess_expired_and_erased_entries() {
         let mut recent = RecentActivity::default();
         let sizes = |recent: &RecentActivity| [recent.entries.len(), recent.accounts.len()];
         (0..ENTRIES_MAX).for_each(|from| reject(&mut recent, &from.to_string(), "bob", 0));

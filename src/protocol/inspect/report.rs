@@ -1,7 +1,7 @@
-//! What the node that serves an operator asks of each node, and the answers.
+//! The queries that a node sends to its peers on behalf of an operator, and their responses.
 //!
-//! The answers travel between nodes in the same JSON that the operator gets. No node
-//! acts on them. If an answer cannot be parsed, its node is reported as missing.
+//! Responses travel between nodes in the same JSON format that the operator receives, and no node
+//! acts on them. A node whose response cannot be parsed is reported as missing.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -13,34 +13,37 @@ use utoipa::ToSchema;
 use super::activity::Activity;
 use super::tail::TailRequest;
 
-/// An operator's request to one node.
+/// An operator's request, as sent to a single node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Inspection {
-    /// Asks for the node's `SubjectReport` of a user or room.
+    /// Requests the node's [`SubjectReport`] for a user or room.
     Subject(StreamKey),
-    /// Asks for a `RoomRanking` of the rooms that the node owns. The rooms are ranked
-    /// in several parts, so that no single answer takes long.
+    /// Requests a [`RoomRanking`] of the rooms that the node owns. The ranking is computed in
+    /// several parts, so that each request finishes quickly.
     Rooms {
-        /// The beginning of their names.
+        /// Only rooms whose names start with this prefix are included.
         prefix: String,
-        /// Maximum number of rooms.
+        /// The maximum number of rooms.
         limit: u16,
-        /// The number of the part, from 0.
+        /// The zero-based index of the part.
         part: u8,
     },
-    /// Polls a tail. The answer is a `TailBatch`, or `null` if the node has too many tails.
+    /// Polls a tail. The response is a `TailBatch`, or `null` if the node has too many tails.
     Tail(TailRequest),
-    /// Asks for the samples of the node's metrics after this time, in milliseconds since the Unix epoch.
+    /// Requests the node's metric samples after this time, in milliseconds since the Unix epoch.
     Stats(u64),
-    /// Asks for the running settings. The answer is `null` if the node's program does not tell them.
+    /// Requests the node's current settings. The response is `null` if the host application does
+    /// not expose them.
     Settings,
-    /// Replaces the filter of the log. The answer is the new filter, or `null` if the node's program does not take it.
+    /// Replaces the log filter. The response is the new filter, or `null` if the host application
+    /// does not support changing it.
     SetLogFilter(String),
-    /// Orders the node to drain and stop. The answer is `false` if its program does not take that order.
+    /// Tells the node to drain and exit. The response is `false` if the host application does not
+    /// support this.
     Leave,
 }
 
-/// What the handshake has said about a client.
+/// Information about a client, captured during the handshake.
 #[derive(Debug)]
 pub struct ClientInfo {
     pub address: SocketAddr,
@@ -48,77 +51,77 @@ pub struct ClientInfo {
     pub protocol: &'static str,
 }
 
-/// A session, as its own node knows it.
+/// A session, as reported by the node that it is connected to.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SessionDetails {
     pub node: String,
     pub session: String,
-    /// The start, in milliseconds since the Unix epoch.
+    /// When the session started, in milliseconds since the Unix epoch.
     pub since: u64,
     pub address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_agent: Option<Box<str>>,
     pub protocol: String,
-    /// The first of the rooms that it has joined, or listens to as a member.
+    /// The rooms that the session has joined or receives as a member. May be truncated.
     pub rooms: Vec<String>,
     pub room_count: usize,
-    /// Replies and stored messages that wait to be written to the client.
+    /// The size of the replies and stored messages waiting to be written to the client.
     pub queued_bytes: usize,
 }
 
-/// What one node, or all, know about a user or room.
+/// A report on a user or room, either from one node or merged across the cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SubjectReport {
     pub sessions: Vec<SessionDetails>,
-    /// Only from the owner of a room.
+    /// Set only by the room's owner.
     pub room: Option<RoomSummary>,
     pub recent: Vec<Activity>,
 }
 
-/// A room, as its owner knows it.
+/// A summary of a room, as reported by its owner.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RoomSummary {
     pub room: String,
-    /// Users who have joined.
+    /// The number of users who have joined.
     pub users: u64,
     #[schema(inline)]
     #[serde(flatten)]
     pub state: RoomState,
 }
 
-/// What is stored of a room, and where.
+/// A room's owner and storage statistics.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RoomState {
     pub owner: String,
     pub members: usize,
-    /// Messages in memory.
+    /// The number of messages in memory.
     pub stored: usize,
-    /// Number of stored messages from the last minute.
+    /// The number of stored messages from the last minute.
     pub per_minute: usize,
-    /// Time of the last one, in milliseconds since the Unix epoch.
+    /// The time of the last stored message, in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_at: Option<u64>,
 }
 
-/// The busiest of some rooms.
+/// The busiest rooms in a set of rooms.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RoomRanking {
     pub rooms: Vec<RoomSummary>,
-    /// Number of all these rooms.
+    /// The number of rooms in the set, including those that are not listed.
     pub total: usize,
-    /// The node has another part.
+    /// Whether the node has another part to report.
     pub more: bool,
 }
 
 impl RoomRanking {
-    /// Adds other rooms, and keeps the `limit` busiest.
+    /// Merges in another ranking, keeping the `limit` busiest rooms.
     pub fn merge(&mut self, other: Self, limit: u16) {
         self.total = self.total.saturating_add(other.total);
         self.rooms.extend(other.rooms);
         self.keep_busiest(limit);
     }
 
-    /// Sorts the rooms, the busiest first, and keeps `limit` of them.
+    /// Sorts the rooms with the busiest first, and truncates the list to `limit`.
     pub fn keep_busiest(&mut self, limit: u16) {
         let load =
             |room: &RoomSummary| Reverse((room.state.per_minute, room.users, room.state.last_at));

@@ -1,9 +1,11 @@
-//! Follows a user or a room on all nodes.
+//! Tails, which stream the live activity of a user or room from every node.
 //!
-//! The node that serves the operator polls every node. A poll takes what that node has collected, and
-//! renews the tail's lease there. So a new node is included at its first poll, and nothing is left behind
-//! when the operator or the serving node goes away. Each batch also has the total number of activities so
-//! far, from which a [`TailCursor`] finds how many were lost to a full buffer or a lost answer.
+//! The node that serves the operator polls all nodes. Each poll drains what the polled node has
+//! collected and renews the tail's lease there. As a result, a new node is picked up by its first
+//! poll, and nothing needs cleaning up when the operator or the serving node disappears.
+//!
+//! Each batch also carries a running total of activities, which a [`TailCursor`] uses to work out
+//! how many were lost to a full buffer or a dropped response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,74 +15,77 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::{Activity, ActivityKind, Observation};
 
-/// Maximum number of tails on a node, and so in a cluster. A further one is refused.
+/// Maximum number of tails per node, and therefore per cluster. Additional tails are rejected.
 pub const TAILS_MAX: usize = 32;
-/// A tail ends if it is not polled for this time.
+/// A tail expires if it is not polled for this long.
 const LEASE: Duration = Duration::from_secs(5);
-/// Maximum size of what a tail collects between two polls; more is only counted. Deliveries get half of it, so that those
-/// of a large room do not hide the rest.
+/// Maximum size of the activity that a tail buffers between polls. Anything beyond this is only
+/// counted. Deliveries may use just half of the buffer, so that a large room's deliveries do not
+/// crowd out other events.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 
-/// What an operator follows.
+/// A request to start or continue a tail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TailRequest {
-    /// A random number that is the same in all polls.
+    /// A random ID that identifies the tail across polls.
     pub id: u64,
-    /// The user or the room.
+    /// The user or room to watch.
     pub subject: StreamKey,
-    /// The bodies of messages are wanted.
+    /// Whether to include message bodies.
     pub has_bodies: bool,
 }
 
-/// The answer to a poll.
+/// The response to a poll.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct TailBatch {
     activity: Vec<Activity>,
-    /// Number of activities since the lease began, whether or not they were kept.
+    /// The number of activities since the lease started, including those that were not buffered.
     total: u64,
-    /// When the lease began, in milliseconds since the Unix epoch.
+    /// When the lease started, in milliseconds since the Unix epoch.
     since: u64,
 }
 
 #[derive(Debug)]
 struct Tail {
     request: TailRequest,
-    until: Duration,
+    expires_at: Duration,
     batch: TailBatch,
     bytes: usize,
 }
 
-/// The tails for which this node collects.
+/// The tails that are active on this node, keyed by ID.
 #[derive(Debug, Default)]
 pub struct Tails(BTreeMap<u64, Tail>);
 
 impl Tails {
-    /// Begins or renews a tail, and takes what it has. Returns `None` if there are [`TAILS_MAX`] others.
+    /// Starts or renews a tail, and drains its buffer. Returns `None` if [`TAILS_MAX`] other tails
+    /// are active.
     pub fn poll(&mut self, request: TailRequest, now: Duration, unix_ms: u64) -> Option<TailBatch> {
         if self.0.len() >= TAILS_MAX && !self.0.contains_key(&request.id) {
             return None;
         }
         let tail = self.0.entry(request.id).or_insert_with(|| Tail {
             request,
-            until: now,
+            expires_at: now,
             batch: TailBatch {
                 since: unix_ms,
                 ..TailBatch::default()
             },
             bytes: 0,
         });
-        (tail.until, tail.bytes) = (now + LEASE, 0);
+        tail.expires_at = now + LEASE;
+        tail.bytes = 0;
         Some(TailBatch {
             activity: std::mem::take(&mut tail.batch.activity),
             ..tail.batch
         })
     }
 
-    /// Gives an observation to the tails that it concerns.
+    /// Adds an observation to every tail whose subject it involves.
     pub fn record(
         &mut self,
         kind: ActivityKind,
-        seen: &Observation<'_>,
+        observation: &Observation<'_>,
         node: &NodeId,
         unix_ms: u64,
     ) {
@@ -91,24 +96,24 @@ impl Tails {
         for tail in self
             .0
             .values_mut()
-            .filter(|tail| seen.concerns(&tail.request.subject))
+            .filter(|tail| observation.concerns(&tail.request.subject))
         {
             tail.batch.total += 1;
             if tail.bytes < bytes_max {
-                let body = seen.body.filter(|_| tail.request.has_bodies);
-                let activity = Observation { body, ..*seen }.to_activity(kind, node, unix_ms);
+                let body = observation.body.filter(|_| tail.request.has_bodies);
+                let activity = Observation { body, ..*observation }.to_activity(kind, node, unix_ms);
                 tail.bytes += activity.size();
                 tail.batch.activity.push(activity);
             }
         }
     }
 
-    /// Ends the tails whose lease is over.
+    /// Removes the tails whose lease has expired.
     pub fn expire(&mut self, now: Duration) {
-        self.0.retain(|_, tail| now < tail.until);
+        self.0.retain(|_, tail| now < tail.expires_at);
     }
 
-    /// Returns the users and rooms that are followed.
+    /// Returns the users and rooms that are being tailed.
     pub fn subjects(&self) -> Vec<StreamKey> {
         self.0
             .values()
@@ -117,18 +122,18 @@ impl Tails {
     }
 }
 
-/// The progress of a tail in the batches of one node.
+/// Tracks the batches that a tail receives from one node, in order to detect gaps.
 #[derive(Debug, Default)]
 pub struct TailCursor {
-    /// [`TailBatch::since`] of the last answer.
+    /// The [`TailBatch::since`] of the last response.
     since: Option<u64>,
     total: u64,
-    is_silent: bool,
+    is_unresponsive: bool,
 }
 
 impl TailCursor {
-    /// Returns the activity in an answer of `node`, with a gap wherever something may
-    /// be missing. `batch` is `None` if the node did not answer.
+    /// Returns the activity in a batch from `node`, plus a gap record wherever something may be
+    /// missing. `batch` is `None` if the node did not respond.
     pub fn advance(
         &mut self,
         node: &NodeId,
@@ -136,31 +141,35 @@ impl TailCursor {
         unix_ms: u64,
     ) -> Vec<Activity> {
         let gap = |detail, count| {
-            let seen = Observation {
+            let observation = Observation {
                 detail: Some(detail),
                 ..Observation::default()
             };
             Activity {
                 count,
-                ..seen.to_activity(ActivityKind::Gap, node, unix_ms)
+                ..observation.to_activity(ActivityKind::Gap, node, unix_ms)
             }
         };
-        let was_silent = std::mem::replace(&mut self.is_silent, batch.is_none());
+        let was_unresponsive = std::mem::replace(&mut self.is_unresponsive, batch.is_none());
         let Some(mut batch) = batch else {
-            return Vec::from_iter((!was_silent).then(|| gap("this node does not report", None)));
+            // Report an outage only once.
+            if was_unresponsive {
+                return Vec::new();
+            }
+            return vec![gap("this node is not reporting", None)];
         };
         let since = self.since.replace(batch.since);
-        let before = std::mem::replace(&mut self.total, batch.total);
-        // Another `since` means that the lease has expired and begun again, so `total` counts from zero.
+        let previous_total = std::mem::replace(&mut self.total, batch.total);
+        // A different `since` means that the lease expired and was restarted, which resets `total`.
         let expected = batch
             .total
-            .saturating_sub(if since == self.since { before } else { 0 });
+            .saturating_sub(if since == self.since { previous_total } else { 0 });
         if let missing @ 1.. = expected.saturating_sub(batch.activity.len() as u64) {
-            let detail = "more has happened than the tail has carried";
+            let detail = "the tail could not deliver all events";
             batch.activity.push(gap(detail, Some(missing)));
         }
-        if was_silent || since.is_some_and(|since| since != batch.since) {
-            batch.activity.push(gap("this node reports again", None));
+        if was_unresponsive || since.is_some_and(|since| since != batch.since) {
+            batch.activity.push(gap("this node is reporting again", None));
         }
         batch.activity
     }
@@ -187,24 +196,24 @@ mod tests {
     }
 
     fn record(tails: &mut Tails, kind: ActivityKind) {
-        let seen = Observation {
+        let observation = Observation {
             from: Some("bob"),
             ..Observation::default()
         };
-        tails.record(kind, &seen, &node(), 0);
+        tails.record(kind, &observation, &node(), 0);
     }
 
     #[test]
-    fn what_a_full_buffer_or_a_lost_answer_costs_is_counted() {
+    fn counts_events_lost_to_a_full_buffer_or_dropped_response() {
         let (mut tails, mut cursor) = (Tails::default(), TailCursor::default());
         assert_eq!(cursor.advance(&node(), poll(&mut tails, 1, 0), 0), []);
         record(&mut tails, Delivered);
         let _lost = poll(&mut tails, 1, 1);
         (1..10_000).for_each(|_| record(&mut tails, Delivered));
         record(&mut tails, Accepted);
-        let got = cursor.advance(&node(), poll(&mut tails, 1, 2), 0);
-        let [delivered @ .., accepted, gap] = &got[..] else {
-            panic!("{got:?}")
+        let received = cursor.advance(&node(), poll(&mut tails, 1, 2), 0);
+        let [delivered @ .., accepted, gap] = &received[..] else {
+            panic!("{received:?}")
         };
         assert!(delivered.len() < 1000);
         assert_eq!((accepted.event, gap.event), (Accepted, Gap));
@@ -212,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn tails_are_bounded_and_a_lapsed_lease_is_a_gap() {
+    fn limits_tails_and_reports_an_expired_lease_as_a_gap() {
         let (mut tails, mut cursor) = (Tails::default(), TailCursor::default());
         cursor.advance(&node(), poll(&mut tails, 0, 0), 0);
         let others = (1..100).filter_map(|id| poll(&mut tails, id, 0));
@@ -224,7 +233,7 @@ mod tests {
             cursor.advance(&node(), poll(&mut tails, 0, 6), 0)[0].event,
             Gap
         );
-        let silent = [None, None].map(|batch| cursor.advance(&node(), batch, 0).len());
-        assert_eq!(silent, [1, 0]);
+        let gap_counts = [None, None].map(|batch| cursor.advance(&node(), batch, 0).len());
+        assert_eq!(gap_counts, [1, 0]);
     }
 }

@@ -1,4 +1,5 @@
-//! The WebSocket protocol (RFC 6455) without a socket: the handshake, frames and their compression.
+//! A sans-I/O implementation of the server side of the WebSocket protocol (RFC 6455): the
+//! handshake, framing and compression.
 
 pub mod frame;
 pub mod handshake;

@@ -1,5 +1,7 @@
-//! Compression of messages: permessage-deflate (RFC 7692) without context takeover. So connections keep no state, and one
-//! compressed frame serves all who get the same message.
+//! Message compression using permessage-deflate (RFC 7692).
+//!
+//! Context takeover is disabled in both directions. Connections therefore hold no compression
+//! state, and a single compressed frame can be sent to every recipient of a message.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -14,23 +16,26 @@ use zlib_rs::{DeflateFlush, InflateFlush, Status};
 use super::encoder::{self, parts};
 use super::event::{Deflated, Event, NOT_UTF8, TOO_LARGE, Violation};
 
-/// First byte of a header: the message is compressed.
+/// The RSV1 bit in the first header byte, which marks a message as compressed.
 pub(super) const COMPRESSED: u8 = 0x40;
-/// Payloads shorter than this many bytes are not compressed. They fit into one
-/// packet anyway, and save the least for the processor time.
+/// Payloads shorter than this many bytes are not compressed. They already fit in one packet, and
+/// offer the smallest savings for the CPU time.
 const COMPRESS_MIN: usize = 1024;
-/// Level of compression. On JSON of 1 KiB to 64 KiB, level 1 takes half the time, and its output is a third larger. Level 6
-/// takes up to twice the time, and its output is 5 % smaller.
+/// The compression level. On 1-64 KiB of JSON, level 1 takes half the time but produces a third
+/// more output, while level 6 takes up to twice the time and produces 5% less.
 const LEVEL: i32 = 2;
-/// The end of a flushed block. Senders leave it out, and readers put it back (RFC 7692, 7.2.1).
-pub(super) const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
-/// Minimum space for the first part of an inflated message, in bytes.
+/// The trailer of a flushed block, which the sender strips and the receiver restores (RFC 7692,
+/// section 7.2.1).
+pub(super) const TRAILER: [u8; 4] = [0, 0, 0xff, 0xff];
+/// Minimum initial size of the output buffer when inflating, in bytes.
 const INFLATED_MIN: usize = 1024;
-/// Inflating a message with more blocks than this is subject to a time limit. Usual
-/// compressors make one block for each 10 KB or each fragment.
+/// The number of blocks that can be inflated before the time limit applies. Typical compressors
+/// emit one block per 10 KB or per fragment.
 const BLOCKS_UNTIMED: usize = 64;
-/// Maximum size of the cached frames before compression, in bytes. A message is compressed again for a member
-/// who gets it after this many bytes of other messages. For scale, a thread compresses about 70 MB in a second.
+/// Maximum total size of the cached frames before compression, in bytes.
+///
+/// A message has to be compressed again if this many bytes of other messages are cached before it
+/// reaches a recipient. For scale, one thread compresses about 70 MB per second.
 const CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 thread_local! {
@@ -39,19 +44,21 @@ thread_local! {
     static INFLATE: RefCell<zlib_rs::Inflate> = RefCell::new(zlib_rs::Inflate::new(false, Deflate::WINDOW_BITS_MAX));
 }
 
-/// An agreement with a client to compress messages in both directions.
+/// The compression parameters negotiated with a client. Compression applies in both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deflate {
-    /// Size of the client's window as a power of two: 2^8 to 2^15 bytes.
+    /// The base-2 logarithm of the client's window size, from 8 to 15.
     pub window_bits: u8,
 }
 
 impl Deflate {
-    /// Largest window, as a power of two (RFC 7692, 7.1.2).
+    /// The largest allowed value of `window_bits` (RFC 7692, section 7.1.2).
     pub const WINDOW_BITS_MAX: u8 = 15;
 
-    /// Returns whether to compress this frame for the client. It must be a large enough message.
-    /// If the client's window is smaller than ours, the whole payload must fit into it.
+    /// Returns `true` if `frame` should be compressed for this client.
+    ///
+    /// It must be a data frame of at least the minimum size. If the client's window is smaller than
+    /// ours, the entire payload must also fit in that window.
     pub fn allows(self, frame: &[u8]) -> bool {
         let (opcode, payload) = parts(frame);
         matches!(opcode, Some(OpCode::Text | OpCode::Binary))
@@ -60,92 +67,98 @@ impl Deflate {
     }
 }
 
-/// Compresses frames. It caches the latest shared ones, so that a frame is compressed once for all sessions that get it.
+/// Compresses frames, caching recent shared ones so that each is compressed only once for all of
+/// its recipients.
 #[derive(Debug, Default)]
-pub struct Compressor(Mutex<VecDeque<Compressed>>);
+pub struct Compressor(Mutex<VecDeque<CacheEntry>>);
 
 #[derive(Debug)]
-struct Compressed {
+struct CacheEntry {
     hash: u64,
     frame: Bytes,
-    smaller: CompressedForm,
+    compressed: CompressedForm,
 }
 
-/// The compressed form of a frame, set by the first session that needs it. `None` if it would not be smaller.
+/// The compressed form of a frame, initialized by the first session that needs it. `None` if
+/// compression does not make the frame smaller.
 type CompressedForm = Arc<OnceLock<Option<Bytes>>>;
 
 impl Compressor {
-    /// Returns the compressed form of a message's frame, or `None` if it would not be smaller. It is remembered if other
-    /// sessions may get the same frame.
+    /// Compresses a data frame. Returns `None` if the result would not be smaller.
+    ///
+    /// Set `is_shared` if other sessions may send the same frame, so that the result is cached.
     pub fn compress(&self, frame: &Bytes, is_shared: bool) -> Option<Bytes> {
         match self.cached(frame, is_shared) {
-            // Compress outside the lock, so that only sessions that want the same frame have to wait.
-            Some(smaller) => smaller.get_or_init(|| compress(frame)).clone(),
+            // Compress outside the lock, so that only sessions waiting for this frame are blocked.
+            Some(compressed) => compressed.get_or_init(|| compress(frame)).clone(),
             None => compress(frame),
         }
     }
 
-    /// Returns the entry of a frame. Makes one if there is none and the frame is shared.
+    /// Looks up the cache entry for `frame`, creating one if the frame is shared.
     fn cached(&self, frame: &Bytes, is_shared: bool) -> Option<CompressedForm> {
         let (hash, mut bytes) = (xxh3_64(frame), frame.len());
         let mut frames = locked(&self.0);
-        for known in &*frames {
-            if known.hash == hash && known.frame == frame {
-                return Some(Arc::clone(&known.smaller));
+        for entry in &*frames {
+            if entry.hash == hash && entry.frame == frame {
+                return Some(Arc::clone(&entry.compressed));
             }
-            bytes += known.frame.len();
+            bytes += entry.frame.len();
         }
         if !is_shared {
             return None;
         }
-        let smaller = CompressedForm::default();
-        // The newest is first.
-        frames.push_front(Compressed {
+        let compressed = CompressedForm::default();
+        // The cache is ordered from newest to oldest.
+        frames.push_front(CacheEntry {
             hash,
-            // A copy, because a frame from another node may be a part of a large buffer.
+            // Copy the frame, because one received from a peer may be a slice of a much larger
+            // buffer.
             frame: Bytes::copy_from_slice(frame),
-            smaller: Arc::clone(&smaller),
+            compressed: Arc::clone(&compressed),
         });
         while bytes > CACHE_BYTES_MAX && frames.len() > 1 {
             bytes -= frames.pop_back().map_or(0, |oldest| oldest.frame.len());
         }
-        Some(smaller)
+        Some(compressed)
     }
 }
 
-/// Compresses the frame of a message. Returns `None` if it would not become smaller.
+/// Compresses a data frame. Returns `None` if the result would not be smaller.
 fn compress(frame: &[u8]) -> Option<Bytes> {
     let (opcode, payload) = parts(frame);
     let mut bytes = vec![0; payload.len()];
-    let compressed = DEFLATE.with_borrow_mut(|deflate| {
+    let compressed_len = DEFLATE.with_borrow_mut(|deflate| {
         deflate.reset();
         let flushed = deflate.compress(payload, &mut bytes, DeflateFlush::SyncFlush);
         let size = usize::try_from(deflate.total_out()).ok()?;
-        // If the output fills the buffer, it may be cut off, and it is not smaller anyway.
+        // Output that fills the buffer may be truncated, and would not be smaller anyway.
         (flushed == Ok(Status::Ok) && size < payload.len()).then_some(size)
     })?;
-    let mut smaller = Vec::from(encoder::frame(opcode?, &bytes[..compressed - TAIL.len()]));
-    smaller[0] |= COMPRESSED;
-    Some(smaller.into())
+    let mut compressed = Vec::from(encoder::frame(opcode?, &bytes[..compressed_len - TRAILER.len()]));
+    compressed[0] |= COMPRESSED;
+    Some(compressed.into())
 }
 
-/// Returns the maximum size of a compressed message that inflates to `bytes_max`
-/// bytes. Data that cannot be compressed grows a little.
+/// Returns the maximum compressed size of a message of `bytes_max` bytes. Incompressible data grows
+/// slightly when deflated.
 pub(super) const fn deflated_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_add(bytes_max / 1024 + 64)
 }
 
 impl Deflated {
-    /// Inflates the message to at most `bytes_max` bytes. Returns [`Event::Text`] or [`Event::Binary`].
+    /// Inflates the message into an [`Event::Text`] or [`Event::Binary`] of at most `bytes_max`
+    /// bytes.
     ///
-    /// A hostile message of 64 KB can consist of 2,600 small blocks with large tables, and take 20
-    /// ms. So after [`BLOCKS_UNTIMED`] blocks, inflating fails as soon as `is_late` returns true.
+    /// A malicious 64 KB message can consist of 2,600 tiny blocks with large Huffman tables, which
+    /// takes 20 ms to inflate. To bound that cost, inflation fails if `is_late` returns `true` at
+    /// any point after the first `BLOCKS_UNTIMED` blocks.
     pub fn inflate(
         &self,
         bytes_max: usize,
         is_late: impl Fn() -> bool,
     ) -> Result<Event, Violation> {
-        // The message is in the first `filled` bytes. The rest is free space, which all blocks share.
+        // The output so far is `message[..filled]`. The rest is free space, reused across blocks.
         let (mut message, mut filled) = (Vec::new(), 0);
         let mut read = |state: &mut zlib_rs::Inflate, mut input: &[u8]| {
             let mut blocks = 0;
@@ -155,7 +168,7 @@ impl Deflated {
                 }
                 if filled == message.len() {
                     let size = INFLATED_MIN.max(4 * input.len()).max(2 * filled);
-                    // Allow one byte more than the limit: if it gets filled, the message is too large.
+                    // Allow one byte over the limit, to detect a message that is too large.
                     message.resize(size.min(bytes_max.saturating_add(1)), 0);
                 }
                 let before = (state.total_in(), state.total_out());
@@ -166,23 +179,23 @@ impl Deflated {
                 match status {
                     _ if filled == message.len() => {}
                     Ok(_) if input.is_empty() => return Ok(filled),
-                    // The sender has marked a block as the last one, and others follow.
+                    // The sender marked a block as final, but more blocks follow.
                     Ok(Status::StreamEnd) => state.reset(false),
                     Ok(Status::Ok) => {}
-                    _ => return Err(Violation::protocol("damaged compression")),
+                    _ => return Err(Violation::protocol("corrupt compressed data")),
                 }
-                // Inflating pauses at the end of each block.
+                // `InflateFlush::Block` makes `decompress` return after each block.
                 blocks += 1;
                 if blocks > BLOCKS_UNTIMED && is_late() {
-                    return Err(Violation::protocol("compression takes too long"));
+                    return Err(Violation::protocol("decompression took too long"));
                 }
             }
         };
         INFLATE.with_borrow_mut(|state| {
             state.reset(false);
-            // The tail must add no output. If it does, the payload ended in the middle of a block.
-            if read(state, &self.payload)? < read(state, &TAIL)? {
-                return Err(Violation::protocol("incomplete compression"));
+            // If the trailer produces any output, the payload ended in the middle of a block.
+            if read(state, &self.payload)? < read(state, &TRAILER)? {
+                return Err(Violation::protocol("truncated compressed data"));
             }
             Ok(())
         })?;
@@ -200,7 +213,7 @@ impl Deflated {
 mod tests {
     use ringpost_base::error::CloseCode;
 
-    use super::super::tests::{LIMITS, decode_pieces};
+    use super::super::tests::{LIMITS, decode_chunks};
     use super::super::{self as frame, Decoder};
     use super::*;
 
@@ -209,11 +222,11 @@ mod tests {
         words.take(bytes).collect::<String>()[..bytes].to_owned()
     }
 
-    /// Decodes a frame as if a client had sent it.
+    /// Decodes and inflates a frame as if a client had sent it.
     fn read(frame: &Bytes, bytes_max: usize) -> Result<Event, Violation> {
         let masked = frame::masked(frame, [1, 2, 3, 4]);
         let mut decoder = Decoder::of_client(true);
-        let (mut events, violation) = decode_pieces(&mut decoder, &LIMITS, masked.chunks(97));
+        let (mut events, violation) = decode_chunks(&mut decoder, &LIMITS, masked.chunks(97));
         assert_eq!((events.len(), violation), (1, None));
         match events.remove(0) {
             Event::Deflated(message) => message.inflate(bytes_max, || true),
@@ -234,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_may_mark_blocks_as_final() {
+    fn accepts_multiple_final_blocks() {
         // "Hello" twice, in separate final blocks, followed by the required empty block.
         let hello = b"\xf3\x48\xcd\xc9\xc9\x07\x00";
         let payload = [&hello[..], hello, b"\x00"].concat().into();
@@ -244,27 +257,27 @@ mod tests {
         };
         let message = deflated(payload).inflate(10, || false);
         assert_eq!(message, Ok(Event::Text("HelloHello".into())));
-        // A stored block that announces 100 bytes and has 3.
+        // A stored block that declares 100 bytes but contains only 3.
         let incomplete =
             deflated(Bytes::from_static(b"\x00\x64\x00\x9b\xffabc")).inflate(100, || false);
         assert_eq!(
             incomplete,
-            Err(Violation::protocol("incomplete compression"))
+            Err(Violation::protocol("truncated compressed data"))
         );
     }
 
     #[test]
     fn inflating_many_small_blocks_stops_at_the_deadline() {
-        // Stored blocks with one byte each.
+        // Stored blocks of one byte each.
         let payload = b"\x00\x01\x00\xfe\xffa".repeat(100).into();
         let message = Deflated {
             is_text: true,
             payload,
         };
-        let whole = message.inflate(100, || false);
-        assert_eq!(whole, Ok(Event::Text("a".repeat(100).into())));
+        let in_time = message.inflate(100, || false);
+        assert_eq!(in_time, Ok(Event::Text("a".repeat(100).into())));
         let late = message.inflate(100, || true);
-        assert_eq!(late, Err(Violation::protocol("compression takes too long")));
+        assert_eq!(late, Err(Violation::protocol("decompression took too long")));
     }
 
     #[test]
@@ -272,10 +285,10 @@ mod tests {
         let random: Vec<u8> = (0..5000).map(|_| rand::random()).collect();
         assert_eq!(compress(&frame::binary(&random)), None);
         let all = Deflate { window_bits: 15 };
-        let little = Deflate { window_bits: 10 };
+        let small_window = Deflate { window_bits: 10 };
         let frame = |bytes| frame::text(text(bytes).as_bytes());
         assert!(!all.allows(&frame(COMPRESS_MIN - 1)) && all.allows(&frame(COMPRESS_MIN)));
-        assert!(little.allows(&frame(1024)) && !little.allows(&frame(1025)));
+        assert!(small_window.allows(&frame(1024)) && !small_window.allows(&frame(1025)));
         assert!(!all.allows(&frame::ping(b"")));
     }
 
@@ -284,13 +297,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_to_many_readers_is_compressed_once() {
+    fn shared_frames_are_compressed_once() {
         let compressor = Compressor::default();
         let at = |number, is_shared| {
-            let smaller = compressor.compress(&letters(number), is_shared);
-            smaller.expect("compressible").as_ptr()
+            let compressed = compressor.compress(&letters(number), is_shared);
+            compressed.expect("compressible").as_ptr()
         };
-        // Keep the frame, so that its address is not reused.
+        // Hold on to the frame so that its address is not reused.
         let first = compressor
             .compress(&letters(0), true)
             .expect("compressible");

@@ -1,23 +1,24 @@
-//! Makes frames, and takes finished ones apart.
+//! Builds frames, and splits already encoded frames into their parts.
 
 use bytes::Bytes;
 use fastwebsockets::OpCode;
 
 use super::header::{CLOSE_REASON_BYTES_MAX, OPCODE, head, head_size};
 
-/// Appends a text message. `write` appends its payload, which must be UTF-8.
+/// Appends a text frame to `bytes`. `write` must append the payload, which must be UTF-8.
 pub fn append_text(bytes: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     append(bytes, OpCode::Text, write);
 }
 
-/// Like [`append_text`], for a binary frame.
+/// Like [`append_text`], but for a binary frame.
 pub fn append_binary(bytes: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     append(bytes, OpCode::Binary, write);
 }
 
 fn append(bytes: &mut Vec<u8>, opcode: OpCode, write: impl FnOnce(&mut Vec<u8>)) {
     let start = bytes.len();
-    // Reserve a header of 4 bytes, which nearly all messages have. The payload is moved below if the header has another size.
+    // The payload length is not known yet, so reserve the 4-byte header that nearly all messages
+    // need. If that guess is wrong, the payload is shifted below.
     bytes.extend_from_slice(&[0; 4]);
     write(bytes);
     let payload = start + 4..bytes.len();
@@ -31,41 +32,42 @@ fn append(bytes: &mut Vec<u8>, opcode: OpCode, write: impl FnOnce(&mut Vec<u8>))
     bytes[start..start + size].copy_from_slice(&head[..size]);
 }
 
-/// Splits a buffer of consecutive unmasked frames into the single frames.
+/// Iterates over the frames in a buffer of consecutive unmasked frames.
 pub fn each(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let head = head_size(frames.first_chunk::<2>()?);
         let length = frames.get(if head == 2 { 1..2 } else { 2..head })?;
         let length = length
             .iter()
-            .fold(0, |all, &byte| all << 8 | usize::from(byte));
+            .fold(0, |value, &byte| value << 8 | usize::from(byte));
         let (frame, rest) = frames.split_at_checked(head.checked_add(length)?)?;
         frames = rest;
         Some(frame)
     })
 }
 
-/// A text message. The payload must be UTF-8.
+/// Encodes a text frame. The payload must be UTF-8.
 pub fn text(payload: &[u8]) -> Bytes {
     frame(OpCode::Text, payload)
 }
 
-/// A binary message.
+/// Encodes a binary frame.
 pub fn binary(payload: &[u8]) -> Bytes {
     frame(OpCode::Binary, payload)
 }
 
-/// A ping, with a payload of at most 125 bytes.
+/// Encodes a Ping frame. The payload must be at most 125 bytes.
 pub fn ping(payload: &[u8]) -> Bytes {
     frame(OpCode::Ping, payload)
 }
 
-/// A pong, with the payload of the ping that it answers.
+/// Encodes a Pong frame. The payload must be that of the corresponding Ping.
 pub fn pong(payload: &[u8]) -> Bytes {
     frame(OpCode::Pong, payload)
 }
 
-/// A close. The reason is cut to [`CLOSE_REASON_BYTES_MAX`] between two characters, and omitted without a code.
+/// Encodes a Close frame. The reason is truncated to [`CLOSE_REASON_BYTES_MAX`] bytes at a
+/// character boundary, and is omitted if there is no code.
 pub fn close(code: Option<u16>, reason: &str) -> Bytes {
     let Some(code) = code else {
         return frame(OpCode::Close, b"");
@@ -78,13 +80,14 @@ pub fn close(code: Option<u16>, reason: &str) -> Bytes {
     frame(OpCode::Close, &payload)
 }
 
-/// The opcode and the payload of a frame without a mask.
+/// Returns the opcode and payload of an unmasked frame.
 pub fn parts(frame: &[u8]) -> (Option<OpCode>, &[u8]) {
     let opcode = OpCode::try_from(frame[0] & OPCODE).ok();
     (opcode, &frame[head_size(frame)..])
 }
 
-/// The frame of a client, masked with this key. Each frame needs a new, unpredictable key (RFC 6455, 5.3).
+/// Masks a frame with `key`, as a client would. A real client must use a fresh, unpredictable key
+/// for each frame (RFC 6455, section 5.3).
 #[cfg(test)]
 pub fn masked(frame: &[u8], key: [u8; 4]) -> Bytes {
     let (head, payload) = frame.split_at(head_size(frame));
@@ -94,7 +97,7 @@ pub fn masked(frame: &[u8], key: [u8; 4]) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// A whole message or control frame, without a mask.
+/// Encodes a single unmasked frame with the FIN bit set.
 pub(super) fn frame(opcode: OpCode, payload: &[u8]) -> Bytes {
     let (head, size) = head(opcode, payload);
     Bytes::from([&head[..size], payload].concat())

@@ -1,4 +1,4 @@
-//! What the decoder finds: messages, control frames and violations.
+//! The decoder's output: messages, control frames and protocol violations.
 
 use bytes::Bytes;
 use ringpost_base::error::CloseCode;
@@ -6,18 +6,22 @@ use ringpost_base::error::CloseCode;
 pub(super) const NOT_UTF8: Violation = Violation::new(CloseCode::InvalidUtf8, "text is not UTF-8");
 pub(super) const TOO_LARGE: Violation = Violation::new(CloseCode::TooBig, "message too large");
 
-/// Bounds of a message. They are an argument of [`super::Decoder::decode`], so that connections do not store them.
+/// Limits on incoming messages. They are passed to each [`Decoder::decode`](super::Decoder::decode)
+/// call, so that connections do not have to store them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameLimits {
-    /// Maximum payload of all fragments together, in bytes, without control frames.
+    /// Maximum total payload of a message's fragments, in bytes. Control frames do not count.
     pub message_bytes_max: usize,
-    /// Maximum number of frames, at least 1.
+    /// Maximum number of frames per message. Must be at least 1.
     pub fragments_max: usize,
 }
 
 impl FrameLimits {
-    /// Returns the limits for clients whose messages may have this size. A message may have 1,024 fragments, or more if the
-    /// largest one needs that in fragments of 64 bytes. Without a bound, empty fragments could go on for ever.
+    /// Returns the limits for a given maximum message size.
+    ///
+    /// A message may have 1,024 fragments, or as many as it takes to send the largest message in
+    /// 64-byte fragments if that is more. Without this limit, a client could send empty fragments
+    /// forever.
     pub fn for_messages_of(message_bytes_max: usize) -> Self {
         Self {
             message_bytes_max,
@@ -29,39 +33,41 @@ impl FrameLimits {
 /// A complete message or a control frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The bytes are UTF-8.
+    /// A text message. The payload is valid UTF-8.
     Text(Bytes),
     Binary(Bytes),
-    /// A message in compressed form, from a client that may send such.
+    /// A compressed message. Occurs only if compression was negotiated.
     Deflated(Deflated),
-    /// Answer it with a pong of the same payload.
+    /// A Ping frame. The caller must respond with a Pong that has the same payload.
     Ping(Bytes),
-    /// An answer to a ping, or unsolicited.
+    /// A Pong frame, which may be unsolicited.
     Pong(Bytes),
-    /// The last frame, with its code and reason. Ignore all further bytes of the connection.
+    /// A Close frame, with its code and reason. Any further input must be ignored.
     Close(Option<(u16, String)>),
 }
 
-/// The client broke the protocol or a limit. The connection must end: the start of the next frame is unknown.
+/// The client violated the protocol or exceeded a limit. The connection must be closed, because the
+/// start of the next frame is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Violation {
     /// [`CloseCode::Protocol`], [`CloseCode::InvalidUtf8`] or [`CloseCode::TooBig`].
     pub code: CloseCode,
-    /// For the close frame and the log; at most [`super::CLOSE_REASON_BYTES_MAX`] bytes.
+    /// The reason for the Close frame and the log, at most
+    /// [`CLOSE_REASON_BYTES_MAX`](super::CLOSE_REASON_BYTES_MAX) bytes long.
     pub reason: &'static str,
 }
 
-/// The messages and control frames in some bytes, in order. Only the last entry can be a violation.
+/// The events decoded from one chunk of input, in order. Only the last entry can be an error.
 pub type Events = Vec<Result<Event, Violation>>;
 
 impl Event {
-    /// Returns whether this is a message, not a control frame.
+    /// Returns `true` for a message, and `false` for a control frame.
     pub fn is_message(&self) -> bool {
         matches!(self, Self::Text(_) | Self::Binary(_) | Self::Deflated(_))
     }
 
-    /// Checks a whole message that has arrived without frames, as the decoder would.
+    /// Applies the decoder's checks to a message that arrived without WebSocket framing.
     pub fn message(is_text: bool, payload: Bytes, limits: &FrameLimits) -> Result<Self, Violation> {
         if payload.len() > limits.message_bytes_max {
             return Err(TOO_LARGE);
@@ -84,7 +90,8 @@ impl Violation {
     }
 }
 
-/// A complete message that is still compressed. The caller decides when and on which thread it is inflated.
+/// A complete message that has not been inflated yet. This lets the caller choose when, and on
+/// which thread, to inflate it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deflated {
     pub(super) is_text: bool,

@@ -1,24 +1,25 @@
-//! The header of a frame (RFC 6455, 5.2).
+//! The frame header (RFC 6455, section 5.2).
 
 use fastwebsockets::{OpCode, Payload};
 
-/// Longest payload of a ping, a pong or a close, in bytes (RFC 6455, 5.5).
+/// Maximum payload of a control frame, in bytes (RFC 6455, section 5.5).
 pub const CONTROL_BYTES_MAX: usize = 125;
-/// Longest reason of a close, in bytes of UTF-8: a control payload without the code.
+/// Maximum length of a close reason in bytes: a control frame's payload minus the 2-byte code.
 pub const CLOSE_REASON_BYTES_MAX: usize = CONTROL_BYTES_MAX - 2;
-/// Longest header of a frame without a mask: two bytes and a 64-bit length.
+/// Maximum size of an unmasked header: two bytes plus a 64-bit length.
 pub const HEAD_BYTES_MAX: usize = 2 + 8;
 
-// First byte of a header: the last fragment of a message, the bits of extensions, and the opcode.
+// The first header byte holds the final-fragment flag, the extension bits and the opcode.
 pub(super) const FIN: u8 = 0x80;
 pub(super) const RSV: u8 = 0x70;
 pub(super) const OPCODE: u8 = 0x0f;
-// Second byte: the payload is masked, and the length, or 126 for a length in 2 more bytes, or 127 for one in 8.
+// The second byte holds the mask flag and the payload length. A length of 126 or 127 means that the
+// real length follows in 2 or 8 bytes.
 pub(super) const MASKED: u8 = 0x80;
 pub(super) const LENGTH: u8 = 0x7f;
 pub(super) const MASK_BYTES: usize = 4;
 
-/// Returns the header of a whole message or control frame without a mask, and its size.
+/// Encodes an unmasked header with the FIN bit set. Returns a buffer and the number of bytes used.
 pub(super) fn head(opcode: OpCode, payload: &[u8]) -> ([u8; HEAD_BYTES_MAX], usize) {
     let mut head = [0; HEAD_BYTES_MAX];
     let size = fastwebsockets::Frame::new(true, opcode, None, Payload::Borrowed(payload))
@@ -26,11 +27,20 @@ pub(super) fn head(opcode: OpCode, payload: &[u8]) -> ([u8; HEAD_BYTES_MAX], usi
     (head, size)
 }
 
-/// The size of the header at the start of a frame, without a masking key.
+/// Returns the size of the header at the start of `frame`, excluding the masking key.
 pub(super) fn head_size(frame: &[u8]) -> usize {
     match frame[1] & LENGTH {
         126 => 4,
         127 => HEAD_BYTES_MAX,
         _ => 2,
+    }
+}
+
+/// Returns the size of the masking key in the header at the start of `frame`.
+pub(super) fn mask_size(frame: &[u8]) -> usize {
+    if frame[1] & MASKED == 0 {
+        0
+    } else {
+        MASK_BYTES
     }
 }

@@ -1,7 +1,8 @@
-//! The WebSocket frame layer as a pure state machine: bytes in, whole messages out, and back.
+//! WebSocket framing (RFC 6455) and compression (RFC 7692), without I/O.
 //!
-//! RFC 6455, and compression (RFC 7692) for clients that ask for it. Frames to clients have no mask and no state, so many
-//! sessions can queue clones of the same [`Bytes`].
+//! [`Decoder`] is a state machine that turns a client's bytes into complete messages. Encoding is
+//! stateless, and frames sent to clients are unmasked, so many sessions can queue clones of the
+//! same [`Bytes`].
 
 mod deflate;
 mod encoder;
@@ -18,7 +19,7 @@ use ringpost_base::error::CloseCode;
 
 use self::deflate::{COMPRESSED, deflated_bytes_max};
 use self::event::{NOT_UTF8, TOO_LARGE};
-use self::header::{FIN, LENGTH, MASK_BYTES, MASKED, OPCODE, RSV, head_size};
+use self::header::{FIN, LENGTH, MASK_BYTES, MASKED, OPCODE, RSV, head_size, mask_size};
 pub use ringpost_base::error::close_code_is_valid;
 
 pub use self::deflate::{Compressor, Deflate};
@@ -28,67 +29,71 @@ pub use self::encoder::{append_binary, append_text, binary, close, each, parts, 
 pub use self::event::{Deflated, Event, Events, FrameLimits, Violation};
 pub use self::header::{CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, HEAD_BYTES_MAX};
 
-// ---- decoder ------------------------------------------------------------------------------------
-
-/// A strict decoder for the frames of one client. It accepts the input in pieces of
-/// any size, and owns no heap memory between messages.
+/// A strict decoder for the frames from one client. It accepts input in chunks of any size, and
+/// holds no heap memory between messages.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// Messages may be compressed.
-    takes_deflated: bool,
-    /// The incomplete header, and the number of its bytes so far.
+    /// Whether the client may send compressed messages.
+    accepts_deflate: bool,
+    /// The header being read. The first `filled` bytes have arrived so far.
     head: [u8; HEAD_BYTES_MAX + MASK_BYTES],
     filled: u8,
     /// The frame whose payload is being read.
     frame: Option<Frame>,
-    /// The unfinished data message, between two of its fragments. Control frames may arrive there.
+    /// The incomplete data message, while between two of its fragments. Control frames may be
+    /// interleaved at that point.
     data: Option<PartialMessage>,
 }
 
 #[derive(Debug)]
 struct Frame {
-    /// The message or control frame that its payload belongs to.
+    /// The message or control frame that this frame's payload is appended to.
     message: PartialMessage,
     remaining: usize,
-    /// The masking key, rotated to begin with the key byte of the next payload byte.
+    /// The masking key, rotated so that its first byte applies to the next payload byte.
     mask: [u8; MASK_BYTES],
     fin: bool,
 }
 
-/// An unfinished data message or control frame.
+/// An incomplete data message or control frame.
 #[derive(Debug)]
 struct PartialMessage {
     opcode: OpCode,
     is_deflated: bool,
-    /// Frames so far, including the current one.
+    /// The number of frames so far, including the current one.
     fragments: u32,
-    /// The payload so far, unmasked.
+    /// The unmasked payload so far.
     bytes: Vec<u8>,
-    /// Length of the part of a text that is known to be UTF-8. Up to 3 bytes of an incomplete character may follow.
+    /// For a text message, the length of the prefix that is known to be valid UTF-8. Up to 3 bytes
+    /// of an incomplete character may follow it.
     checked: usize,
 }
 
 impl Decoder {
-    /// Creates a decoder for the frames that a client sends. `takes_deflated` is true if compression was agreed.
-    pub fn of_client(takes_deflated: bool) -> Self {
+    /// Creates a decoder. Set `accepts_deflate` if compression was negotiated.
+    pub fn of_client(accepts_deflate: bool) -> Self {
         Self {
-            takes_deflated,
+            accepts_deflate,
             ..Self::default()
         }
     }
 
-    /// Returns whether no frame or message is incomplete.
+    /// Returns `true` if the decoder is not in the middle of a frame or message.
     pub fn is_idle(&self) -> bool {
         self.filled == 0 && self.frame.is_none() && self.data.is_none()
     }
 
-    /// Decodes `input`, and unmasks payloads in place. An [`Event::Close`] or a [`Violation`] is the last event, and ends
-    /// the use of the decoder. Violations are found at the first wrong header and the first byte that cannot be UTF-8.
+    /// Decodes `input`, unmasking payloads in place.
+    ///
+    /// An [`Event::Close`] or a [`Violation`] is always the last event, and the decoder must not be
+    /// used after it. Violations are reported as early as possible: at the first invalid header, or
+    /// the first byte that cannot be valid UTF-8.
     pub fn decode(&mut self, limits: &FrameLimits, input: &mut [u8]) -> Events {
         self.decode_with_first(limits, limits, input)
     }
 
-    /// Like [`Self::decode`], but the limits `first` apply until the first message in `input` has ended, and `later` after it.
+    /// Like [`Self::decode`], but applies the `first` limits through the end of the first message
+    /// in `input`, and the `later` limits after that.
     pub fn decode_with_first(
         &mut self,
         first: &FrameLimits,
@@ -143,20 +148,21 @@ impl Decoder {
         Ok(())
     }
 
-    /// Adds bytes to the header, and begins its frame when it is complete. Returns the number of consumed bytes.
+    /// Reads header bytes from `input`, and starts the frame once the header is complete. Returns
+    /// the number of bytes consumed.
     fn read_head(&mut self, limits: &FrameLimits, input: &[u8]) -> Result<usize, Violation> {
         if let (0, Some(&head)) = (self.filled, input.first_chunk()) {
-            // Fast path: the input is at least as long as the longest header.
+            // Fast path: the input is long enough to contain any header.
             self.head = head;
             let mask_at = head_size(&head);
             self.begin_frame(limits, mask_at)?;
-            return Ok(mask_at + usize::from(head[1] & MASKED != 0) * MASK_BYTES);
+            return Ok(mask_at + mask_size(&head));
         }
         for (index, &byte) in input.iter().enumerate() {
             self.head[usize::from(self.filled)] = byte;
             self.filled += 1;
             let mask_at = head_size(&self.head);
-            let mask_bytes = usize::from(self.head[1] & MASKED != 0) * MASK_BYTES;
+            let mask_bytes = mask_size(&self.head);
             if self.filled >= 2 && usize::from(self.filled) == mask_at + mask_bytes {
                 self.filled = 0;
                 self.begin_frame(limits, mask_at)?;
@@ -166,7 +172,8 @@ impl Decoder {
         Ok(input.len())
     }
 
-    /// Checks the complete header and begins its frame. `mask_at` is the end of the length, where the mask begins.
+    /// Validates the complete header and starts its frame. `mask_at` is the offset of the masking
+    /// key, just after the length.
     fn begin_frame(&mut self, limits: &FrameLimits, mask_at: usize) -> Result<(), Violation> {
         let [first, second, ..] = self.head;
         let Ok(opcode) = OpCode::try_from(first & OPCODE) else {
@@ -175,17 +182,17 @@ impl Decoder {
         let is_control = matches!(opcode, OpCode::Close | OpCode::Ping | OpCode::Pong);
         let is_masked = second & MASKED != 0;
         let fin = first & FIN != 0;
-        let long = self.head[2..mask_at]
+        let extended_length = self.head[2..mask_at]
             .iter()
-            .fold(0, |all, &byte| all << 8 | u64::from(byte));
+            .fold(0, |value, &byte| value << 8 | u64::from(byte));
         let (length, shortest) = match second & LENGTH {
-            126 => (long, 126),
-            127 => (long, 1 << 16),
+            126 => (extended_length, 126),
+            127 => (extended_length, 1 << 16),
             short => (u64::from(short), 0),
         };
         let is_continuation = opcode == OpCode::Continuation;
-        let is_deflated = self.takes_deflated && first & RSV == COMPRESSED;
-        let broken = if first & RSV != 0 && (!is_deflated || is_continuation || is_control) {
+        let is_deflated = self.accepts_deflate && first & RSV == COMPRESSED;
+        let violation = if first & RSV != 0 && (!is_deflated || is_continuation || is_control) {
             Some("reserved bit set without an extension")
         } else if !is_masked {
             Some("clients must mask frames")
@@ -204,12 +211,12 @@ impl Decoder {
         } else {
             None
         };
-        if let Some(reason) = broken {
+        if let Some(reason) = violation {
             return Err(Violation::protocol(reason));
         }
         let remaining = usize::try_from(length).map_err(|_| TOO_LARGE)?;
-        let begun = self.data.take_if(|_| is_continuation);
-        let mut message = begun.unwrap_or(PartialMessage {
+        let partial = self.data.take_if(|_| is_continuation);
+        let mut message = partial.unwrap_or(PartialMessage {
             opcode,
             is_deflated,
             fragments: 0,
@@ -227,7 +234,7 @@ impl Decoder {
                 return Err(TOO_LARGE);
             }
             if message.fragments as usize > limits.fragments_max {
-                let reason = "message of too many fragments";
+                let reason = "message has too many fragments";
                 return Err(Violation::new(CloseCode::TooBig, reason));
             }
         }
@@ -248,15 +255,18 @@ impl PartialMessage {
         self.opcode == OpCode::Text && !self.is_deflated
     }
 
-    /// Appends unmasked bytes. The buffer grows with the bytes that arrive, not with the length in the header: announcing a
-    /// huge length costs an attacker nothing. Text is validated at once; only the last chunk must end with a whole character.
+    /// Appends unmasked payload bytes.
+    ///
+    /// The buffer grows with the bytes actually received rather than the length in the header,
+    /// because declaring a huge length costs an attacker nothing. Text is validated incrementally,
+    /// and only the last chunk has to end on a character boundary.
     fn append(&mut self, chunk: &[u8], is_last: bool, bytes_max: usize) -> Result<(), Violation> {
         let length = self.bytes.len();
         if self.bytes.capacity() - length < chunk.len() {
-            // Doubles the buffer, up to the size of the longest message.
-            let more = length.min(bytes_max.saturating_sub(length));
-            let more = if is_last { 0 } else { more };
-            self.bytes.reserve_exact(more.max(chunk.len()));
+            // Double the buffer up to the message size limit, unless this is the last chunk.
+            let growth = length.min(bytes_max.saturating_sub(length));
+            let growth = if is_last { 0 } else { growth };
+            self.bytes.reserve_exact(growth.max(chunk.len()));
         }
         self.bytes.extend_from_slice(chunk);
         if self.is_text() {
@@ -274,7 +284,7 @@ impl PartialMessage {
             let (is_text, payload) = (self.opcode == OpCode::Text, self.bytes.into());
             return Ok(Event::Deflated(Deflated { is_text, payload }));
         }
-        // A message may be kept for long, so it gets no spare memory.
+        // Release spare capacity, because a message may be retained for a long time.
         let payload = Bytes::from(self.bytes.into_boxed_slice());
         Ok(match self.opcode {
             OpCode::Text => Event::Text(payload),
@@ -290,12 +300,12 @@ fn close_event(payload: &[u8]) -> Result<Event, Violation> {
     let Some((code, reason)) = payload.split_first_chunk::<2>() else {
         return match payload {
             [] => Ok(Event::Close(None)),
-            _ => Err(Violation::protocol("close with half a code")),
+            _ => Err(Violation::protocol("close frame with a truncated code")),
         };
     };
     let code = u16::from_be_bytes(*code);
     if !close_code_is_valid(code) {
-        return Err(Violation::protocol("close code that may not be sent"));
+        return Err(Violation::protocol("invalid close code"));
     }
     let reason = std::str::from_utf8(reason)
         .map_err(|_| Violation::new(CloseCode::InvalidUtf8, "close reason is not UTF-8"))?;

@@ -1,22 +1,22 @@
-//! Properties that hold for any stream, cut into pieces of any size.
+//! Property tests which check that decoding does not depend on how the input is chunked.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::tests::{LIMITS, decode_pieces, masked};
+use super::tests::{LIMITS, decode_chunks, masked};
 use super::*;
 
-/// An action of a client: a message in fragments, with pings between them.
+/// A message as a client sends it: split into fragments, with pings in between.
 #[derive(Debug, Clone)]
-struct Sent {
+struct SentMessage {
     message: Event,
     cuts: Vec<Index>,
     pings: Vec<(Index, Vec<u8>)>,
     mask: [u8; 4],
 }
 
-impl Sent {
+impl SentMessage {
     fn payload(&self) -> &[u8] {
         match &self.message {
             Event::Text(bytes) | Event::Binary(bytes) | Event::Pong(bytes) => bytes,
@@ -45,8 +45,8 @@ impl Sent {
         ends.sort_unstable();
         let mut start = 0;
         for (number, &end) in ends.iter().enumerate() {
-            for (place, ping) in &self.pings {
-                if place.index(ends.len()) == number {
+            for (at, ping) in &self.pings {
+                if at.index(ends.len()) == number {
                     stream.extend(masked(0x89, self.mask, ping));
                     events.push(Event::Ping(Bytes::copy_from_slice(ping)));
                 }
@@ -72,7 +72,7 @@ fn message() -> impl Strategy<Value = Event> {
     ]
 }
 
-fn sent() -> impl Strategy<Value = Sent> {
+fn sent() -> impl Strategy<Value = SentMessage> {
     let pings = vec((any::<Index>(), vec(any::<u8>(), 0..=125)), 0..3);
     (
         message(),
@@ -80,7 +80,7 @@ fn sent() -> impl Strategy<Value = Sent> {
         pings,
         any::<[u8; 4]>(),
     )
-        .prop_map(|(message, cuts, pings, mask)| Sent {
+        .prop_map(|(message, cuts, pings, mask)| SentMessage {
             message,
             cuts,
             pings,
@@ -88,23 +88,23 @@ fn sent() -> impl Strategy<Value = Sent> {
         })
 }
 
-/// Cuts a stream at the given places.
-fn pieces<'a>(stream: &'a [u8], cuts: &[Index]) -> Vec<&'a [u8]> {
+/// Splits `stream` at the given indices.
+fn chunks<'a>(stream: &'a [u8], cuts: &[Index]) -> Vec<&'a [u8]> {
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(stream.len() + 1)).collect();
     ends.push(stream.len());
     ends.sort_unstable();
     let mut start = 0;
     ends.into_iter()
         .map(|end| {
-            let piece = &stream[start..end];
+            let chunk = &stream[start..end];
             start = end;
-            piece
+            chunk
         })
         .collect()
 }
 
-/// Random bytes that often look like frames.
-fn near_frames() -> impl Strategy<Value = Vec<u8>> {
+/// Generates mostly well-formed frames, some of which are corrupted.
+fn almost_valid_frames() -> impl Strategy<Value = Vec<u8>> {
     let first = prop_oneof![
         Just(0x81_u8),
         Just(0x82),
@@ -122,11 +122,11 @@ fn near_frames() -> impl Strategy<Value = Vec<u8>> {
         any::<Index>(),
         0..12_u8,
     )
-        .prop_map(|(first, mask, payload, place, damage)| {
+        .prop_map(|(first, mask, payload, at, damage)| {
             let mut bytes = masked(first, mask, &payload);
             if damage == 0 {
-                let place = place.index(bytes.len());
-                bytes[place] ^= 0x55;
+                let at = at.index(bytes.len());
+                bytes[at] ^= 0x55;
             }
             bytes
         });
@@ -137,7 +137,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn messages_are_decoded_correctly_from_pieces_of_any_size(
+    fn decodes_messages_from_chunks_of_any_size(
         sent in vec(sent(), 0..6),
         cuts in vec(any::<Index>(), 0..40),
         closing in proptest::option::of((3000..5000_u16, "\\PC{0,30}")),
@@ -153,24 +153,24 @@ proptest! {
         }
         let mut decoder = Decoder::of_client(false);
         let (events, violation) =
-            decode_pieces(&mut decoder, &LIMITS, pieces(&stream, &cuts));
+            decode_chunks(&mut decoder, &LIMITS, chunks(&stream, &cuts));
         prop_assert_eq!(violation, None);
         prop_assert_eq!(events, expected);
         prop_assert!(decoder.is_idle());
     }
 
     #[test]
-    fn any_bytes_have_the_same_outcome_in_pieces_of_any_size(
-        stream in prop_oneof![vec(any::<u8>(), 0..300), near_frames()],
+    fn chunking_does_not_affect_the_outcome(
+        stream in prop_oneof![vec(any::<u8>(), 0..300), almost_valid_frames()],
         cuts in vec(any::<Index>(), 0..20),
     ) {
         let limits = FrameLimits { message_bytes_max: 250, fragments_max: 3 };
-        let whole = decode_pieces(&mut Decoder::of_client(false), &limits, [&stream[..]]);
-        let cut = decode_pieces(&mut Decoder::of_client(false), &limits, pieces(&stream, &cuts));
-        let bytewise = decode_pieces(&mut Decoder::of_client(false), &limits, stream.chunks(1));
-        prop_assert_eq!(&whole, &cut);
-        prop_assert_eq!(&whole, &bytewise);
-        for event in &whole.0 {
+        let unchunked = decode_chunks(&mut Decoder::of_client(false), &limits, [&stream[..]]);
+        let cut = decode_chunks(&mut Decoder::of_client(false), &limits, chunks(&stream, &cuts));
+        let bytewise = decode_chunks(&mut Decoder::of_client(false), &limits, stream.chunks(1));
+        prop_assert_eq!(&unchunked, &cut);
+        prop_assert_eq!(&unchunked, &bytewise);
+        for event in &unchunked.0 {
             match event {
                 Event::Text(bytes) => {
                     prop_assert!(std::str::from_utf8(bytes).is_ok());

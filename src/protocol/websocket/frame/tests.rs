@@ -1,4 +1,4 @@
-//! The decoder's rules, one test for each.
+//! Decoder tests, one per protocol rule.
 
 use super::*;
 use CloseCode::{InvalidUtf8, Protocol, TooBig};
@@ -7,13 +7,14 @@ pub const LIMITS: FrameLimits = FrameLimits {
     message_bytes_max: 1 << 20,
     fragments_max: 64,
 };
-/// Second byte of a header: masked, the length follows in 2 bytes.
+/// The second header byte of a masked frame with a 16-bit length.
 const MASKED_16: u8 = 0xfe;
-/// Second byte of a header: masked, the length follows in 8 bytes.
+/// The second header byte of a masked frame with a 64-bit length.
 const MASKED_64: u8 = 0xff;
 const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 
-/// Returns a masked frame with the shortest length field. `first` is its first byte: FIN, RSV and opcode.
+/// Builds a masked frame with the shortest length encoding. `first` is the first header byte (FIN,
+/// RSV and opcode).
 pub fn masked(first: u8, mask: [u8; 4], payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![first];
     match payload.len() {
@@ -41,15 +42,15 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     masked(first, MASK, payload)
 }
 
-/// Decodes pieces in order. Returns the events, and the violation if there is one.
-pub fn decode_pieces<'a>(
+/// Decodes `chunks` in order. Returns the events and the violation, if any.
+pub fn decode_chunks<'a>(
     decoder: &mut Decoder,
     limits: &FrameLimits,
-    pieces: impl IntoIterator<Item = &'a [u8]>,
+    chunks: impl IntoIterator<Item = &'a [u8]>,
 ) -> (Vec<Event>, Option<Violation>) {
     let mut events = Vec::new();
-    for piece in pieces {
-        for event in decoder.decode(limits, &mut piece.to_vec()) {
+    for chunk in chunks {
+        for event in decoder.decode(limits, &mut chunk.to_vec()) {
             match event {
                 Ok(event) => events.push(event),
                 Err(violation) => return (events, Some(violation)),
@@ -62,10 +63,10 @@ pub fn decode_pieces<'a>(
     (events, None)
 }
 
-/// Decodes a stream at once and byte by byte, and checks that both outcomes are equal.
+/// Decodes a stream both in one call and byte by byte, and asserts that the results match.
 fn decode_with(limits: &FrameLimits, stream: &[u8]) -> Result<Vec<Event>, CloseCode> {
-    let whole = decode_pieces(&mut Decoder::of_client(false), limits, [stream]);
-    let bytewise = decode_pieces(&mut Decoder::of_client(false), limits, stream.chunks(1));
+    let whole = decode_chunks(&mut Decoder::of_client(false), limits, [stream]);
+    let bytewise = decode_chunks(&mut Decoder::of_client(false), limits, stream.chunks(1));
     assert_eq!(whole, bytewise);
     match whole {
         (_, Some(violation)) => {
@@ -80,10 +81,10 @@ fn decode(frames: &[Vec<u8>]) -> Result<Vec<Event>, CloseCode> {
     decode_with(&LIMITS, &frames.concat())
 }
 
-/// Returns the heap memory of the decoder, in bytes.
+/// Returns the decoder's heap usage, in bytes.
 fn heap_bytes(decoder: &Decoder) -> usize {
-    let begun = decoder.frame.iter().map(|frame| &frame.message);
-    let messages = begun.chain(&decoder.data);
+    let current = decoder.frame.iter().map(|frame| &frame.message);
+    let messages = current.chain(&decoder.data);
     messages.map(|message| message.bytes.capacity()).sum()
 }
 
@@ -92,14 +93,14 @@ fn text(payload: &str) -> Event {
 }
 
 #[test]
-fn a_decoder_is_small_and_keeps_no_memory_between_messages() {
+fn decoder_is_small_and_frees_memory_between_messages() {
     assert!(size_of::<Decoder>() <= 120, "{}", size_of::<Decoder>());
     let stream = [frame(0x01, b"ab"), frame(0x89, b"ping"), frame(0x80, b"cd")].concat();
     for size in 1..stream.len() {
         let mut decoder = Decoder::of_client(false);
-        for (index, piece) in stream.chunks(size).enumerate() {
+        for (index, chunk) in stream.chunks(size).enumerate() {
             assert_eq!(decoder.is_idle(), index == 0);
-            decode_pieces(&mut decoder, &LIMITS, [piece]);
+            decode_chunks(&mut decoder, &LIMITS, [chunk]);
         }
         assert!(decoder.is_idle());
         assert_eq!(heap_bytes(&decoder), 0);
@@ -107,7 +108,7 @@ fn a_decoder_is_small_and_keeps_no_memory_between_messages() {
 }
 
 #[test]
-fn whole_frames_become_events_in_order() {
+fn decodes_complete_frames_in_order() {
     let events = decode(&[
         frame(0x81, "Zoë 🦀".as_bytes()),
         frame(0x82, &[0, 0xff, 0x80]),
@@ -130,7 +131,7 @@ fn whole_frames_become_events_in_order() {
 }
 
 #[test]
-fn all_forms_of_the_length_field_are_decoded() {
+fn decodes_every_length_encoding() {
     for length in [0, 1, 125, 126, 127, 128, 65535, 65536, 70000] {
         let payload: Vec<u8> = (0..=250).cycle().take(length).collect();
         let events = decode(&[frame(0x82, &payload)]).unwrap();
@@ -150,10 +151,10 @@ fn control_frames_may_come_between_fragments() {
         frame(0x80, b""),
     ]);
     let ping = Event::Ping(Bytes::from_static(b"1"));
-    let answer = Event::Pong(Bytes::from_static(b"2"));
+    let pong = Event::Pong(Bytes::from_static(b"2"));
     assert_eq!(
         events.unwrap(),
-        [ping, answer, text("a€b"), Event::Binary(Bytes::new())]
+        [ping, pong, text("a€b"), Event::Binary(Bytes::new())]
     );
 }
 
@@ -175,7 +176,7 @@ fn reserved_opcodes_are_rejected() {
 }
 
 #[test]
-fn a_frame_without_a_mask_is_rejected_by_its_header() {
+fn unmasked_frames_are_rejected_at_the_header() {
     for first in [0x81, 0x82, 0x88, 0x89, 0x8a, 0x01] {
         for head in [&[first, 0][..], &[first, 5], &[first, 126, 1, 0]] {
             assert_eq!(decode_with(&LIMITS, head), Err(Protocol));
@@ -184,7 +185,7 @@ fn a_frame_without_a_mask_is_rejected_by_its_header() {
 }
 
 #[test]
-fn a_length_in_a_longer_form_than_needed_is_rejected() {
+fn non_minimal_lengths_are_rejected() {
     for length in [0_u16, 1, 125] {
         let stream = [&[0x82, MASKED_16][..], &length.to_be_bytes(), &MASK].concat();
         assert_eq!(decode_with(&LIMITS, &stream), Err(Protocol));
@@ -196,17 +197,17 @@ fn a_length_in_a_longer_form_than_needed_is_rejected() {
 }
 
 #[test]
-fn a_length_with_the_top_bit_set_breaks_the_protocol() {
-    let announce = |length: u64| [&[0x82, MASKED_64][..], &length.to_be_bytes(), &MASK].concat();
-    assert_eq!(decode_with(&LIMITS, &announce(1 << 63)), Err(Protocol));
-    assert_eq!(decode_with(&LIMITS, &announce(u64::MAX)), Err(Protocol));
-    assert_eq!(decode_with(&LIMITS, &announce((1 << 63) - 1)), Err(TooBig));
-    let boundless = FrameLimits {
+fn lengths_with_the_top_bit_set_are_rejected() {
+    let header_with_length = |length: u64| [&[0x82, MASKED_64][..], &length.to_be_bytes(), &MASK].concat();
+    assert_eq!(decode_with(&LIMITS, &header_with_length(1 << 63)), Err(Protocol));
+    assert_eq!(decode_with(&LIMITS, &header_with_length(u64::MAX)), Err(Protocol));
+    assert_eq!(decode_with(&LIMITS, &header_with_length((1 << 63) - 1)), Err(TooBig));
+    let unlimited = FrameLimits {
         message_bytes_max: usize::MAX,
         fragments_max: usize::MAX,
     };
     assert_eq!(
-        decode_with(&boundless, &announce((1 << 63) - 1)),
+        decode_with(&unlimited, &header_with_length((1 << 63) - 1)),
         Ok(vec![])
     );
 }
@@ -242,9 +243,9 @@ fn a_new_message_inside_an_unfinished_one_is_rejected() {
 #[test]
 fn a_continuation_without_a_message_is_rejected() {
     for first in [0x00, 0x80] {
-        let nothing = frame(first, b"");
-        assert_eq!(decode(std::slice::from_ref(&nothing)), Err(Protocol));
-        assert_eq!(decode(&[frame(0x81, b"done"), nothing]), Err(Protocol));
+        let continuation = frame(first, b"");
+        assert_eq!(decode(std::slice::from_ref(&continuation)), Err(Protocol));
+        assert_eq!(decode(&[frame(0x81, b"done"), continuation]), Err(Protocol));
         assert_eq!(
             decode(&[frame(0x01, b"a"), frame(0x80, b"b"), frame(first, b"c")]),
             Err(Protocol)
@@ -253,7 +254,7 @@ fn a_continuation_without_a_message_is_rejected() {
 }
 
 #[test]
-fn a_close_frame_has_no_payload_or_at_least_a_code() {
+fn close_payload_is_empty_or_starts_with_a_code() {
     assert_eq!(decode(&[frame(0x88, b"")]), Ok(vec![Event::Close(None)]));
     assert_eq!(decode(&[frame(0x88, b"\x03")]), Err(Protocol));
     let longest = [&b"\x03\xe8"[..], &[b'r'; 123]].concat();
@@ -262,7 +263,7 @@ fn a_close_frame_has_no_payload_or_at_least_a_code() {
 }
 
 #[test]
-fn only_close_codes_that_may_be_sent_are_accepted() {
+fn only_valid_close_codes_are_accepted() {
     for code in 0..=u16::MAX {
         let valid = (1000..=1003).contains(&code)
             || (1007..=1014).contains(&code)
@@ -292,7 +293,7 @@ fn a_close_reason_that_is_not_utf8_is_rejected_with_1007() {
 
 #[test]
 fn invalid_utf8_is_rejected_at_its_first_invalid_byte() {
-    // After each of these prefixes, no continuation is valid. Without its last byte, a valid one exists.
+    // Each prefix becomes irrecoverably invalid at its last byte, and no earlier.
     for prefix in [
         &b"\x80"[..],
         b"\xc0",
@@ -328,7 +329,7 @@ fn invalid_utf8_is_rejected_at_its_first_invalid_byte() {
 }
 
 #[test]
-fn a_character_may_be_split_by_fragments_but_not_by_the_end_of_the_message() {
+fn characters_may_span_fragments_but_must_be_complete() {
     let crab = "🦀".as_bytes();
     for cut in 1..4 {
         let (front, back) = crab.split_at(cut);
@@ -361,7 +362,7 @@ fn binary_messages_and_pings_need_not_be_utf8() {
 }
 
 #[test]
-fn the_limit_on_message_size_is_exact_and_checked_in_the_header() {
+fn size_limit_is_exact_and_enforced_at_the_header() {
     let limits = FrameLimits {
         message_bytes_max: 300,
         fragments_max: 8,
@@ -394,7 +395,7 @@ fn the_limit_on_message_size_is_exact_and_checked_in_the_header() {
 }
 
 #[test]
-fn the_number_of_fragments_is_limited_even_if_they_are_empty() {
+fn empty_fragments_count_toward_the_fragment_limit() {
     let limits = FrameLimits {
         message_bytes_max: 300,
         fragments_max: 3,
@@ -422,11 +423,11 @@ fn a_header_alone_reserves_almost_no_memory() {
         header.extend((1_u64 << 30).to_be_bytes());
         header.extend(MASK);
         let mut decoder = Decoder::of_client(false);
-        decode_pieces(&mut decoder, &limits, [&header[..]]);
-        decode_pieces(&mut decoder, &limits, [&b"x"[..]]);
+        decode_chunks(&mut decoder, &limits, [&header[..]]);
+        decode_chunks(&mut decoder, &limits, [&b"x"[..]]);
         assert!(heap_bytes(&decoder) <= 16 * 1024);
-        decode_pieces(&mut decoder, &limits, [&vec![0; 100_000][..]]);
-        decode_pieces(&mut decoder, &limits, [&vec![0; 100_000][..]]);
+        decode_chunks(&mut decoder, &limits, [&vec![0; 100_000][..]]);
+        decode_chunks(&mut decoder, &limits, [&vec![0; 100_000][..]]);
         assert!(heap_bytes(&decoder) <= 400_002);
     }
 }
@@ -434,16 +435,16 @@ fn a_header_alone_reserves_almost_no_memory() {
 #[test]
 fn small_fragments_reserve_at_most_twice_their_size() {
     let mut decoder = Decoder::of_client(false);
-    decode_pieces(&mut decoder, &LIMITS, [&frame(0x01, b"a")[..]]);
+    decode_chunks(&mut decoder, &LIMITS, [&frame(0x01, b"a")[..]]);
     for count in 2..=64 {
-        decode_pieces(&mut decoder, &LIMITS, [&frame(0x00, b"a")[..]]);
-        // The smallest buffer has 8 bytes.
+        decode_chunks(&mut decoder, &LIMITS, [&frame(0x00, b"a")[..]]);
+        // The minimum allocation is 8 bytes.
         assert!(heap_bytes(&decoder) <= (2 * count).max(8));
     }
 }
 
 #[test]
-fn masking_an_encoded_frame_gives_a_frame_of_a_client() {
+fn masking_an_encoded_frame_yields_a_client_frame() {
     for length in [0, 2, 126, 70_000] {
         let payload = vec![5; length];
         let masked = super::masked(&super::binary(&payload), MASK);
@@ -452,13 +453,13 @@ fn masking_an_encoded_frame_gives_a_frame_of_a_client() {
 }
 
 #[test]
-fn only_the_first_message_may_have_other_limits() {
+fn first_limits_apply_only_to_the_first_message() {
     let later = FrameLimits {
         message_bytes_max: 2,
         ..LIMITS
     };
     let mut stream = [frame(0x89, b""), frame(0x81, b"abc"), frame(0x81, b"abc")].concat();
-    // The header of the second message is enough.
+    // The second message is rejected based on its header alone.
     stream.pop();
     let events = Decoder::of_client(false).decode_with_first(&LIMITS, &later, &mut stream);
     assert_eq!(events[1], Ok(text("abc")));
@@ -466,7 +467,7 @@ fn only_the_first_message_may_have_other_limits() {
 }
 
 #[test]
-fn a_larger_limit_for_messages_allows_more_fragments() {
+fn fragment_limit_scales_with_the_size_limit() {
     let fragments = |bytes| FrameLimits::for_messages_of(bytes).fragments_max;
     assert_eq!([100, 65_536, 1 << 20].map(fragments), [1024, 1024, 16_384]);
 }

@@ -1,4 +1,4 @@
-//! The client address of a request that has come through proxies.
+//! Determines a client's address from `X-Forwarded-For` when it connects through trusted proxies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,34 +6,41 @@ use hyper::HeaderMap;
 use ipnet::IpNet;
 use ringpost_base::util::networks::is_in;
 
-/// Returns the client's address for a request on a connection from `from`. Each proxy appends the address
-/// of its caller to `X-Forwarded-For`, so the client is the rightmost address that is not a trusted
-/// proxy. Everything to the left of it may be forged by the client. The port is 0 if the header has none.
+/// Returns the client's address for a request received from the socket address `from`.
+///
+/// Each proxy appends its caller's address to `X-Forwarded-For`, so the client is the rightmost
+/// entry that is not a trusted proxy. Anything to the left of that entry could be forged. The port
+/// is 0 if the entry does not include one.
 pub fn client(proxies: &[IpNet], from: SocketAddr, headers: &HeaderMap) -> SocketAddr {
     let mut client = from;
-    let lines = headers.get_all("x-forwarded-for").iter().rev();
-    let entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
-    let entries = entries.map(<[u8]>::trim_ascii);
-    for entry in entries.filter(|entry| !entry.is_empty()) {
+    let entries = headers
+        .get_all("x-forwarded-for")
+        .iter()
+        .rev()
+        .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+        .filter(|entry| !entry.is_empty());
+    for entry in entries {
         if !is_in(proxies, client.ip()) {
             break;
         }
-        // The proxy has written no address, such as "unknown".
-        let Some(before) = address(entry) else { break };
-        client = before;
+        // Stop if the proxy wrote something other than an address, such as "unknown".
+        let Some(caller) = parse_address(entry) else { break };
+        client = caller;
     }
     client
 }
 
-/// Parses an IP address with or without a port, and IPv6 with or without brackets.
-fn address(entry: &[u8]) -> Option<SocketAddr> {
+/// Parses an IP address with an optional port. Brackets around a bare IPv6 address are optional.
+fn parse_address(entry: &[u8]) -> Option<SocketAddr> {
     let text = std::str::from_utf8(entry).ok()?;
     let bare = text
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
-    let ip = bare.unwrap_or(text).parse::<IpAddr>();
-    let address = ip.map(|ip| SocketAddr::new(ip, 0));
-    address.or_else(|_| text.parse()).ok()
+    match bare.unwrap_or(text).parse::<IpAddr>() {
+        Ok(ip) => Some(SocketAddr::new(ip, 0)),
+        Err(_) => text.parse().ok(),
+    }
 }
 
 #[cfg(test)]
@@ -49,8 +56,8 @@ mod tests {
             .to_vec()
     }
 
-    /// Returns the client's address for a connection from `from` with these `X-Forwarded-For` lines.
-    fn seen(from: &str, lines: &[&str]) -> String {
+    /// Returns the client address for a connection from `from` with these `X-Forwarded-For` lines.
+    fn resolve(from: &str, lines: &[&str]) -> String {
         let mut headers = HeaderMap::new();
         for line in lines {
             headers.append("x-forwarded-for", HeaderValue::from_str(line).unwrap());
@@ -76,17 +83,17 @@ mod tests {
                 "192.0.2.1:0",
             ),
             ("fd00::1", &["2001:db8::1"], "[2001:db8::1]:0"),
-            // All addresses are trusted proxies.
+            // Every address is a trusted proxy.
             ("10.0.0.1", &["10.0.0.3, 10.0.0.2"], "10.0.0.3:0"),
         ] {
-            assert_eq!(seen(from, lines), client, "{lines:?}");
+            assert_eq!(resolve(from, lines), client, "{lines:?}");
         }
     }
 
     #[test]
-    fn headers_of_untrusted_addresses_are_ignored() {
-        assert_eq!(seen("192.0.2.1", &["198.51.100.9"]), "192.0.2.1:9");
-        assert_eq!(seen("192.0.2.1", &["10.0.0.1"]), "192.0.2.1:9");
+    fn ignores_headers_from_untrusted_addresses() {
+        assert_eq!(resolve("192.0.2.1", &["198.51.100.9"]), "192.0.2.1:9");
+        assert_eq!(resolve("192.0.2.1", &["10.0.0.1"]), "192.0.2.1:9");
         let mut headers = HeaderMap::new();
         headers.insert("x-forwarded-for", HeaderValue::from_static("198.51.100.9"));
         let from = "192.0.2.1:9".parse().unwrap();
@@ -101,12 +108,12 @@ mod tests {
             ("[2001:db8::1]:4711", "[2001:db8::1]:4711"),
             (" 192.0.2.1 ,, ", "192.0.2.1:0"),
         ] {
-            assert_eq!(seen("10.0.0.1", &[entry]), client, "{entry}");
+            assert_eq!(resolve("10.0.0.1", &[entry]), client, "{entry}");
         }
     }
 
     #[test]
-    fn an_entry_without_an_address_ends_the_search_at_the_last_proxy() {
+    fn stops_at_an_entry_that_is_not_an_address() {
         for entry in [
             "",
             "unknown",
@@ -115,41 +122,42 @@ mod tests {
             "[192.0.2.1",
             "1.2.3",
         ] {
-            assert_eq!(seen("10.0.0.1", &[entry]), "10.0.0.1:9", "{entry}");
+            assert_eq!(resolve("10.0.0.1", &[entry]), "10.0.0.1:9", "{entry}");
             let chain = format!("192.0.2.1, {entry}, 10.0.0.2");
-            let known = if entry.is_empty() {
+            let expected = if entry.is_empty() {
                 "192.0.2.1:0"
             } else {
                 "10.0.0.2:0"
             };
-            assert_eq!(seen("10.0.0.1", &[&chain]), known, "{entry}");
+            assert_eq!(resolve("10.0.0.1", &[&chain]), expected, "{entry}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_client_cannot_choose_its_address(
-            invented in proptest::collection::vec("[0-9a-f:.,\\[\\] x]{0,40}", 0..4),
+        fn clients_cannot_spoof_their_address(
+            forged in proptest::collection::vec("[0-9a-f:.,\\[\\] x]{0,40}", 0..4),
             client in any::<u32>().prop_map(|bits| IpAddr::from(bits.to_be_bytes())),
-            behind in 0_u8..4,
+            proxy_count in 0_u8..4,
         ) {
             prop_assume!(!is_in(&proxies(), client));
-            // The first proxy appends the client's address. Each further proxy appends the previous one's.
-            let mut lines: Vec<String> = invented;
-            let proxies = (0..behind).map(|proxy| format!("10.0.0.{proxy}"));
+            // The first proxy appends the client's address, and each later proxy appends that of
+            // its predecessor.
+            let mut lines: Vec<String> = forged;
+            let proxies = (0..proxy_count).map(|proxy| format!("10.0.0.{proxy}"));
             let chain: Vec<_> = std::iter::once(client.to_string()).chain(proxies).collect();
             lines.push(chain.join(", "));
             let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
             let expected = SocketAddr::new(client, 0).to_string();
-            prop_assert_eq!(seen("10.0.0.9", &lines), expected);
+            prop_assert_eq!(resolve("10.0.0.9", &lines), expected);
         }
 
         #[test]
-        fn an_address_survives_formatting_and_parsing(bits in any::<u128>(), port in any::<u16>()) {
+        fn addresses_round_trip(bits in any::<u128>(), port in any::<u16>()) {
             let ip = IpAddr::from(bits.to_be_bytes());
             let with_port = SocketAddr::new(ip, port);
-            prop_assert_eq!(address(with_port.to_string().as_bytes()), Some(with_port));
-            prop_assert_eq!(address(ip.to_string().as_bytes()), Some(SocketAddr::new(ip, 0)));
+            prop_assert_eq!(parse_address(with_port.to_string().as_bytes()), Some(with_port));
+            prop_assert_eq!(parse_address(ip.to_string().as_bytes()), Some(SocketAddr::new(ip, 0)));
         }
     }
 }

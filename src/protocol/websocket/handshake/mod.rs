@@ -1,4 +1,4 @@
-//! The WebSocket handshake.
+//! Validation of the WebSocket opening handshake, and negotiation of subprotocols and compression.
 
 pub mod forwarded;
 pub mod origin;
@@ -24,29 +24,30 @@ pub use ringpost_base::upgrade::SUBPROTOCOL_JSON;
 
 const DEFLATE: &str = "permessage-deflate";
 
-/// Prefix of a subprotocol that carries a token.
+/// The prefix of a subprotocol name that carries a bearer token.
 const BEARER_SUBPROTOCOL: &str = "ringpost.bearer.";
 
-/// What the answer to a valid handshake depends on.
+/// A valid handshake, reduced to what is needed to build the response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upgrade {
     /// The client's `Sec-WebSocket-Key`.
     key: String,
-    /// `Sec-WebSocket-Protocol`, if the client has offered a supported one.
+    /// The selected `Sec-WebSocket-Protocol`, if the client offered a supported one.
     pub subprotocol: Option<&'static str>,
 }
 
 impl Upgrade {
-    /// Computes `Sec-WebSocket-Accept`. Redirects and refusals do not need it.
+    /// Computes `Sec-WebSocket-Accept`. This is done on demand because redirects and rejections do
+    /// not need it.
     pub fn accept(&self) -> HeaderValue {
         ringpost_base::upgrade::accept(&self.key)
     }
 }
 
-/// The time that [`headers_of`] names in `Retry-After`.
+/// The delay that [`headers_of`] puts in `Retry-After`.
 pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The headers of a response with an error status.
+/// Returns the headers that accompany an error response with this status.
 pub fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {
     match status {
         401 => &[("www-authenticate", "Bearer")],
@@ -61,7 +62,7 @@ pub fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-/// Sets headers. A value that is not allowed in headers is left out.
+/// Sets headers on a response, skipping any whose value is not a valid header value.
 pub fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static str, &str)]) {
     for (name, value) in headers {
         if let Ok(value) = HeaderValue::from_str(value) {
@@ -70,10 +71,11 @@ pub fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static str, &str
     }
 }
 
-/// Checks a handshake (RFC 6455, 4.2.1), and picks the first offered subprotocol that is `supported`.
+/// Validates a handshake (RFC 6455, section 4.2.1), and selects the first offered subprotocol that
+/// is in `supported`.
 pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade, HandshakeError> {
     let headers = &head.headers;
-    let has =
+    let has_token =
         |field, token| tokens(headers, field).any(|element| element.eq_ignore_ascii_case(token));
     let has_body = headers.contains_key(TRANSFER_ENCODING)
         || headers
@@ -82,21 +84,21 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
             .any(|length| length != "0");
     let key = single(headers, SEC_WEBSOCKET_KEY).filter(|key| is_key(key));
     let (status, message) = if head.method != Method::GET {
-        (405, "a WebSocket handshake is a GET")
+        (405, "a WebSocket handshake must use GET")
     } else if head.version != Version::HTTP_11 {
         (400, "a WebSocket handshake needs HTTP/1.1")
     } else if host(headers).is_none() {
         (400, "the request needs exactly one valid Host")
     } else if has_body {
-        (400, "a WebSocket handshake has no body")
-    } else if !has(&UPGRADE, "websocket") || !has(&CONNECTION, "upgrade") {
+        (400, "a WebSocket handshake must not have a body")
+    } else if !has_token(&UPGRADE, "websocket") || !has_token(&CONNECTION, "upgrade") {
         let message = "this address is for WebSocket clients: connect with ws:// or wss://";
         (426, message)
     } else if single(headers, SEC_WEBSOCKET_VERSION) != Some("13") {
         (426, "Sec-WebSocket-Version must be 13")
     } else if let Some(key) = key {
         let mut offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
-        let known = |name| {
+        let find_supported = |name| {
             supported
                 .iter()
                 .copied()
@@ -104,7 +106,7 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
         };
         return Ok(Upgrade {
             key: key.to_owned(),
-            subprotocol: offered.find_map(known),
+            subprotocol: offered.find_map(find_supported),
         });
     } else {
         let message = "the request needs one Sec-WebSocket-Key, 16 bytes in base64";
@@ -113,13 +115,14 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
     Err(HandshakeError::new(status, message))
 }
 
-/// Returns the token in `Authorization`, else in a subprotocol, else `in_query`. Several in one place are an error.
+/// Extracts the client's token. The `Authorization` header takes precedence over a subprotocol,
+/// which takes precedence over `in_query`. Fails if the chosen source has more than one token.
 pub fn token<'a>(
     headers: &'a HeaderMap,
     in_query: Option<&'a Hidden>,
 ) -> Result<Option<&'a str>, &'static str> {
     let authorization = headers.get_all(AUTHORIZATION).iter().filter_map(|value| {
-        // Other schemes than `Bearer` are usually for a proxy.
+        // Ignore other schemes, which are usually meant for a proxy.
         let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
         scheme
             .eq_ignore_ascii_case("bearer")
@@ -127,19 +130,19 @@ pub fn token<'a>(
     });
     let offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
     let subprotocols = offered.filter_map(|name| name.strip_prefix(BEARER_SUBPROTOCOL));
-    let mut all: Vec<_> = authorization.collect();
-    if all.is_empty() {
-        all.extend(subprotocols);
+    let mut found: Vec<_> = authorization.collect();
+    if found.is_empty() {
+        found.extend(subprotocols);
     }
-    match all[..] {
+    match found[..] {
         [] => Ok(in_query.map(Hidden::reveal)),
         [token] => Ok(Some(token)),
         _ => Err("there is more than one token"),
     }
 }
 
-/// Accepts the client's first valid offer to compress messages (RFC 7692, 7.1). Returns the agreement, and the
-/// `Sec-WebSocket-Extensions` of the answer.
+/// Accepts the client's first valid permessage-deflate offer (RFC 7692, section 7.1). Returns the
+/// negotiated parameters and the `Sec-WebSocket-Extensions` value for the response.
 pub fn agree_compression(headers: &HeaderMap) -> Option<(Deflate, String)> {
     tokens(headers, &SEC_WEBSOCKET_EXTENSIONS).find_map(accept_deflate)
 }
@@ -158,7 +161,7 @@ fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
         };
         match (name, value.map(window_bits)) {
             _ if seen.contains(&name) => return None,
-            // The client may compress with a smaller window. Our inflater reads any, so that needs no agreement.
+            // Our inflater handles any window size, so the client's does not have to be negotiated.
             ("server_no_context_takeover" | "client_no_context_takeover", None)
             | ("client_max_window_bits", None | Some(Some(_))) => {}
             ("server_max_window_bits", Some(Some(bits))) => window = Some(bits),
@@ -166,34 +169,36 @@ fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
         }
         seen.push(name);
     }
-    let size = window.map(|bits| format!("; server_max_window_bits={bits}"));
-    let size = size.unwrap_or_default();
-    let answer = format!("{DEFLATE}; server_no_context_takeover; client_no_context_takeover{size}");
+    let size = window
+        .map(|bits| format!("; server_max_window_bits={bits}"))
+        .unwrap_or_default();
+    let response = format!("{DEFLATE}; server_no_context_takeover; client_no_context_takeover{size}");
     let window_bits = window.unwrap_or(Deflate::WINDOW_BITS_MAX);
-    Some((Deflate { window_bits }, answer))
+    Some((Deflate { window_bits }, response))
 }
 
-/// The size of a compression window, as a power of two.
+/// Parses the value of a `max_window_bits` parameter.
 fn window_bits(value: &str) -> Option<u8> {
     let bits = value.parse().ok()?;
     let is_valid = (8..=Deflate::WINDOW_BITS_MAX).contains(&bits) && !value.starts_with(['0', '+']);
     is_valid.then_some(bits)
 }
 
-/// Returns whether a text is the base64 of 16 bytes. The unused bits of the last
-/// digit are not checked, because some clients use random letters.
+/// Returns `true` if `text` is 16 bytes encoded in base64. The unused bits of the last character
+/// are not checked, because some clients generate random letters.
 fn is_key(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     text.strip_suffix("==")
         .is_some_and(|digits| digits.len() == 22 && digits.bytes().all(allowed))
 }
 
-/// The `Host` field, if there is exactly one valid one.
+/// Returns the `Host` header, if there is exactly one and it is valid.
 pub fn host(headers: &HeaderMap) -> Option<&str> {
     single(headers, HOST).filter(|host| origin::host_and_port(host).is_some())
 }
 
-/// The elements of a list over all lines of a field. Lines with other characters than ASCII are ignored.
+/// Iterates over the comma-separated elements in every line of a header. Lines that contain
+/// non-ASCII characters are ignored.
 fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
     headers
         .get_all(name)

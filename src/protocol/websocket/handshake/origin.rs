@@ -1,4 +1,4 @@
-//! The check of the `Origin` that browsers send: which pages may connect.
+//! Checks the `Origin` header that browsers send, which determines the web apps that may connect.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -9,20 +9,22 @@ use hyper::header::ORIGIN;
 
 use super::request::{HandshakeError, single};
 
-/// A text that is not an origin. The message explains the form of an entry of `--allowed-origins`.
+/// The error for text that is not a valid origin. Its message describes the syntax of an
+/// `--allowed-origins` entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "it must be scheme://host or scheme://host:port, such as https://chat.example, or \
-     https://*.chat.example for what is below it"
+     https://*.chat.example for its subdomains"
 )]
 pub struct InvalidOrigin;
 
-/// A normalized origin: lower case, no default port, and IPv6 addresses as in RFC 5952.
+/// A normalized origin: lowercase, without the default port, and with IPv6 addresses in RFC 5952
+/// form.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Origin {
     scheme: String,
     host: String,
-    /// `None` stands for the default of the scheme.
+    /// `None` for the scheme's default port.
     port: Option<u16>,
 }
 
@@ -50,10 +52,11 @@ impl fmt::Display for Origin {
     }
 }
 
-/// An entry of `--allowed-origins`: an origin, or `https://*.example.com` for all subdomains at any depth.
+/// An entry in `--allowed-origins`. This is either an exact origin, or a wildcard such as
+/// `https://*.example.com` that matches subdomains at any depth.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct AllowedOrigin {
-    /// The origin without `*.`.
+    /// The origin, without any `*.` prefix.
     origin: Origin,
     subdomains: bool,
 }
@@ -63,27 +66,28 @@ impl AllowedOrigin {
         if !self.subdomains {
             return self.origin == *origin;
         }
-        let below = origin
+        let prefix = origin
             .host
             .strip_suffix(&*self.origin.host)
             .and_then(|labels| labels.strip_suffix('.'));
         self.origin.scheme == origin.scheme
             && self.origin.port == origin.port
-            && below.is_some_and(|labels| !labels.is_empty())
+            && prefix.is_some_and(|labels| !labels.is_empty())
     }
 }
 
 impl FromStr for AllowedOrigin {
     type Err = InvalidOrigin;
 
-    /// Refuses a wildcard below a top-level domain or an address, because many owners have pages there.
+    /// Rejects wildcards on a top-level domain or an IP address, because they would match sites
+    /// with unrelated owners.
     fn from_str(text: &str) -> Result<Self, InvalidOrigin> {
         let subdomains = text.contains("://*.");
         let origin: Origin = text.replacen("://*.", "://", 1).parse()?;
         let host = &*origin.host;
-        let (below, top) = host.rsplit_once('.').unwrap_or(("", host));
-        let is_address = host.starts_with('[') || top.bytes().all(|byte| byte.is_ascii_digit());
-        let is_domain = !is_address && below.split('.').all(|label| !label.is_empty());
+        let (prefix, last_label) = host.rsplit_once('.').unwrap_or(("", host));
+        let is_address = host.starts_with('[') || last_label.bytes().all(|byte| byte.is_ascii_digit());
+        let is_domain = !is_address && prefix.split('.').all(|label| !label.is_empty());
         if subdomains && !is_domain && host != "localhost" {
             return Err(InvalidOrigin);
         }
@@ -91,10 +95,11 @@ impl FromStr for AllowedOrigin {
     }
 }
 
-/// Checks the `Origin` of a request, and returns it unchanged. Requests without one do not come from a page.
+/// Checks a request's `Origin` header and returns it unchanged. A request without one is allowed,
+/// because it does not come from a web app.
 ///
-/// An entry of `origins` must match. Without entries, the host must be that of the request's `Host` or of a member's
-/// advertised URL; the port does not matter.
+/// The origin must match an entry in `origins`. If that list is empty, the origin's host must
+/// instead match the request's `Host` or a node's advertised URL, on any port.
 pub fn allowed<'a>(
     origins: &[AllowedOrigin],
     host: Option<&str>,
@@ -106,32 +111,38 @@ pub fn allowed<'a>(
     }
     let reject = |message| HandshakeError::new(403, message);
     let text = single(headers, ORIGIN).ok_or_else(|| reject("there is more than one Origin"))?;
-    let wrong = "the Origin is null or malformed: open the page from a web server, not from a file";
-    let origin: Origin = text.parse().map_err(|_| reject(wrong))?;
-    let may = if origins.is_empty() {
-        let urls = member_urls.into_iter();
-        let of_members = urls.filter_map(|url| url.split('/').nth(2));
-        let mut known = host.into_iter().chain(of_members).filter_map(host_and_port);
-        known.any(|(host, _)| host == origin.host)
+    let origin: Origin = text.parse().map_err(|_| {
+        reject("the Origin is null or malformed: open the page from a web server, not from a file")
+    })?;
+    let is_allowed = if origins.is_empty() {
+        let member_hosts = member_urls
+            .into_iter()
+            .filter_map(|url| url.split('/').nth(2));
+        host.into_iter()
+            .chain(member_hosts)
+            .filter_map(host_and_port)
+            .any(|(host, _)| host == origin.host)
     } else {
         origins.iter().any(|entry| entry.matches(&origin))
     };
-    if !may {
-        let wrong = "pages of this Origin may not connect: add it to --allowed-origins";
-        return Err(reject(wrong));
+    if !is_allowed {
+        return Err(reject(
+            "this Origin is not allowed to connect: add it to --allowed-origins",
+        ));
     }
     Ok(Some(text.to_owned()))
 }
 
-/// Returns whether a page of another origin has caused a request that has no `Origin`,
-/// as an image or a frame does. Such a request still carries the visitor's cookies.
+/// Returns `true` if another site triggered a request that has no `Origin`, for example through an
+/// image or iframe. Such requests still carry the visitor's cookies.
 pub fn is_cross_site_without_origin(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site");
     !headers.contains_key(ORIGIN)
         && site.is_some_and(|site| site != "same-origin" && site != "none")
 }
 
-/// Splits `host`, `host:port` or `[v6]:port`, and normalizes the host. The port may be empty, as in RFC 3986.
+/// Splits `host`, `host:port` or `[v6]:port`, and normalizes the host. As in RFC 3986, the port may
+/// be empty.
 pub fn host_and_port(authority: &str) -> Option<(String, Option<u16>)> {
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, port),

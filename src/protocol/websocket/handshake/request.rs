@@ -1,4 +1,4 @@
-//! What all checks of a handshake share: reading a header field, and the refusal.
+//! The error type and header helper shared by all handshake checks.
 
 use hyper::HeaderMap;
 use hyper::header::AsHeaderName;
@@ -13,7 +13,7 @@ pub struct HandshakeError {
 }
 
 impl HandshakeError {
-    /// Creates a rejection with this HTTP status. The client sees the message.
+    /// Creates an error with the given HTTP status. The message is sent to the client.
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -21,7 +21,7 @@ impl HandshakeError {
         }
     }
 
-    /// Returns the equivalent close code if the client should not retry.
+    /// Returns the equivalent close code, if this is an error that the client should not retry.
     pub fn final_close_code(&self) -> Option<CloseCode> {
         match self.status {
             400 => Some(CloseCode::NotTheProtocol),
@@ -32,7 +32,7 @@ impl HandshakeError {
     }
 }
 
-/// The trimmed value of a field that occurs exactly once.
+/// Returns a header's trimmed value, if the header appears exactly once.
 pub fn single(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;

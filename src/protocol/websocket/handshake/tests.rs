@@ -7,7 +7,7 @@ use super::*;
 
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
-/// Returns the headers of a valid handshake, without some of them and with others added.
+/// Returns the headers of a valid handshake, minus those in `without` and plus those in `with`.
 fn fields(without: &[&str], with: &[(&str, &str)]) -> HeaderMap {
     let good = [
         ("host", "server.example.com"),
@@ -40,7 +40,7 @@ fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, HandshakeEr
 }
 
 #[test]
-fn the_example_of_the_rfc_is_accepted() {
+fn accepts_the_rfc_example() {
     let upgrade = check(&[], &[]).unwrap();
     assert_eq!(upgrade.accept(), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     assert_eq!(upgrade.subprotocol, None);
@@ -57,7 +57,7 @@ fn header_tokens_are_found_in_any_case_and_on_any_line() {
         ("content-length", &["0"]),
         ("host", &["[::1]:80"]),
         ("host", &["my_host:"]),
-        // 16 bytes; the unused last bits are not zero.
+        // A 16-byte key whose unused trailing bits are not zero.
         ("sec-websocket-key", &["AAAAAAAAAAAAAAAAAAAAAB=="]),
     ] {
         let with: Vec<_> = values.iter().map(|value| (name, *value)).collect();
@@ -101,7 +101,7 @@ fn each_handshake_error_has_its_status() {
         let with: Vec<_> = values.iter().map(|value| (name, *value)).collect();
         let rejection = check(&[name], &with).unwrap_err();
         assert_eq!(rejection.status, status, "{name} {values:?}");
-        let has = |field: &(&str, &str)| super::headers_of(rejection.status).contains(field);
+        let has = |field: &(&str, &str)| headers_of(rejection.status).contains(field);
         assert_eq!(has(&("sec-websocket-version", "13")), status == 426);
         assert_eq!(has(&("upgrade", "websocket")), status == 426);
     }
@@ -114,7 +114,7 @@ fn other_methods_and_http_1_0_are_rejected() {
         let other = head(method, Version::HTTP_11, fields(&[], &[]));
         let rejection = check_upgrade(&other, &[SUBPROTOCOL_JSON]).unwrap_err();
         assert_eq!(rejection.status, 405);
-        assert_eq!(super::headers_of(rejection.status), [("allow", "GET")]);
+        assert_eq!(headers_of(rejection.status), [("allow", "GET")]);
     }
     let old = head(Method::GET, Version::HTTP_10, fields(&[], &[]));
     assert_eq!(
@@ -126,7 +126,7 @@ fn other_methods_and_http_1_0_are_rejected() {
 #[test]
 fn only_the_json_subprotocol_is_selected() {
     let json = Some(SUBPROTOCOL_JSON);
-    for (offered, named) in [
+    for (offered, selected) in [
         (&["ringpost.v1.json"][..], json),
         (&["chat, ringpost.v1.json"], json),
         (&["ringpost.bearer.secret", "ringpost.v1.json"], json),
@@ -141,13 +141,13 @@ fn only_the_json_subprotocol_is_selected() {
             .map(|o| ("sec-websocket-protocol", *o))
             .collect();
         let upgrade = check(&[], &with).unwrap();
-        assert_eq!(upgrade.subprotocol, named, "{offered:?}");
+        assert_eq!(upgrade.subprotocol, selected, "{offered:?}");
     }
 }
 
 proptest! {
     #[test]
-    fn no_request_head_causes_a_panic(
+    fn arbitrary_headers_never_panic(
         values in prop::collection::vec(
             (0..8_usize, prop::collection::vec(any::<u8>(), 0..30)), 0..12,
         ),
@@ -176,7 +176,7 @@ proptest! {
     }
 }
 
-fn headers_of(fields: &[(&'static str, &str)]) -> HeaderMap {
+fn header_map(fields: &[(&'static str, &str)]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in fields {
         headers.append(*name, HeaderValue::from_str(value).unwrap());
@@ -185,7 +185,7 @@ fn headers_of(fields: &[(&'static str, &str)]) -> HeaderMap {
 }
 
 #[test]
-fn the_authorization_header_comes_before_the_subprotocol_and_the_query() {
+fn token_precedence_is_header_then_subprotocol_then_query() {
     let in_query = Hidden::new("query");
     let bearer = ("authorization", "Bearer header");
     let offered = ("sec-websocket-protocol", "a, ringpost.bearer.sub.pro.tocol");
@@ -194,7 +194,7 @@ fn the_authorization_header_comes_before_the_subprotocol_and_the_query() {
         (&[offered], "sub.pro.tocol"),
         (&[], "query"),
     ] {
-        assert_eq!(token(&headers_of(fields), Some(&in_query)), Ok(Some(found)));
+        assert_eq!(token(&header_map(fields), Some(&in_query)), Ok(Some(found)));
     }
     assert_eq!(token(&HeaderMap::new(), None), Ok(None));
 }
@@ -202,7 +202,7 @@ fn the_authorization_header_comes_before_the_subprotocol_and_the_query() {
 #[test]
 fn other_schemes_are_ignored_and_two_tokens_are_rejected() {
     let basic = ("authorization", "Basic abc");
-    let found = headers_of(&[basic, ("authorization", "bEaReR x")]);
+    let found = header_map(&[basic, ("authorization", "bEaReR x")]);
     assert_eq!(token(&found, None), Ok(Some("x")));
     for fields in [
         [("authorization", "Bearer a"), ("authorization", "Bearer b")],
@@ -211,19 +211,19 @@ fn other_schemes_are_ignored_and_two_tokens_are_rejected() {
             ("sec-websocket-protocol", "ringpost.bearer.b"),
         ],
     ] {
-        assert!(token(&headers_of(&fields), None).is_err());
+        assert!(token(&header_map(&fields), None).is_err());
     }
 }
 
-fn agreed(lines: &[&'static str]) -> Option<(u8, String)> {
+fn negotiate(lines: &[&'static str]) -> Option<(u8, String)> {
     let mut headers = HeaderMap::new();
     for line in lines {
         headers.append(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(line));
     }
-    let (deflate, answer) = agree_compression(&headers)?;
-    let rest = answer
+    let (deflate, response) = agree_compression(&headers)?;
+    let rest = response
         .strip_prefix("permessage-deflate; server_no_context_takeover; client_no_context_takeover");
-    Some((deflate.window_bits, rest.expect(&answer).to_owned()))
+    Some((deflate.window_bits, rest.expect(&response).to_owned()))
 }
 
 #[test]
@@ -256,8 +256,8 @@ fn the_first_valid_compression_offer_is_accepted() {
         ),
         ("permessage-deflate; unknown", &None),
     ] {
-        assert_eq!(agreed(&[offer]), *expected, "{offer}");
+        assert_eq!(negotiate(&[offer]), *expected, "{offer}");
     }
-    assert_eq!(agreed(&[]), None);
-    assert_eq!(agreed(&["permessage-bzip2", "permessage-deflate"]), all);
+    assert_eq!(negotiate(&[]), None);
+    assert_eq!(negotiate(&["permessage-bzip2", "permessage-deflate"]), all);
 }

@@ -1,4 +1,4 @@
-//! The encoding of frames.
+//! Tests for frame encoding.
 
 use ringpost_base::error::CloseCode;
 
@@ -24,7 +24,7 @@ fn frames_are_final_unmasked_and_have_the_shortest_length() {
 }
 
 #[test]
-fn appended_frames_are_like_single_ones_and_can_be_divided() {
+fn appended_frames_match_single_frames_and_can_be_split() {
     for length in [0, 125, 126, 65535, 65536] {
         let payload = vec![b'a'; length];
         let frame = text(&payload);
@@ -37,7 +37,7 @@ fn appended_frames_are_like_single_ones_and_can_be_divided() {
 }
 
 #[test]
-fn a_close_frame_has_its_code_in_network_order_and_its_reason() {
+fn close_frames_contain_a_big_endian_code_and_a_reason() {
     assert_eq!(close(None, "ignored without a code")[..], *b"\x88\x00");
     assert_eq!(
         close(Some(CloseCode::Normal.number()), "bye")[..],
@@ -50,7 +50,7 @@ fn a_close_frame_has_its_code_in_network_order_and_its_reason() {
 }
 
 #[test]
-fn a_long_close_reason_is_cut_between_characters() {
+fn truncates_close_reasons_at_a_character_boundary() {
     assert_eq!(close(Some(1000), &"a".repeat(300)).len(), 2 + 125);
     assert_eq!(
         close(Some(1000), &"a".repeat(123))[4..],

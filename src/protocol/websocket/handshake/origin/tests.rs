@@ -11,21 +11,21 @@ fn headers(origins: &[&str]) -> HeaderMap {
     headers
 }
 
-fn by_list(list: &[&str], origin: &str) -> bool {
+fn allowed_by_list(list: &[&str], origin: &str) -> bool {
     let list: Vec<AllowedOrigin> = list.iter().map(|entry| entry.parse().unwrap()).collect();
-    let answer = allowed(
+    let result = allowed(
         &list,
         Some("elsewhere"),
         ["ws://elsewhere"],
         &headers(&[origin]),
     );
-    if answer.is_ok() {
-        assert_eq!(answer, Ok(Some(origin.to_owned())));
+    if result.is_ok() {
+        assert_eq!(result, Ok(Some(origin.to_owned())));
     }
-    answer.is_ok()
+    result.is_ok()
 }
 
-fn by_host(host: Option<&str>, members: &[&str], origin: &str) -> bool {
+fn allowed_by_host(host: Option<&str>, members: &[&str], origin: &str) -> bool {
     allowed(&[], host, members.iter().copied(), &headers(&[origin])).is_ok()
 }
 
@@ -36,7 +36,7 @@ fn a_listed_origin_must_match_in_scheme_host_and_port() {
         "http://localhost:3000",
         "http://[::1]:80",
     ];
-    for (origin, may) in [
+    for (origin, expected) in [
         ("https://chat.example.com", true),
         ("https://chat.example.com:443", true),
         ("HTTPS://Chat.Example.com", true),
@@ -52,14 +52,14 @@ fn a_listed_origin_must_match_in_scheme_host_and_port() {
         ("https://localhost:3000", false),
         ("https://elsewhere", false),
     ] {
-        assert_eq!(by_list(&list, origin), may, "{origin}");
+        assert_eq!(allowed_by_list(&list, origin), expected, "{origin}");
     }
 }
 
 #[test]
-fn a_wildcard_matches_only_subdomains_of_its_domain() {
+fn wildcard_matches_only_subdomains() {
     let list = ["https://*.Example.com", "http://*.localhost:3000"];
-    for (origin, may) in [
+    for (origin, expected) in [
         ("https://a.example.com", true),
         ("https://a.b.example.com", true),
         ("https://A.EXAMPLE.COM:443", true),
@@ -81,25 +81,25 @@ fn a_wildcard_matches_only_subdomains_of_its_domain() {
         ("http://a.localhost", false),
         ("http://localhost:3000", false),
     ] {
-        assert_eq!(by_list(&list, origin), may, "{origin}");
+        assert_eq!(allowed_by_list(&list, origin), expected, "{origin}");
     }
 }
 
 #[test]
-fn a_final_dot_makes_another_origin() {
-    assert!(!by_list(&["https://example.com"], "https://example.com."));
-    assert!(by_list(&["https://example.com."], "https://example.com."));
-    assert!(!by_host(Some("n1"), &[], "http://n1."));
+fn trailing_dot_is_a_different_origin() {
+    assert!(!allowed_by_list(&["https://example.com"], "https://example.com."));
+    assert!(allowed_by_list(&["https://example.com."], "https://example.com."));
+    assert!(!allowed_by_host(Some("n1"), &[], "http://n1."));
 }
 
 #[test]
-fn without_a_list_the_host_must_be_that_of_the_request_or_of_a_member() {
+fn default_allows_the_request_host_and_member_hosts() {
     let members = [
         "ws://N2.example.com:7002",
         "wss://n3.example.com/",
         "ws://[2001:db8::1]:7003",
     ];
-    for (host, origin, may) in [
+    for (host, origin, expected) in [
         (Some("n1:7001"), "http://n1", true),
         (Some("n1:7001"), "https://N1:9999", true),
         (Some("N1"), "http://n1:8080", true),
@@ -114,9 +114,9 @@ fn without_a_list_the_host_must_be_that_of_the_request_or_of_a_member() {
         (Some("not a host"), "http://n1", false),
         (None, "http://n1", false),
     ] {
-        assert_eq!(by_host(host, &members, origin), may, "{host:?} {origin}");
+        assert_eq!(allowed_by_host(host, &members, origin), expected, "{host:?} {origin}");
     }
-    assert!(!by_host(None, &["", "ws://", "nonsense/"], "http://n1"));
+    assert!(!allowed_by_host(None, &["", "ws://", "nonsense/"], "http://n1"));
 }
 
 #[test]
@@ -145,8 +145,8 @@ fn invalid_origins_are_rejected_with_and_without_a_list() {
         "http://*",
         "http://n\u{e9}1",
     ] {
-        assert!(!by_host(Some("n1"), &[], origin), "{origin}");
-        assert!(!by_list(&["http://n1"], origin), "{origin}");
+        assert!(!allowed_by_host(Some("n1"), &[], origin), "{origin}");
+        assert!(!allowed_by_list(&["http://n1"], origin), "{origin}");
     }
     let twice = headers(&["http://n1", "http://n1"]);
     let rejected = allowed(&[], Some("n1"), [], &twice).unwrap_err();
@@ -187,7 +187,7 @@ fn invalid_entries_are_rejected() {
 
 proptest! {
     #[test]
-    fn a_wildcard_matches_only_names_below_its_domain(
+    fn wildcard_never_matches_outside_its_domain(
         domain in "[a-c]{1,2}\\.[a-c]{1,2}",
         before in "[a-c.]{0,4}",
         end in "(\\.[a-c]{1,2})?",
@@ -195,16 +195,16 @@ proptest! {
         let list = [format!("https://*.{domain}")];
         let host = format!("{before}{domain}{end}");
         let origin = format!("https://{host}");
-        if by_list(&[&*list[0]], &origin) {
-            let below = host.strip_suffix(&format!(".{domain}"));
-            prop_assert!(below.is_some_and(|labels| !labels.is_empty()), "{}", host);
+        if allowed_by_list(&[&*list[0]], &origin) {
+            let subdomain = host.strip_suffix(&format!(".{domain}"));
+            prop_assert!(subdomain.is_some_and(|labels| !labels.is_empty()), "{}", host);
         }
-        let below = format!("https://x.{domain}");
-        prop_assert!(by_list(&[&*list[0]], &below));
+        let subdomain = format!("https://x.{domain}");
+        prop_assert!(allowed_by_list(&[&*list[0]], &subdomain));
     }
 
     #[test]
-    fn no_input_causes_a_panic(
+    fn arbitrary_input_never_panics(
         origin in any::<String>(), host in any::<String>(), url in any::<String>(),
     ) {
         if let Ok(value) = HeaderValue::from_bytes(origin.as_bytes()) {
