@@ -1,5 +1,7 @@
-//! Counts the allocations of two nodes for a message from one to the other, and the memory of memberships. This is a
-//! program of its own, because the allocator counts for all threads.
+//! Measures the allocations needed to send a message between two nodes, and the memory used per
+//! membership.
+//!
+//! This is a separate test binary because the counting allocator is global to the process.
 
 use std::alloc::System;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -18,24 +20,25 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// The tests must not run at the same time.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Serializes the tests, since they share the allocator's counters.
+static SERIAL: Mutex<()> = Mutex::new(());
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const WRITES_OF_ROUND: usize = 40;
-/// A round that is over its bound is repeated, because a busy machine may have disturbed nearly all of its writes.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const WRITES_PER_ROUND: usize = 40;
+/// A round that exceeds its limit is retried, because on a busy machine, background work can
+/// disturb nearly every write.
 const ROUNDS_MAX: usize = 10;
 
-/// A WebSocket client that allocates nothing after its handshake.
+/// A WebSocket client that does not allocate after the handshake.
 struct Client(BufReader<TcpStream>);
 
 impl Client {
-    /// Returns `None` if the node refuses the user or redirects it.
+    /// Returns `None` if the node rejects or redirects the user.
     fn connect(node: &Node, user: &str) -> Option<Self> {
         let address = node.ready().url.trim_start_matches("ws://");
-        let mut socket = TcpStream::connect(address).expect("the node listens");
+        let mut socket = TcpStream::connect(address).expect("failed to connect");
         socket.set_nodelay(true).ok()?;
-        socket.set_read_timeout(Some(PATIENCE)).ok()?;
+        socket.set_read_timeout(Some(TIMEOUT)).ok()?;
         let request = format!(
             "GET /ws?user={user} HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -49,10 +52,10 @@ impl Client {
         Some(client)
     }
 
-    /// Reads the next text, which must contain `part`.
+    /// Reads the next text message, skipping pings, and asserts that it contains `part`.
     fn expect(&mut self, part: &str) {
         let mut buffer = [0; 1024];
-        let mut read = |buffer: &mut [u8]| self.0.read_exact(buffer).expect("a frame");
+        let mut read = |buffer: &mut [u8]| self.0.read_exact(buffer).expect("failed to read a frame");
         read(&mut buffer[..2]);
         let (is_ping, mut length) = (buffer[0] == 0x89, usize::from(buffer[1]));
         if length == 126 {
@@ -68,62 +71,65 @@ impl Client {
     }
 }
 
-/// Returns a client's frame with a text of 126 bytes or more. Its mask changes nothing.
+/// Builds a client text frame with an all-zero mask. `text` must be at least 126 bytes long.
 fn frame(text: &str) -> Vec<u8> {
-    let length = u16::try_from(text.len()).expect("a short text");
+    let length = u16::try_from(text.len()).expect("text too long");
     let head = [[0x81, 0xfe], length.to_be_bytes(), [0, 0], [0, 0]];
     [head.as_flattened(), text.as_bytes()].concat()
 }
 
-/// Returns the allocations and reallocations for each message, rounded down, if the sender writes `together` messages at
-/// once.
+/// Returns the number of allocations and reallocations per message, rounded down, when the sender
+/// writes `batch_size` messages at a time.
 ///
-/// Ticks and gossip allocate, too, and a sum over many writes has the more of that the slower the machine is. So each write
-/// is counted alone. All that no timer interrupts have nearly the same count, and the others have more. The result is the
-/// count that a tenth of the writes keep to. The very lowest might be that of a write whose last work was counted for the next.
+/// Ticks and gossip also allocate, so a total over many writes would be higher on a slower machine.
+/// Instead, each write is measured separately. Writes that no timer interrupts have nearly
+/// identical counts, and the rest have higher ones, so the result is the 10th percentile. The
+/// minimum would be unreliable, because the tail end of one write's work can be attributed to the
+/// next.
 fn count(
-    [sender, receiver]: [&mut Client; 2],
+    sender: &mut Client,
+    receiver: &mut Client,
     to: &str,
     qos: u8,
-    together: usize,
+    batch_size: usize,
     round: usize,
 ) -> usize {
     let body = "x".repeat(128);
     let count_write = |write| {
         let send = |number| {
-            let id = format!(r#""id":"{together}.{round}.{write}.{number}","#);
+            let id = format!(r#""id":"{batch_size}.{round}.{write}.{number}","#);
             let id = if qos == 0 { "" } else { &id };
             frame(&format!(
                 r#"{{"type":"send",{id}"to":{{"user":"{to}"}},"qos":{qos},"body":"{body}"}}"#
             ))
         };
-        let frames: Vec<_> = (0..together).flat_map(send).collect();
+        let frames: Vec<_> = (0..batch_size).flat_map(send).collect();
         let before = ALLOCATOR.stats();
         sender
             .0
             .get_mut()
             .write_all(&frames)
-            .expect("the node reads");
-        for _ in 0..together {
+            .expect("failed to write");
+        for _ in 0..batch_size {
             receiver.expect(&body);
             if qos == 1 {
                 sender.expect("accepted");
             }
         }
         let change = ALLOCATOR.stats() - before;
-        (change.allocations + change.reallocations) / together
+        (change.allocations + change.reallocations) / batch_size
     };
-    let mut counts: Vec<_> = (0..WRITES_OF_ROUND).map(count_write).collect();
+    let mut counts: Vec<_> = (0..WRITES_PER_ROUND).map(count_write).collect();
     counts.sort_unstable();
-    counts[WRITES_OF_ROUND / 10 - 1]
+    counts[WRITES_PER_ROUND / 10 - 1]
 }
 
 #[test]
-fn a_message_between_two_nodes_needs_few_allocations() {
-    let _alone = ALONE.lock();
+fn cross_node_messages_stay_within_their_allocation_budget() {
+    let _guard = SERIAL.lock();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let start = |id, seeds| {
-        let mut config = Config::new(NodeId::new(id).expect("a valid id"));
+        let mut config = Config::new(NodeId::new(id).expect("valid ID"));
         let any = "127.0.0.1:0".parse().expect("an address");
         (config.listen, config.peer_listen, config.admin_listen) = (any, any, any);
         (config.insecure_users, config.seeds, config.threads) = (true, seeds, Some(1));
@@ -132,39 +138,40 @@ fn a_message_between_two_nodes_needs_few_allocations() {
         (config.inbox.dedupe_ids_max, config.min_members) = (100_000, 2);
         runtime
             .block_on(Node::start(config))
-            .expect("the node starts")
+            .expect("failed to start the node")
     };
     let first = start("n1", Vec::new());
     let second = start("n2", vec![first.ready().peer.clone()]);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while first.why_not_ready().or(second.why_not_ready()).is_some() {
-        assert!(Instant::now() < deadline, "the nodes are not ready");
+        assert!(Instant::now() < deadline, "the nodes did not become ready");
         std::thread::sleep(Duration::from_millis(10));
     }
-    let at_home = |node| {
+    let connect_owned_user = |node| {
         let mut users = (0..40).map(|number| format!("u{number}"));
         let found = users.find_map(|user| Some((Client::connect(node, &user)?, user)));
-        found.expect("the node owns some users")
+        found.expect("the node owns none of the users")
     };
-    let ((mut sender, _), (mut receiver, to)) = (at_home(&first), at_home(&second));
+    let ((mut sender, _), (mut receiver, to)) = (connect_owned_user(&first), connect_owned_user(&second));
     let bounds = [(0, 1, 24), (0, 32, 3), (1, 1, 77), (1, 32, 13)];
-    let within = bounds.map(|(qos, together, most)| {
+    let within_limit = bounds.map(|(qos, batch_size, limit)| {
         (0..ROUNDS_MAX).any(|round| {
-            let count = count([&mut sender, &mut receiver], &to, qos, together, round);
-            println!("qos {qos}, {together} at once: {count} allocations for each, at most {most}");
-            count <= most
+            let count = count(&mut sender, &mut receiver, &to, qos, batch_size, round);
+            println!("qos {qos}, batch of {batch_size}: {count} allocations per message, limit {limit}");
+            count <= limit
         })
     });
-    assert_eq!(within, [true; 4]);
+    assert_eq!(within_limit, [true; 4]);
 }
 
-/// Returns the memory that the program has allocated, with the 16 bytes that an allocator adds to a block at most.
+/// Returns the process's heap usage, assuming the worst-case allocator overhead of 16 bytes per
+/// block.
 fn allocated() -> usize {
     let stats = ALLOCATOR.stats();
     stats.bytes_allocated - stats.bytes_deallocated + 16 * (stats.allocations - stats.deallocations)
 }
 
-/// Returns the entry of a partition that has only its owner's copy.
+/// Returns a partition map entry whose only replica is on the owner.
 fn owned_by(member: &IncarnationStatus) -> Arc<Entry> {
     let (node, incarnation, process) = (member.node.clone(), member.incarnation, member.process);
     Arc::new(Entry {
@@ -180,17 +187,17 @@ fn owned_by(member: &IncarnationStatus) -> Arc<Entry> {
     })
 }
 
-/// This is a hundredth of 1,000,000 memberships in 4,096 partitions, at their owner.
+/// Models 1,000,000 memberships across 4,096 partitions at 1% scale, measured on the owner.
 #[test]
-fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_budget_counts() {
+fn membership_takes_at_most_250_bytes_and_is_accounted_accurately() {
     const PARTITIONS: usize = 41;
     const ROOMS: usize = 100;
     const USERS: usize = 1000;
     const MEMBERS: usize = 100;
-    let _alone = ALONE.lock();
+    let _guard = SERIAL.lock();
     let (live, version) = ([Process::default()], Version(1));
     let incarnations = [IncarnationStatus {
-        node: NodeId::new("n1").expect("a valid id"),
+        node: NodeId::new("n1").expect("valid ID"),
         incarnation: Incarnation(1),
         process: live[0],
         is_live: true,
@@ -221,9 +228,9 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         partition.update(&mut Step::new(members), &owned_by(&incarnations[0]));
         partition
     };
-    let mut all: Vec<_> = (0..PARTITIONS).map(open).collect();
+    let mut partitions: Vec<_> = (0..PARTITIONS).map(open).collect();
     let mut apply = |name: usize, plan: &mut dyn FnMut(&PartitionLog) -> Vec<Operation>| {
-        let partition = &mut all[name % PARTITIONS];
+        let partition = &mut partitions[name % PARTITIONS];
         let operations = plan(partition.copy().expect("the partition is open"));
         partition.append_all(&mut Step::new(members), &operations);
     };
@@ -231,9 +238,9 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
     for number in 0..ROOMS {
         let name = RoomName::new(&format!("room-{}", 1000 + number)).expect("a valid name");
         let room = StreamKey::Room(name);
-        let places = (0..MEMBERS).map(|member| (number * MEMBERS + member) % USERS);
-        let user = |place| UserId::new(&format!("user-{}", 10_000 + place)).expect("a valid id");
-        let users: Vec<_> = places.map(user).collect();
+        let user_indices = (0..MEMBERS).map(|member| (number * MEMBERS + member) % USERS);
+        let user = |index| UserId::new(&format!("user-{}", 10_000 + index)).expect("valid ID");
+        let users: Vec<_> = user_indices.map(user).collect();
         apply(number, &mut |copy| {
             Vec::from_iter(copy.start_tally_operation(&room, version))
         });
@@ -250,17 +257,17 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
                 .collect()
         });
         for change in &changes {
-            let place = change.user.as_str()["user-".len()..].parse();
-            apply(place.expect("a number"), &mut |copy| {
+            let index = change.user.as_str()["user-".len()..].parse();
+            apply(index.expect("a number"), &mut |copy| {
                 Vec::from_iter(copy.index_operation(change))
             });
         }
     }
-    for partition in &mut all {
+    for partition in &mut partitions {
         partition.expire_member_log(members.now + 60_000);
     }
-    let [real, counted] =
+    let [actual, counted] =
         [allocated() - before, budget.usage().total()].map(|bytes| bytes / (ROOMS * MEMBERS));
-    println!("a membership takes {real} bytes, and counts as {counted}");
-    assert!(real <= 250 && real.abs_diff(counted) <= counted / 20);
+    println!("a membership takes {actual} bytes, and counts as {counted}");
+    assert!(actual <= 250 && actual.abs_diff(counted) <= counted / 20);
 }

@@ -1,4 +1,4 @@
-//! The targets of the fuzzer. The test `fuzz_corpus` of the main package uses them, too.
+//! The fuzz targets, which are shared with the main package's `fuzz_corpus` test.
 
 #[path = "../../tests/fuzz_corpus/targets/mod.rs"]
 pub mod targets;

@@ -1,4 +1,4 @@
-//! Requests of backends.
+//! Fuzzes the parsing of backend API requests.
 
 use ringpost_protocol::api::order::{self, Order};
 use ringpost_protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
@@ -9,7 +9,7 @@ use super::requests::check_send;
 
 const MESSAGE_BYTES_MAX: usize = 300;
 
-/// Input: a line with a method, a path and a query, then a body.
+/// The input is a request line (method, path and query), followed by a body.
 pub fn api(data: &[u8]) {
     let split = data.iter().position(|&byte| byte == b'\n');
     let (line, body) = data.split_at(split.map_or(data.len(), |at| at + 1));
@@ -50,7 +50,7 @@ fn check_item(item: Result<order::Item<'_>, order::Rejected>) {
 
 fn check_fault(fault: &Fault) {
     assert!((400..500).contains(&fault.status));
-    let answer = reply::error(fault);
-    assert!(answer.len() < 1000, "the reply quotes too much");
-    assert!(serde_json::from_slice::<serde_json::Value>(&answer).is_ok());
+    let response = reply::error(fault);
+    assert!(response.len() < 1000, "the error quotes too much input");
+    assert!(serde_json::from_slice::<serde_json::Value>(&response).is_ok());
 }

@@ -1,4 +1,4 @@
-//! The texts and numbers of a configuration file that the library reads.
+//! Fuzzes the validation of string and numeric configuration values.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -7,7 +7,8 @@ use ringpost::id::NodeId;
 use ringpost_protocol::client::redirect;
 use ringpost_protocol::websocket::handshake::AllowedOrigin;
 
-/// Input: a TOML file. Every refusal must have a reason, and every accepted configuration must be usable.
+/// The input is a TOML file. Every validation error must have a reason, and every accepted
+/// configuration must be usable.
 pub fn config(data: &[u8]) {
     let Some(table) = std::str::from_utf8(data)
         .ok()
@@ -20,7 +21,7 @@ pub fn config(data: &[u8]) {
         assert!(!error.key.is_empty() && !error.reason.is_empty());
         return;
     }
-    // `Node::check` refuses these.
+    // Invalid origins are rejected later, by `Node::check`.
     let is_rejected = |origin: &String| origin.parse::<AllowedOrigin>().is_err();
     if config.allowed_origins.iter().any(is_rejected) {
         return;
@@ -59,7 +60,7 @@ fn read(table: &toml::Table) -> Config {
         texts.map(str::to_owned).collect()
     };
     let id = text("id").and_then(|id| NodeId::new(&id).ok());
-    let mut config = Config::new(id.unwrap_or_else(|| NodeId::new("n1").expect("a valid id")));
+    let mut config = Config::new(id.unwrap_or_else(|| NodeId::new("n1").expect("valid ID")));
     config.insecure_users = true;
     config.insecure_peers =
         table.get("insecure_peers").and_then(toml::Value::as_bool) == Some(true);

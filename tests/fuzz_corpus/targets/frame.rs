@@ -1,4 +1,4 @@
-//! The frame decoder.
+//! Fuzzes the WebSocket frame decoder.
 
 use ringpost_protocol::websocket::frame::{
     CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, Decoder, Event, FrameLimits, Violation,
@@ -10,35 +10,36 @@ const LIMITS: FrameLimits = FrameLimits {
     fragments_max: 5,
 };
 
-/// Input: one byte that selects the compression and the size of the pieces, then frames. The events must not depend on the
-/// pieces, and must be within the limits.
+/// The input is one byte that selects compression and the chunk size, followed by frames. The
+/// decoded events must respect the limits, and must not depend on the chunking.
 pub fn frame(data: &[u8]) {
     let Some((&first, stream)) = data.split_first() else {
         return;
     };
-    let takes_deflated = first & 1 == 0;
-    let whole = decode(takes_deflated, [stream]);
-    check(&whole);
+    let accepts_deflate = first & 1 == 0;
+    let expected = decode(accepts_deflate, [stream]);
+    check(&expected);
     let size = usize::from(first >> 1).clamp(1, 31);
-    assert_eq!(decode(takes_deflated, stream.chunks(size)), whole);
-    // The pieces grow from one byte.
+    assert_eq!(decode(accepts_deflate, stream.chunks(size)), expected);
+    // Also try chunks of 1, 2, 3, ... bytes.
     let mut rest = stream;
     let growing = (1..).map_while(|size: usize| {
-        let (piece, after) = rest.split_at(size.min(rest.len()));
+        let (chunk, after) = rest.split_at(size.min(rest.len()));
         rest = after;
-        (!piece.is_empty()).then_some(piece)
+        (!chunk.is_empty()).then_some(chunk)
     });
-    assert_eq!(decode(takes_deflated, growing), whole);
+    assert_eq!(decode(accepts_deflate, growing), expected);
 }
 
 type Decoded = (Vec<Event>, Result<bool, Violation>);
 
-/// Returns the events, and either whether the last message is complete, or the violation.
-fn decode<'a>(takes_deflated: bool, pieces: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
-    let mut decoder = Decoder::of_client(takes_deflated);
+/// Returns the decoded events, along with either the violation or whether the input ended on a
+/// message boundary.
+fn decode<'a>(accepts_deflate: bool, chunks: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
+    let mut decoder = Decoder::of_client(accepts_deflate);
     let mut events = Vec::new();
-    for piece in pieces {
-        for event in decoder.decode(&LIMITS, &mut piece.to_vec()) {
+    for chunk in chunks {
+        for event in decoder.decode(&LIMITS, &mut chunk.to_vec()) {
             match event {
                 Ok(event) => events.push(event),
                 Err(violation) => return (events, Err(violation)),
@@ -51,7 +52,7 @@ fn decode<'a>(takes_deflated: bool, pieces: impl IntoIterator<Item = &'a [u8]>) 
     (events, Ok(decoder.is_idle()))
 }
 
-fn check((events, ended): &Decoded) {
+fn check((events, outcome): &Decoded) {
     for event in events {
         match event {
             Event::Text(text) => {
@@ -73,7 +74,7 @@ fn check((events, ended): &Decoded) {
             }
         }
     }
-    if let Err(violation) = ended {
+    if let Err(violation) = outcome {
         assert!(violation.reason.len() <= CLOSE_REASON_BYTES_MAX);
     }
 }

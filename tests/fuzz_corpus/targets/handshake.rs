@@ -1,4 +1,4 @@
-//! Handshakes of clients.
+//! Fuzzes the WebSocket handshake and redirects.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,8 @@ use ringpost_protocol::websocket::handshake::{
 
 const ADVERTISED: &str = "wss://n2.example:7002/base";
 
-/// Input: the head of a request. Redirects must lead to a member, and the headers of the answer must be valid.
+/// The input is an HTTP request head. Redirects must point to a cluster member, and response
+/// headers must be valid.
 pub fn handshake(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let mut lines = text.split('\n').map(|line| line.trim_end_matches('\r'));
@@ -25,7 +26,7 @@ pub fn handshake(data: &[u8]) {
     let headers: HeaderMap = lines.filter_map(field).collect();
     let (_, query) = target.split_once('?').unwrap_or_default();
     check_query(query, &headers);
-    // Hyper passes on only targets that it can parse.
+    // Hyper only passes on requests whose target it can parse.
     if let Ok(uri) = target.parse::<Uri>() {
         let (mut head, ()) = Request::new(()).into_parts();
         head.method = method.parse().unwrap_or_default();
@@ -106,9 +107,9 @@ fn check_query(raw: &str, headers: &HeaderMap) {
             assert_eq!((&onward.user, &onward.resume), (&query.user, &query.resume));
             assert!(onward.hop && onward.redirect.is_none());
         }
-        Err(bad) => assert!(
-            bad.message.len() < 100 && !bad.message.contains(char::is_control),
-            "{bad}"
+        Err(error) => assert!(
+            error.message.len() < 100 && !error.message.contains(char::is_control),
+            "{error}"
         ),
     }
 }

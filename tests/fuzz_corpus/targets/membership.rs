@@ -1,4 +1,4 @@
-//! A member that gets any messages from its peers.
+//! Fuzzes the membership state machine with arbitrary messages from peers.
 
 use std::time::Duration;
 
@@ -11,13 +11,14 @@ use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output
 use ringpost_cluster::ring::view::{Member, MemberState};
 use ringpost_protocol::wire::{GossipCodec, proto};
 
-/// Size of the shortest record: an id of one letter, a generation and a weight.
+/// The size of the smallest member record: a one-letter ID, a generation and a weight.
 const RECORD_BYTES_MIN: usize = 7;
 
-/// Input: steps. Each step has one byte for its kind, two bytes for the length of its data (big-endian), and the data.
+/// The input is a sequence of steps, each consisting of a kind byte, a big-endian 16-bit length and
+/// that many bytes of data.
 ///
-/// Peers must be able to decode everything that the member sends. The member never loses its own record, and the number
-/// of its other records is bounded by the size of the input.
+/// Peers must be able to decode everything that the node sends. The node must never lose its own
+/// record, and the number of other records must be bounded by the input size.
 pub fn membership(data: &[u8]) {
     let identity = identity("n1");
     let config = GossipConfig::default();
@@ -29,18 +30,18 @@ pub fn membership(data: &[u8]) {
         GossipCodec,
         1,
     );
-    let (mut now, mut told) = (Duration::ZERO, 0);
+    let (mut now, mut received_bytes) = (Duration::ZERO, 0);
     let mut rest = data;
     while let [kind, high, low, after @ ..] = rest {
         let length = usize::from(u16::from_be_bytes([*high, *low])).min(after.len());
         let (bytes, next) = after.split_at(length);
         rest = next;
-        told += length;
+        received_bytes += length;
         step(&mut membership, &mut now, *kind, bytes);
-        carry_out(&mut membership);
+        drain_outputs(&mut membership);
         let view = membership.view();
         assert!(view.me().is_some());
-        assert!(view.members.len() <= 1 + told / RECORD_BYTES_MIN);
+        assert!(view.members.len() <= 1 + received_bytes / RECORD_BYTES_MIN);
         assert_eq!(membership.identity().id.as_str(), "n1");
     }
 }
@@ -49,17 +50,17 @@ fn step(membership: &mut Membership<GossipCodec>, now: &mut Duration, kind: u8, 
     match kind % 8 {
         0..=2 => membership.handle(*now, Input::Packet(Bytes::copy_from_slice(bytes))),
         3 => {
-            let asked = proto::MemberList::decode(bytes).ok();
-            if let Some(Ok(asked)) = asked.map(Exchange::try_from) {
-                let answer = membership.exchange_asked(*now, asked);
-                let answer = Exchange::try_from(proto::MemberList::from(answer));
-                answer.expect("peers can decode this");
+            let request = proto::MemberList::decode(bytes).ok();
+            if let Some(Ok(request)) = request.map(Exchange::try_from) {
+                let response = membership.exchange_asked(*now, request);
+                let response = Exchange::try_from(proto::MemberList::from(response));
+                response.expect("peers must be able to decode this");
             }
         }
         4 => {
-            let answer = proto::MemberList::decode(bytes).ok();
-            if let Some(Ok(answer)) = answer.map(Exchange::try_from) {
-                membership.handle(*now, Input::ExchangeAnswered(answer));
+            let response = proto::MemberList::decode(bytes).ok();
+            if let Some(Ok(response)) = response.map(Exchange::try_from) {
+                membership.handle(*now, Input::ExchangeAnswered(response));
             }
         }
         5 | 6 => {
@@ -82,18 +83,18 @@ fn step(membership: &mut Membership<GossipCodec>, now: &mut Duration, kind: u8, 
     }
 }
 
-fn carry_out(membership: &mut Membership<GossipCodec>) {
+fn drain_outputs(membership: &mut Membership<GossipCodec>) {
     while let Some(output) = membership.poll_output() {
         match output {
             Output::Send(_, packet) => {
                 let mut rest = &*packet;
                 GossipCodec
                     .decode_header(&mut rest)
-                    .expect("peers can decode this");
+                    .expect("peers must be able to decode this");
             }
             Output::Exchange(_, exchange) => {
                 let exchange = Exchange::try_from(proto::MemberList::from(exchange));
-                exchange.expect("peers can decode this");
+                exchange.expect("peers must be able to decode this");
             }
             Output::ViewChanged(_) | Output::Replaced { .. } => {}
         }
@@ -102,7 +103,7 @@ fn carry_out(membership: &mut Membership<GossipCodec>) {
 
 fn identity(id: &str) -> Identity {
     Identity::new(Member {
-        id: NodeId::new(id).expect("a valid id"),
+        id: NodeId::new(id).expect("valid ID"),
         generation: Generation(1_732_350_000_123),
         revision: 0,
         peer: "127.0.0.1:7101".into(),

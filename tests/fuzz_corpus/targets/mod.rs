@@ -1,7 +1,7 @@
-//! The fuzz targets. Each one takes any bytes, and panics if the code breaks a promise.
+//! The fuzz targets. Each one accepts arbitrary bytes, and panics if an invariant is violated.
 //!
-//! The fuzzer (`fuzz/`) and the replay of its corpus (this test) both include this module. It uses only the public
-//! parts of the library.
+//! This module is included both by the fuzzer (`fuzz/`) and by the test that replays its corpus, so
+//! it can use only items that the crates export.
 
 mod api;
 mod config;
@@ -25,10 +25,10 @@ pub use peer::peer;
 pub use peer_wire::peer_wire;
 pub use requests::json_request;
 
-/// The name of the corpus, and the target.
+/// A corpus name and its target function.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All targets.
+/// Every fuzz target.
 pub const TARGETS: [Target; 11] = [
     ("api", api),
     ("config", config),

@@ -1,18 +1,18 @@
-//! The list of allowed origins, and the `Origin` headers that it allows.
+//! Fuzzes the matching of `Origin` headers against the allowlist.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderValue, ORIGIN};
 use ringpost_protocol::websocket::handshake::{AllowedOrigin, origin};
 
-/// Input: three lines with an entry of the list, an `Origin` and a `Host`.
+/// The input is three lines: an allowlist entry, an `Origin` and a `Host`.
 pub fn origin(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
     let mut lines = text.split('\n');
     let mut line = || lines.next().unwrap_or_default();
-    let (entry, asked, host) = (line(), line(), line());
-    let Ok(value) = HeaderValue::from_str(asked) else {
+    let (entry, requested, host) = (line(), line(), line());
+    let Ok(value) = HeaderValue::from_str(requested) else {
         return;
     };
     let headers: HeaderMap = [(ORIGIN, value)].into_iter().collect();
@@ -22,17 +22,17 @@ pub fn origin(data: &[u8]) {
     };
     assert!(!matches!(entry, "*" | "null"));
     if let Ok(echoed) = origin::allowed(&[listed], Some(host), [], &headers) {
-        assert_eq!(echoed.as_deref(), Some(asked));
-        let (entry, asked) = (entry.to_ascii_lowercase(), asked.to_ascii_lowercase());
+        assert_eq!(echoed.as_deref(), Some(requested));
+        let (entry, requested) = (entry.to_ascii_lowercase(), requested.to_ascii_lowercase());
         if let Some((scheme, domain)) = entry.split_once("://*.") {
             let (domain, _) = domain.split_once(':').unwrap_or((domain, ""));
-            let asked = asked
+            let requested = requested
                 .strip_prefix(&format!("{scheme}://"))
                 .expect("the same scheme");
-            let (host, _) = asked.split_once(':').unwrap_or((asked, ""));
-            let below = host.strip_suffix(&format!(".{domain}"));
+            let (host, _) = requested.split_once(':').unwrap_or((requested, ""));
+            let subdomain = host.strip_suffix(&format!(".{domain}"));
             assert!(
-                below.is_some_and(|labels| !labels.is_empty()),
+                subdomain.is_some_and(|labels| !labels.is_empty()),
                 "{host} for {domain}"
             );
         }

@@ -1,4 +1,4 @@
-//! A node whose peers and clients send any requests and replies.
+//! Fuzzes a node's router with arbitrary requests and replies from peers and clients.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::conversations::requests;
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::json::{encode, parse};
-use ringpost_protocol::client::{Request as Asked, RequestLimits};
+use ringpost_protocol::client::{Request as ClientRequest, RequestLimits};
 use ringpost_protocol::link::{PeerId, Request};
 use ringpost_protocol::wire::{Replies, Requests, Wire as _};
 use ringpost_replication::PartitionConfig;
@@ -28,12 +28,12 @@ use ringpost_server::router::{
 use ringpost_server::runtime::clock::Clock;
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
-/// Fewer than a node has, so that each input is quick.
+/// Fewer partitions than a real node has, to keep each run fast.
 const PARTITIONS: Partitions = Partitions(6);
 const SESSIONS_MAX: usize = 3;
 const START_MS: u64 = 1_732_350_000_123;
 
-/// Small limits, so that some streams are full.
+/// Small limits, so that inputs can fill a stream.
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 4,
     waiting_bytes_max: 4096,
@@ -44,10 +44,12 @@ const LIMITS: StreamLimits = StreamLimits {
     when_full: ringpost_chat::WhenFull::Reject,
 };
 
-/// Views with all three nodes, and without the last one. They are built once, because rings take the most time.
+/// Two views, one with all three nodes and one without the last. They are cached because building
+/// the rings would otherwise dominate the run time.
 static VIEWS: LazyLock<[Arc<View>; 2]> = LazyLock::new(|| [view(3), view(2)]);
 
-/// A map that all three nodes have joined, after its first elections. Its name is small, so that inputs find it.
+/// A partition map that all three nodes have joined, after the first elections. Its ID is a small
+/// number, so that the fuzzer can guess it.
 static MAP: LazyLock<PartitionMap> = LazyLock::new(|| {
     let mut map = PartitionMap::founded(1);
     for member in &VIEWS[0].members {
@@ -65,7 +67,7 @@ static MAP: LazyLock<PartitionMap> = LazyLock::new(|| {
             is_leaving: false,
             has_drained: false,
         };
-        map.apply(&applicant.next_record(&map).expect("it has not joined"));
+        map.apply(&applicant.next_record(&map).expect("the node has not joined yet"));
     }
     elect(&mut map, &VIEWS[0]);
     map
@@ -77,7 +79,8 @@ fn elect(map: &mut PartitionMap, view: &View) {
     }
 }
 
-/// Input: steps. Each step has one byte for its kind, two bytes for the length of its data (big-endian), and the data.
+/// The input is a sequence of steps, each consisting of a kind byte, a big-endian 16-bit length and
+/// that many bytes of data.
 pub fn peer(data: &[u8]) {
     let mut node = Node::new();
     let mut rest = data;
@@ -86,14 +89,14 @@ pub fn peer(data: &[u8]) {
         let (bytes, next) = after.split_at(length);
         rest = next;
         node.step(*kind, bytes);
-        node.carry_out();
+        node.drain_outputs();
     }
 }
 
 #[derive(Debug, Default)]
-struct Hands(AtomicU64);
+struct FakeClock(AtomicU64);
 
-impl Clock for Hands {
+impl Clock for FakeClock {
     fn now(&self) -> Instant {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         *START + Duration::from_millis(self.0.load(Ordering::Relaxed))
@@ -107,20 +110,20 @@ impl Clock for Hands {
 struct Node {
     router: Router,
     map: PartitionMap,
-    clock: Arc<Hands>,
+    clock: Arc<FakeClock>,
     replies: Arc<ReplyQueue>,
     sessions: VecDeque<Arc<Session>>,
-    /// Links with a connection. Each peer has at most one connection at a time.
+    /// The links that are currently connected. Each peer has at most one connection at a time.
     connected: Vec<Arc<PeerLink>>,
 }
 
 impl Node {
     fn new() -> Self {
-        let clock = Arc::new(Hands::default());
+        let clock = Arc::new(FakeClock::default());
         let shared: Arc<dyn Clock> = Arc::clone(&clock) as _;
         let router = Router::new(Arc::clone(&VIEWS[0]), config(), 1, shared);
         router.apply_view(Arc::clone(&VIEWS[0]));
-        router.cluster.found();
+        router.cluster.bootstrap();
         let mut node = Self {
             router,
             map: MAP.clone(),
@@ -130,7 +133,7 @@ impl Node {
             sessions: VecDeque::new(),
         };
         node.publish_map();
-        node.carry_out();
+        node.drain_outputs();
         node
     }
 
@@ -153,7 +156,8 @@ impl Node {
             0..=4 => {
                 let mut batch = Requests::decode(bytes).map_or(Vec::new(), |batch| batch.items);
                 for (_, request) in &mut batch {
-                    // The decoder checks partitions against the number that a node has.
+                    // The decoder validates partition IDs against the real partition count, so wrap
+                    // them into this node's smaller range.
                     if let Request::Replica(partition, _)
                     | Request::TrimFeed(ringpost_chat::FeedTrim { partition, .. })
                     | Request::Evict(Eviction { partition, .. }) = request
@@ -171,17 +175,17 @@ impl Node {
                     }
                 }
             }
-            8 => self.pass(u64::try_from(bytes.len()).unwrap_or(0) * 50),
-            9 => self.pass(100),
+            8 => self.advance_clock(u64::try_from(bytes.len()).unwrap_or(0) * 50),
+            9 => self.advance_clock(100),
             10 => self.open(bytes),
-            11 => self.ask(bytes),
+            11 => self.client_request(bytes),
             12 => {
                 if let Some(session) = self.sessions.pop_front() {
                     self.router.close(&session);
                 }
             }
             13 => self.router.peer_opened(&peer.node),
-            14 => self.connect_or_break(&peer.node),
+            14 => self.toggle_link(&peer.node),
             _ => {
                 let view = &VIEWS[bytes.len() % 2];
                 self.router.apply_view(Arc::clone(view));
@@ -191,7 +195,7 @@ impl Node {
         }
     }
 
-    fn connect_or_break(&mut self, peer: &NodeId) {
+    fn toggle_link(&mut self, peer: &NodeId) {
         let topology = self.router.topology().clone();
         let Some(link) = topology.link(peer) else {
             return;
@@ -206,7 +210,7 @@ impl Node {
         }
     }
 
-    fn pass(&self, ms: u64) {
+    fn advance_clock(&self, ms: u64) {
         self.clock.0.fetch_add(ms.max(1), Ordering::Relaxed);
         self.router.tick();
         self.router.fan_out_next();
@@ -232,8 +236,8 @@ impl Node {
         }
     }
 
-    /// Handles a request of a client, as `session` does.
-    fn ask(&self, text: &[u8]) {
+    /// Dispatches a client request, as the `session` module would.
+    fn client_request(&self, text: &[u8]) {
         let limits = RequestLimits {
             presence_users_max: 5,
             rooms_max: 5,
@@ -241,36 +245,36 @@ impl Node {
         let (Some(session), Ok(text)) = (self.sessions.back(), std::str::from_utf8(text)) else {
             return;
         };
-        let Ok(asked) = parse(text, &limits) else {
+        let Ok(request) = parse(text, &limits) else {
             return;
         };
-        match asked {
-            Asked::Ack { position } => {
+        match request {
+            ClientRequest::Ack { position } => {
                 if let Some(position) = position {
                     self.router.ack(session, position);
                 }
             }
-            Asked::Send(send) => self.router.send(session, &send),
-            Asked::Join(join) => {
+            ClientRequest::Send(send) => self.router.send(session, &send),
+            ClientRequest::Join(join) => {
                 if let Some(mut joining) = self.router.begin_join(session, join, false) {
                     while self.router.join_next(&mut joining) {}
                 }
             }
-            Asked::History { id, room, page } => {
+            ClientRequest::History { id, room, page } => {
                 self.router.history(session, &id, room, page, None);
             }
-            Asked::Rooms { id, selection } => self
+            ClientRequest::Rooms { id, selection } => self
                 .router
                 .call_conversations(requests::rooms(session, &id, selection), None),
-            Asked::Members { id, room, query } => self
+            ClientRequest::Members { id, room, query } => self
                 .router
                 .call_conversations(requests::members(session, &id, room, query), None),
-            Asked::Read { id, room, position } => {
+            ClientRequest::Read { id, room, position } => {
                 self.router
                     .call_conversations(requests::mark_read(session, &id, room, position), None);
             }
-            Asked::Leave { room, .. } => _ = self.router.leave(session, &room),
-            Asked::Presence {
+            ClientRequest::Leave { room, .. } => _ = self.router.leave(session, &room),
+            ClientRequest::Presence {
                 id,
                 users,
                 subscribe,
@@ -280,7 +284,7 @@ impl Node {
                 self.router
                     .query_presence(Query::online(session, &id, users), None);
             }
-            Asked::RoomPresence {
+            ClientRequest::RoomPresence {
                 id,
                 room,
                 after,
@@ -291,35 +295,36 @@ impl Node {
                 self.router
                     .query_presence(Query::users(session, &id, room, after), None);
             }
-            Asked::MembersPresence { room, .. } => {
+            ClientRequest::MembersPresence { room, .. } => {
                 let call = requests::members_for_presence(&**session, room, |_| ());
                 self.router.call_conversations(call, None);
             }
-            // Without authentication there are no tokens, and there is no backend for calls. JSON has no `Clients`.
-            Asked::Ping { .. }
-            | Asked::Auth { .. }
-            | Asked::Clients { .. }
-            | Asked::JoinClaimed(_)
-            | Asked::JoinWithToken { .. }
-            | Asked::RenewRoomToken { .. }
-            | Asked::Call(_) => {}
+            // This node has no tokens to verify and no backend to call, and the JSON protocol has
+            // no `Clients` request.
+            ClientRequest::Ping { .. }
+            | ClientRequest::Auth { .. }
+            | ClientRequest::Clients { .. }
+            | ClientRequest::JoinClaimed(_)
+            | ClientRequest::JoinWithToken { .. }
+            | ClientRequest::RenewRoomToken { .. }
+            | ClientRequest::Call(_) => {}
         }
     }
 
-    /// Applies the node's proposals. Checks that peers can decode everything that it sends, and that frames for clients are
-    /// within the limit.
-    fn carry_out(&mut self) {
+    /// Applies the node's proposals and drains its output. Asserts that peers can decode everything
+    /// it sends, and that client output stays within the limit.
+    fn drain_outputs(&mut self) {
         if let Some(record) = self.router.cluster.take_proposals() {
             self.map.apply(&record);
             self.publish_map();
         }
         let replies = Replies::new(self.replies.take()).encode_to_vec();
-        let replies = Replies::decode(&replies).expect("the peer can decode it");
+        let replies = Replies::decode(&replies).expect("peers must be able to decode this");
         assert!(replies.rejected.is_empty(), "{:?}", replies.rejected);
         let topology = self.router.topology();
         for link in topology.links() {
             let requests = Requests::new(link.take_batch(256, 256 * 1024)).encode_to_vec();
-            let requests = Requests::decode(&requests).expect("the peer can decode it");
+            let requests = Requests::decode(&requests).expect("peers must be able to decode this");
             assert!(requests.rejected.is_empty(), "{:?}", requests.rejected);
         }
         let cx = Context::from_waker(Waker::noop());
@@ -402,5 +407,5 @@ fn view(count: usize) -> Arc<View> {
 }
 
 fn node_id(number: usize) -> NodeId {
-    NodeId::new(&format!("n{number}")).expect("a valid id")
+    NodeId::new(&format!("n{number}")).expect("valid ID")
 }

@@ -1,4 +1,4 @@
-//! Messages of peers.
+//! Fuzzes the decoding of peer messages.
 
 use std::fmt::Debug;
 
@@ -8,8 +8,8 @@ use prost::Message;
 use ringpost_cluster::membership::Exchange;
 use ringpost_protocol::wire::{Batch, GossipCodec, Replies, Requests, Wire, WireError, proto};
 
-/// Input: one byte that selects a type, then a value. A decoded value must not change when it is encoded and decoded
-/// again.
+/// The input is one byte that selects a message type, followed by an encoded value. Any value that
+/// decodes must survive a round trip unchanged.
 pub fn peer_wire(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else {
         return;
@@ -18,23 +18,23 @@ pub fn peer_wire(data: &[u8]) {
         0 => header(bytes),
         1 => member(bytes),
         2 | 3 => {
-            if let Some(Ok(told)) = decode::<proto::MemberList>(bytes).map(Exchange::try_from) {
-                let again = Exchange::try_from(proto::MemberList::from(told.clone()));
-                let again = again.expect("the exchange is valid again");
-                assert_eq!((again.from, again.members), (told.from, told.members));
+            if let Some(Ok(exchange)) = decode::<proto::MemberList>(bytes).map(Exchange::try_from) {
+                let again = Exchange::try_from(proto::MemberList::from(exchange.clone()));
+                let again = again.expect("a re-encoded exchange must be valid");
+                assert_eq!((again.from, again.members), (exchange.from, exchange.members));
             }
         }
-        4 => same_again(Requests::decode(bytes)),
-        _ => same_again(Replies::decode(bytes)),
+        4 => assert_round_trips(Requests::decode(bytes)),
+        _ => assert_round_trips(Replies::decode(bytes)),
     }
 }
 
-/// Decodes a message from a single buffer, as for a connection.
+/// Decodes a message from a single buffer, as a connection would.
 fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     M::decode(Bytes::copy_from_slice(bytes)).ok()
 }
 
-fn same_again<T: Clone + PartialEq + Debug>(batch: Result<Batch<T>, WireError>)
+fn assert_round_trips<T: Clone + PartialEq + Debug>(batch: Result<Batch<T>, WireError>)
 where
     Batch<T>: Wire<Proto: Message + Default>,
 {
@@ -42,7 +42,7 @@ where
     let items = batch.items.clone();
     let again = Batch::<T>::decode(&batch.encode_to_vec()).expect("valid bytes");
     assert_eq!(again.items, items);
-    assert!(again.rejected.is_empty(), "a valid item was refused");
+    assert!(again.rejected.is_empty(), "a valid item was rejected");
 }
 
 fn header(mut bytes: &[u8]) {
@@ -50,7 +50,7 @@ fn header(mut bytes: &[u8]) {
         let mut again = Vec::new();
         GossipCodec
             .encode_header(&header, &mut again)
-            .expect("the buffer can grow");
+            .expect("writing to a Vec cannot fail");
         assert_eq!(GossipCodec.decode_header(&*again), Ok(header));
     }
 }
@@ -60,7 +60,7 @@ fn member(mut bytes: &[u8]) {
         let mut again = Vec::new();
         GossipCodec
             .encode_member(&record, &mut again)
-            .expect("the buffer can grow");
+            .expect("writing to a Vec cannot fail");
         assert_eq!(GossipCodec.decode_member(&*again), Ok(record));
     }
 }

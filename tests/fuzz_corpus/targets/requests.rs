@@ -1,4 +1,4 @@
-//! Requests of clients.
+//! Fuzzes the parsing of client requests.
 
 use ringpost_protocol::client::json::{encode, parse};
 use ringpost_protocol::client::{
@@ -12,10 +12,10 @@ const LIMITS: RequestLimits = RequestLimits {
     rooms_max: 5,
 };
 
-/// Maximum length of an error message. It must not quote long texts of a client.
-const SENTENCE_BYTES_MAX: usize = 300;
+/// Maximum length of an error message, which must not quote long client input.
+const ERROR_BYTES_MAX: usize = 300;
 
-/// Input: a text message.
+/// The input is a text message.
 pub fn json_request(data: &[u8]) {
     if let Ok(text) = std::str::from_utf8(data) {
         match parse(text, &LIMITS) {
@@ -58,17 +58,17 @@ fn check_request(request: &Request<'_>) {
         Request::JoinClaimed(_)
         | Request::JoinWithToken { .. }
         | Request::RenewRoomToken { .. } => {
-            panic!("this protocol has no tokens for rooms");
+            panic!("this protocol has no room tokens");
         }
         Request::Ack { .. } | Request::Ping { id: None } => {}
         Request::Ping { id: Some(id) } => check_id(id),
     }
 }
 
-/// Checks an accepted message of a client or backend.
+/// Checks the invariants of a successfully parsed client or backend message.
 pub fn check_send(send: &SendRequest<'_>) {
-    let is_unnamed = send.id.is_empty() && send.qos == Qos::AtMostOnce;
-    if !is_unnamed {
+    let has_no_id = send.id.is_empty() && send.qos == Qos::AtMostOnce;
+    if !has_no_id {
         check_id(&send.id);
     }
     assert_eq!(
@@ -88,7 +88,7 @@ fn check_rejection(invalid: &InvalidRequest) {
     }
     let rejection = invalid.rejection.clone();
     let message = &rejection.message;
-    assert!(message.len() <= SENTENCE_BYTES_MAX, "{message}");
+    assert!(message.len() <= ERROR_BYTES_MAX, "{message}");
     let reply = encode(&match &invalid.id {
         Some(id) => Reply::Failed {
             id: id.into(),
