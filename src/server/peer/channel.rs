@@ -1,4 +1,4 @@
-//! The channel on which this node calls another one.
+//! The gRPC channel for outgoing requests to a peer.
 
 use std::task::{Context, Poll};
 
@@ -13,15 +13,17 @@ use tower_service::Service;
 
 use super::connection::Connector;
 
-/// tonic 0.14 panics if this header or trailer of an answer is not base64. Nodes do not use it.
+/// tonic 0.14 panics if a response has this header or trailer and its value is not valid base64.
+/// Ringpost never sets it.
 const STATUS_DETAILS: &str = "grpc-status-details-bin";
 
-/// tonic's channel, with [`STATUS_DETAILS`] removed from all answers, so that a peer cannot make this node panic.
+/// Wraps tonic's channel to strip [`STATUS_DETAILS`] from every response, so that a peer cannot
+/// make this node panic.
 #[derive(Clone)]
 pub(super) struct Channel(transport::Channel);
 
 impl Channel {
-    /// Creates a channel that connects at the first call, and again after an error.
+    /// Creates a channel that connects on first use and reconnects after an error.
     pub fn new(endpoint: &Endpoint, connector: Connector) -> Self {
         Self(endpoint.connect_with_connector_lazy(connector))
     }
@@ -41,9 +43,9 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-fn without_status_details(mut answer: Response<Body>) -> Response<Body> {
-    answer.headers_mut().remove(STATUS_DETAILS);
-    answer.map(|body| {
+fn without_status_details(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().remove(STATUS_DETAILS);
+    response.map(|body| {
         Body::new(body.map_frame(|mut frame| {
             if let Some(trailers) = frame.trailers_mut() {
                 trailers.remove(STATUS_DETAILS);

@@ -1,4 +1,7 @@
-//! The socket of a connection between nodes, plain or encrypted, direct or through a tunnel, and the connector that opens one.
+//! Sockets between nodes, and the connector that opens them.
+//!
+//! A connection runs over TCP or through a tunnel, in either case with or without TLS.
+//! [`PeerStream`] hides these differences from hyper.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -29,42 +32,43 @@ use super::PeerGate;
 use super::silence::WatchedSocket;
 use crate::credentials::Admitted;
 
-/// Maximum time to open a connection, including its TLS handshake. Without it an
-/// attempt would go on after its caller has given up.
+/// Timeout for opening a connection, including the TLS handshake. Without it, an attempt could
+/// outlive the request that started it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// `TCP_USER_TIMEOUT` for gossip: the maximum time until the other host
-/// acknowledges sent bytes. Other systems than Linux notice a broken path later.
+/// `TCP_USER_TIMEOUT` for gossip connections: how long sent bytes may remain unacknowledged. The
+/// option is set only on Linux, so other systems take longer to detect a broken path.
 #[cfg(target_os = "linux")]
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
+const GOSSIP_USER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What carries the bytes of a connection: TCP (`Left`), or this node's end of a tunnel (`Right`).
+/// The underlying byte stream: a TCP socket (`Left`) or the local end of a tunnel (`Right`).
 pub(super) type Transport = Either<TcpStream, DuplexStream>;
-/// A connection: plain (`Left`), or with TLS (`Right`).
+/// A [`Transport`], either in plaintext (`Left`) or wrapped in TLS (`Right`).
 pub(super) type Socket = Either<Transport, Box<TlsStream<Transport>>>;
 
-/// A connection to or from another node, after the TLS handshake if there is one.
+/// An incoming or outgoing peer connection that has completed its TLS handshake, if any.
 pub(super) struct PeerStream {
     io: WatchedSocket<Socket>,
     gate: Arc<PeerGate>,
     pub info: PeerInfo,
-    /// Bytes that the listener has already read, the HTTP/2 preface. The next reads return them first.
+    /// The HTTP/2 preface, which the listener has already consumed. Reads return these bytes first.
     pub head: &'static [u8],
-    /// Completes when the peer's certificate is no longer accepted.
+    /// Completes when the peer's certificate is no longer trusted.
     withdrawn: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    /// Receives the runtime that the connection is to move to; see [`Self::movable`].
+    /// Receives the runtime to move the socket to. See [`Self::movable`].
     destination: Option<oneshot::Receiver<Handle>>,
 }
 
-/// What is known about the other end of a connection.
+/// The address and identity of a connection's remote end.
 #[derive(Clone)]
 pub(super) struct PeerInfo {
     pub remote: SocketAddr,
-    /// `None` if peers are not authenticated.
+    /// The peer's verified identity, or `None` if TLS between nodes is disabled.
     pub admitted: Option<Arc<Admitted>>,
 }
 
 impl PeerStream {
-    /// Wraps a socket. Reads and writes fail as soon as the certificate in `info` is no longer accepted, or the peer is silent.
+    /// Wraps a socket. Reads and writes fail once the certificate in `info` is no longer trusted or
+    /// the peer goes silent.
     pub fn new(io: Socket, gate: Arc<PeerGate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
         let withdrawn =
@@ -79,15 +83,19 @@ impl PeerStream {
         }
     }
 
-    /// Returns a sender with which to move the socket to another runtime, even after hyper has taken this stream. Without
-    /// the move, the first runtime would keep polling the socket, and would have to wake the second one for each read.
+    /// Returns a sender that moves the socket to another runtime, even after hyper has taken
+    /// ownership of this stream.
+    ///
+    /// Without the move, the original runtime would keep polling the socket and would have to wake
+    /// the new runtime for every read.
     pub fn movable(&mut self) -> oneshot::Sender<Handle> {
         let (mover, destination) = oneshot::channel();
         self.destination = Some(destination);
         mover
     }
 
-    /// Returns the socket, after moving it if that was asked for. Fails if the peer's certificate is withdrawn.
+    /// Returns the socket, first moving it to another runtime if that was requested. Fails if the
+    /// peer's certificate is no longer trusted.
     fn socket(&mut self, cx: &mut Context<'_>) -> io::Result<&mut WatchedSocket<Socket>> {
         if let Some(withdrawn) = &mut self.withdrawn
             && withdrawn.as_mut().poll(cx).is_ready()
@@ -100,12 +108,12 @@ impl PeerStream {
                 Socket::Left(stream) => stream,
                 Socket::Right(stream) => stream.get_mut().0,
             };
-            let _inside = runtime.enter();
-            // Tokio registers a socket with the runtime in which it is created. So replace it
-            // by a duplicate that is created in the new one.
+            let _guard = runtime.enter();
+            // Tokio binds a socket to the runtime in which it was created, so replace it with a
+            // duplicate created in the new runtime.
             if let Transport::Left(stream) = transport {
-                let same = SockRef::from(&*stream).try_clone()?;
-                *stream = TcpStream::from_std(same.into())?;
+                let duplicate = SockRef::from(&*stream).try_clone()?;
+                *stream = TcpStream::from_std(duplicate.into())?;
             }
             self.io.restart();
         }
@@ -122,7 +130,8 @@ impl AsyncRead for PeerStream {
             return Pin::new(&mut this.head).poll_read(cx, buf);
         }
         let polled = Pin::new(this.socket(cx)?).poll_read(cx, buf);
-        // In TLS 1.3 a client learns only here that the server refuses its certificate.
+        // In TLS 1.3, the client only finds out that the server rejected its certificate when it
+        // reads.
         if let Poll::Ready(Err(error)) = &polled
             && let Some(cause) = error.get_ref()
             && cause.is::<rustls::Error>()
@@ -159,95 +168,101 @@ impl AsyncWrite for PeerStream {
     }
 }
 
-/// Opens the connections to one address.
+/// Opens connections to a single peer address.
 #[derive(Clone)]
 pub(super) struct Connector {
     gate: Arc<PeerGate>,
-    /// Node at the other end of a link, which the certificate must name. `None` for gossip, which accepts any node.
-    wanted: Option<NodeId>,
-    /// The certificate of the last peer that answered.
+    /// The node that the peer's certificate must identify. `None` for gossip, which accepts any
+    /// node.
+    expected_node: Option<NodeId>,
+    /// The verified identity from the most recent TLS handshake.
     last_peer: Arc<Mutex<Option<Arc<Admitted>>>>,
     source: TransportSource,
 }
 
-/// How a [`Connector`] gets its [`Transport`].
+/// Where a [`Connector`] obtains its [`Transport`].
 #[derive(Clone)]
 enum TransportSource {
-    /// By TCP, with this time for its handshake.
+    /// Dials TCP, with this handshake timeout.
     Tcp(Duration),
-    /// From a tunnel, which serves one connection.
+    /// Uses an open tunnel, which is good for only one connection.
     Tunnel(Arc<Mutex<Option<DuplexStream>>>),
 }
 
-/// Connects to `host:port`, unless it is outside `--peer-networks`. `limit` is the time for the TCP handshake.
+/// Connects to `host:port`, skipping any resolved address outside `--peer-networks`. `limit` is the
+/// TCP handshake timeout.
 pub(super) async fn connect_tcp(
     gate: &PeerGate,
     address: &str,
     limit: Duration,
 ) -> io::Result<TcpStream> {
-    let found = tokio::net::lookup_host(address).await?;
-    let (inside, outside): (Vec<_>, Vec<_>) =
-        found.partition(|address: &SocketAddr| permits(&gate.networks, address.ip()));
-    if inside.is_empty()
-        && let Some(outside) = outside.first()
+    let resolved = tokio::net::lookup_host(address).await?;
+    let (allowed, denied): (Vec<_>, Vec<_>) =
+        resolved.partition(|address: &SocketAddr| permits(&gate.networks, address.ip()));
+    if allowed.is_empty()
+        && let Some(denied) = denied.first()
     {
-        let reason = "it is not in --peer-networks, and not called";
-        gate.reject(outside, reason);
+        let reason = "it is not in --peer-networks, so it was not dialed";
+        gate.reject(denied, reason);
         return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
     }
-    let stream = timeout(limit, TcpStream::connect(inside.as_slice())).await??;
-    // Small batches are sent at once.
+    let stream = timeout(limit, TcpStream::connect(allowed.as_slice())).await??;
+    // Don't let Nagle's algorithm delay small batches.
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 impl Connector {
-    /// Creates a connector for a link to the node `wanted`, or with `None` for gossip.
-    pub fn new(gate: &Arc<PeerGate>, wanted: Option<NodeId>) -> Self {
+    /// Creates a connector that accepts only `expected_node`. Gossip passes `None` to accept any
+    /// node.
+    pub fn new(gate: &Arc<PeerGate>, expected_node: Option<NodeId>) -> Self {
         Self {
             gate: Arc::clone(gate),
-            wanted,
+            expected_node,
             last_peer: Arc::default(),
             source: TransportSource::Tcp(CONNECT_TIMEOUT),
         }
     }
 
-    /// Limits the time for the TCP handshake.
+    /// Sets the TCP handshake timeout.
     pub fn with_tcp_timeout(self, limit: Duration) -> Self {
         let source = TransportSource::Tcp(limit);
         Self { source, ..self }
     }
 
-    /// Makes the connector use a tunnel in place of TCP. It can then connect only once.
+    /// Connects through `tunnel` instead of dialing TCP. The resulting connector can connect only
+    /// once.
     pub fn through(self, tunnel: DuplexStream) -> Self {
         let source = TransportSource::Tunnel(Arc::new(Mutex::new(Some(tunnel))));
         Self { source, ..self }
     }
 
-    /// Returns true if the last peer's certificate names `node`, or if peers use no TLS.
+    /// Returns true if the most recent peer's certificate is valid for `node`, or if TLS between
+    /// nodes is disabled.
     pub fn is_certified_as(&self, node: &str) -> bool {
         let last_peer = locked(&self.last_peer);
         self.gate.tls.is_none()
             || last_peer
                 .as_ref()
-                .is_some_and(|admitted| admitted.names.has(node))
+                .is_some_and(|admitted| admitted.names.contains(node))
     }
 
-    /// Returns the transport to `host:port`, and the address at its other end.
+    /// Opens a transport to `host:port`, and returns it with the remote address.
     async fn transport(&self, address: &str) -> io::Result<(Transport, SocketAddr)> {
         match &self.source {
             TransportSource::Tcp(limit) => {
                 let stream = connect_tcp(&self.gate, address, *limit).await?;
                 #[cfg(target_os = "linux")]
-                if self.wanted.is_none() {
-                    SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
+                if self.expected_node.is_none() {
+                    SockRef::from(&stream).set_tcp_user_timeout(Some(GOSSIP_USER_TIMEOUT))?;
                 }
                 let remote = stream.peer_addr()?;
                 Ok((Transport::Left(stream), remote))
             }
             TransportSource::Tunnel(tunnel) => {
                 let tunnel = locked(tunnel).take().ok_or(ErrorKind::NotConnected)?;
-                // The relay resolves host names, so this node may not know the IP address. It is needed only for the log.
+                // The relay resolves host names, so the IP address may be unknown here. It is only
+                // needed for logging.
                 let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
                 Ok((Transport::Right(tunnel), address.parse().unwrap_or(unknown)))
             }
@@ -261,7 +276,8 @@ impl Connector {
             None => (Socket::Left(stream), None),
             Some(tls) => {
                 let credentials = tls.load_full();
-                // TLS needs a name here. It is neither sent nor verified: certificates name node ids, not addresses.
+                // rustls requires a server name, but this one is neither sent nor verified. Peer
+                // certificates identify node IDs, not addresses.
                 let name = ServerName::IpAddress(remote.ip().into());
                 let connector = TlsConnector::from(Arc::clone(&credentials.client));
                 let connected = connector.connect(name, stream).await;
@@ -270,10 +286,10 @@ impl Connector {
                 let admitted = admitted
                     .map_err(|reason| io::Error::new(ErrorKind::PermissionDenied, reason))?;
                 let names = &admitted.names;
-                if let Some(wanted) = &self.wanted
-                    && !names.has(wanted.as_str())
+                if let Some(expected_node) = &self.expected_node
+                    && !names.contains(expected_node.as_str())
                 {
-                    let reason = format!("its certificate is for {names}, and {wanted} was called");
+                    let reason = format!("its certificate is for {names}, but expected {expected_node}");
                     self.gate.reject(remote, &reason);
                     return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
                 }
@@ -297,7 +313,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
-        let dialling = async move { connector.dial(&uri).await.map(TokioIo::new) };
-        Box::pin(async move { timeout(CONNECT_TIMEOUT, dialling).await? })
+        let dialing = async move { connector.dial(&uri).await.map(TokioIo::new) };
+        Box::pin(async move { timeout(CONNECT_TIMEOUT, dialing).await? })
     }
 }

@@ -1,7 +1,12 @@
-//! Drives the membership state machine: passes packets, exchanges and time to it, and carries out its outputs.
+//! Drives the membership state machine by feeding it packets and timeouts and executing its
+//! outputs.
 //!
-//! Gossip has a connection to each peer, separate from the links. If an exchange gets no answer, its connection is dropped,
-//! because after a network partition an old TCP connection can stay silent for seconds. The next packet opens a new one.
+//! Gossip has two kinds of traffic. *Packets* are the failure detector's one-way messages, and may
+//! be lost. An *exchange* is a request in which two nodes compare and merge their member lists.
+//!
+//! Both use a dedicated connection to each peer, separate from the link. If an exchange times out,
+//! its connection is dropped, because a TCP connection can stay silent for seconds after a network
+//! partition has healed. The next packet opens a new connection.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -37,56 +42,59 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::service::Readiness;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that a node gets to send its last packets before it ends.
+/// How long a node waits for its final packets to be sent before it exits.
 pub(crate) const FINAL_PACKETS_TIME: Duration = Duration::from_millis(100);
-/// The status of an exchange that is refused because the nodes' clocks differ.
+/// The status code for an exchange that is rejected because of clock skew.
 pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
-/// Most packets that wait to be sent to one peer. More are dropped, and the failure detector treats them as lost.
+/// Maximum number of packets queued for one peer. Further packets are dropped, which the failure
+/// detector treats as packet loss.
 const PACKETS_MAX: usize = 64;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// While the node is unhealthy and keeps silent, it checks at this interval whether it has recovered.
+/// How often an unhealthy node, which has stopped gossiping, checks whether it has recovered.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Connections that were not used for this time are closed.
+/// Connections that have been idle for this long are closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Uneven zones are logged only after this time, because they are uneven for a moment while a cluster starts.
+/// How long zones must stay uneven before that is logged. They are briefly uneven whenever a
+/// cluster starts.
 const UNEVEN_LOG_DELAY: Duration = Duration::from_secs(3);
 
 /// A message to the [`GossipDriver`].
 pub(crate) enum Command {
-    /// An input that is passed to the membership unchanged.
+    /// An input to pass straight to the state machine.
     Input(Input),
-    /// A peer's call of `Exchange`, which waits for `reply`.
+    /// An `Exchange` request from a peer. The response is sent on `reply`.
     Exchange {
-        asked: Box<MemberList>,
+        request: Box<MemberList>,
         reply: oneshot::Sender<Result<MemberList, Status>>,
     },
 }
 
-/// The task that owns the membership.
+/// The task that owns the membership state machine.
 pub(crate) struct GossipDriver {
     membership: Membership<GossipCodec>,
     pool: Arc<GossipPool>,
-    /// The queue of this driver, for 1,024 commands. When it is full, packets are dropped and other commands wait.
+    /// The driver's command queue, with a capacity of 1,024. When it is full, packets are dropped
+    /// and other commands wait.
     pub commands: mpsc::Sender<Command>,
     queue: mpsc::Receiver<Command>,
-    /// Publishes the newest view.
+    /// Publishes the latest membership view.
     pub views: watch::Sender<Arc<View>>,
-    /// Publishes the reason when the node must end.
+    /// Publishes a fatal error that requires the node to exit.
     pub ended: watch::Sender<Option<RunError>>,
-    /// Limits how often the log names other processes with this node's id.
+    /// Throttles the warning about another process with this node's ID.
     duplicate_id_log: LogThrottle,
     zone_log: ZoneLog,
 }
 
 impl GossipDriver {
-    /// `seeds` are the configured ones, as `host:port`. Nothing happens before [`Self::run`].
+    /// Creates a driver, which does nothing until [`Self::run`] is called. `seeds` are the
+    /// configured `host:port` addresses.
     pub fn new(
         membership: Membership<GossipCodec>,
         seeds: Vec<String>,
         gate: Arc<PeerGate>,
         readiness: Arc<Readiness>,
     ) -> Self {
-        // Packets are dropped at this limit.
         let (commands, queue) = mpsc::channel(1024);
         Self {
             views: watch::Sender::new(membership.view()),
@@ -106,72 +114,83 @@ impl GossipDriver {
         }
     }
 
-    /// Returns a receiver that has the addresses of the seeds, and the nodes there.
+    /// Subscribes to the seeds' resolved addresses and the nodes found at them.
     pub fn seed_addresses(&self) -> watch::Receiver<SeedAddresses> {
         self.pool.seed_addresses.subscribe()
     }
 
-    /// Handles commands and timers. Never returns.
+    /// Processes commands and timers forever.
     pub async fn run(mut self) {
         let started = Instant::now();
         loop {
-            self.carry_out();
+            self.execute_outputs();
             self.zone_log.write_if_due(self.pool.gate.router.me());
             if self.pool.readiness.liveness().why_not_healthy().is_some() {
-                self.keep_silent(started).await;
+                self.stay_silent(started).await;
                 continue;
             }
             let deadline = self.membership.next_deadline();
             let timer = started + deadline.unwrap_or_default();
             tokio::select! {
-                // Packets come before timers, so that a refutation is seen before the suspicion times out.
+                // Handle packets before timers, so that a refutation is seen before the suspicion
+                // times out.
                 biased;
-                Some(command) = self.queue.recv() => self.take(started.elapsed(), command),
-                () = tokio::time::sleep_until(timer.into()), if deadline.is_some() => self.membership.on_timeout(started.elapsed()),
+                Some(command) = self.queue.recv() => self.handle(started.elapsed(), command),
+                () = tokio::time::sleep_until(timer.into()), if deadline.is_some() => {
+                    self.membership.on_timeout(started.elapsed());
+                }
             }
         }
     }
 
-    /// Waits for a moment without probing or answering, so that the other nodes declare this unhealthy node down. When it has
-    /// recovered, the membership goes on as after a pause of the process. Only the commands to drain and to leave are handled.
-    async fn keep_silent(&mut self, started: Instant) {
+    /// Waits briefly without probing or responding, so that peers declare this unhealthy node down.
+    ///
+    /// All commands except drain and leave are discarded. Once the node recovers, membership
+    /// resumes as it would after a process pause.
+    async fn stay_silent(&mut self, started: Instant) {
         let command = timeout(HEALTH_CHECK_INTERVAL, self.queue.recv()).await;
         if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
-            self.take(started.elapsed(), command);
+            self.handle(started.elapsed(), command);
         }
     }
 
-    fn take(&mut self, now: Duration, command: Command) {
+    fn handle(&mut self, now: Duration, command: Command) {
         self.membership.set_wall_clock(SystemClock.unix_ms());
         match command {
             Command::Input(input) => {
-                if let Input::ExchangeAnswered(answer) = &input {
-                    self.log_duplicate_id(answer.from.id());
+                if let Input::ExchangeAnswered(response) = &input {
+                    self.log_duplicate_id(response.from.id());
                 }
                 self.membership.handle(now, input);
             }
-            Command::Exchange { asked, reply } => {
-                let answer = self.answer(now, *asked);
-                // The caller may have given up by now.
-                let _ = reply.send(answer);
+            Command::Exchange { request, reply } => {
+                let response = self.handle_exchange(now, *request);
+                // The peer may have timed out in the meantime.
+                let _ = reply.send(response);
             }
         }
     }
 
-    /// Returns this node's side of an exchange, or the reason why the caller cannot be a member.
-    fn answer(&mut self, now: Duration, asked: MemberList) -> Result<MemberList, Status> {
-        let caller_ms = asked.unix_ms;
-        let asked = decode(&self.pool.gate, asked)?;
-        let caller = asked.from.id();
+    /// Handles a peer's exchange request. Returns this node's member list, or the reason the peer
+    /// cannot join.
+    fn handle_exchange(
+        &mut self,
+        now: Duration,
+        request: MemberList,
+    ) -> Result<MemberList, Status> {
+        let caller_ms = request.unix_ms;
+        let request = decode(&self.pool.gate, request)?;
+        let caller = request.from.id();
         self.log_duplicate_id(caller);
         let view = self.membership.view();
-        let known = view.member(&caller.id).is_some_and(|member| {
+        let is_member = view.member(&caller.id).is_some_and(|member| {
             member.state != MemberState::Down && member.generation == caller.generation
         });
         let (me, own_ms) = (&view.me, SystemClock.unix_ms());
-        // Clocks are compared only when a node joins: a running member is not refused because its clock was changed.
+        // Compare clocks only when a node joins. An existing member must not be rejected because
+        // its clock was adjusted.
         if caller_ms > 0
-            && !known
+            && !is_member
             && let Some(reason) = clocks_differ(&caller.id, caller_ms, me, own_ms)
         {
             self.pool.gate.reject(&caller.peer, &reason);
@@ -179,22 +198,23 @@ impl GossipDriver {
         }
         Ok(MemberList {
             caller: Some(self.pool.gate.caller()),
-            ..self.membership.exchange_asked(now, asked).into()
+            ..self.membership.exchange_asked(now, request).into()
         })
     }
 
-    /// Logs if `other` is an older process with this node's id. That process ends as soon as it learns of this one.
+    /// Logs a warning if `other` is an older process with this node's ID. That process exits as
+    /// soon as it discovers this one.
     fn log_duplicate_id(&mut self, other: &Identity) {
         let own = self.membership.identity();
         let is_older = other.id == own.id && other.peer != own.peer && own.supersedes(other);
         if is_older && self.duplicate_id_log.allow().is_some() {
             tracing::warn!(node = %own.id, peer = &*other.peer,
-                "another process has the same --id: it was started earlier, and ends");
+                "another process has the same --id: it started earlier and will exit");
         }
     }
 
-    /// Carries out all outputs of the membership.
-    fn carry_out(&mut self) {
+    /// Executes all pending outputs of the state machine.
+    fn execute_outputs(&mut self) {
         let gate = &self.pool.gate;
         if let Some(rejected) = self.membership.take_rejected() {
             gate.count_invalid_records(rejected.count, rejected.node, rejected.reason);
@@ -207,14 +227,15 @@ impl GossipDriver {
                     let before = self.views.send_replace(Arc::clone(&view));
                     log_changes(&before, &view);
                     log_unstable(&before, &view);
-                    self.zone_log.note(view.uneven_zones());
+                    self.zone_log.update(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
                     let (id, peer) = (gate.router.me().clone(), peer.to_string());
                     let replaced = RunError::Replaced { id, by, peer };
                     let ended = self.ended.clone();
                     tokio::spawn(async move {
-                        // Wait, so that the other process still gets our answer and learns that this node existed.
+                        // Delay the exit so that the other process still receives our response and
+                        // knows that this node existed.
                         tokio::time::sleep(FINAL_PACKETS_TIME).await;
                         ended.send_replace(Some(replaced));
                     });
@@ -223,7 +244,7 @@ impl GossipDriver {
         }
     }
 
-    /// Starts a task that exchanges member lists with a peer, or with each address of a seed.
+    /// Spawns a task that exchanges member lists with a peer, or with every address of a seed.
     fn exchange(&self, target: Target, exchange: Exchange) {
         let mut request = MemberList::from(exchange);
         request.unix_ms = SystemClock.unix_ms();
@@ -231,47 +252,48 @@ impl GossipDriver {
         let is_seed = matches!(target, Target::Seed(_));
         let (pool, commands) = (Arc::clone(&self.pool), self.commands.clone());
         tokio::spawn(async move {
-            // Returns the node that has answered.
-            let ask = async |address: String| {
-                let answer = pool.exchange(&address, request.clone(), is_seed).await?;
-                let answer = decode(&pool.gate, answer)?;
-                let node = answer.from.id().id.clone();
-                let answered = Command::Input(Input::ExchangeAnswered(answer));
-                // Fails only if the node has ended.
-                let _ = commands.send(answered).await;
+            // Returns the ID of the node that responded.
+            let exchange_with = async |address: String| {
+                let response = pool.exchange(&address, request.clone(), is_seed).await?;
+                let response = decode(&pool.gate, response)?;
+                let node = response.from.id().id.clone();
+                let command = Command::Input(Input::ExchangeAnswered(response));
+                // Fails only if the node has stopped.
+                let _ = commands.send(command).await;
                 Ok(node)
             };
             match target {
                 Target::Peer(address) => {
-                    if let Err(error) = ask(address.to_string()).await {
-                        let error = super::short(&error);
-                        tracing::debug!(%address, error, "cannot exchange members with a peer");
+                    if let Err(error) = exchange_with(address.to_string()).await {
+                        let error = super::format_status(&error);
+                        tracing::debug!(%address, error, "cannot exchange member lists with a peer");
                     }
                 }
                 Target::Seed(index) => {
                     let seed = &pool.seeds[index];
-                    let (is_one_host, answers) = match resolve(seed).await {
+                    let (is_one_host, results) = match resolve(seed).await {
                         Err(error) => (false, vec![Err(Status::unavailable(error.to_string()))]),
                         Ok(addresses) => {
                             let is_one_host = is_one_host(&addresses);
-                            // Asked concurrently, so that an address that does not answer delays no others.
-                            let ask = |address: SocketAddr| {
-                                ask(address.to_string()).map(move |answer| (address, answer))
+                            // Query the addresses concurrently, so that an unresponsive one does
+                            // not delay the rest.
+                            let query = |address: SocketAddr| {
+                                exchange_with(address.to_string()).map(move |result| (address, result))
                             };
-                            let answers = stream::iter(addresses).map(ask).buffer_unordered(32);
-                            let (addresses, answers): (Vec<_>, Vec<_>) = answers.unzip().await;
-                            pool.note_addresses(seed, &addresses, &answers);
-                            (is_one_host, answers)
+                            let results = stream::iter(addresses).map(query).buffer_unordered(32);
+                            let (addresses, results): (Vec<_>, Vec<_>) = results.unzip().await;
+                            pool.publish_addresses(seed, &addresses, &results);
+                            (is_one_host, results)
                         }
                     };
-                    pool.seed_asked(seed, is_one_host, &answers);
+                    pool.handle_seed_results(seed, is_one_host, &results);
                 }
             }
         });
     }
 }
 
-/// Decodes the member list of a peer. Skips and counts members with invalid values.
+/// Decodes a peer's member list, skipping and counting any invalid members.
 fn decode(gate: &PeerGate, list: MemberList) -> Result<Exchange, Status> {
     let count = list.members.len();
     let exchange = Exchange::try_from(list);
@@ -283,27 +305,29 @@ fn decode(gate: &PeerGate, list: MemberList) -> Result<Exchange, Status> {
     Ok(exchange)
 }
 
+/// Logs each peer that has joined, restarted, left or gone down between two views.
 fn log_changes(before: &View, now: &View) {
     use tracing::{info, warn};
     for member in now.members.iter().filter(|member| member.id != now.me) {
-        let was = before.member(&member.id);
-        let was = was.filter(|was| was.state != MemberState::Down);
-        let is_new = was.is_none_or(|was| was.generation != member.generation);
+        let previous = before.member(&member.id);
+        let previous = previous.filter(|previous| previous.state != MemberState::Down);
+        let is_new = previous.is_none_or(|previous| previous.generation != member.generation);
         let (node, id, peer) = (&now.me, &member.id, &*member.peer);
-        match (was, member.state == MemberState::Down) {
+        match (previous, member.state == MemberState::Down) {
             (Some(_), true) if member.restarts => {
-                info!(%node, peer, "{id} has stopped, and is expected back");
+                info!(%node, peer, "{id} has stopped and is expected to return");
             }
             (Some(_), true) if member.draining => info!(%node, peer, "{id} has left the cluster"),
             (Some(_), true) => warn!(%node, peer, "{id} is down"),
-            (Some(_), false) if is_new => info!(%node, peer, "{id} was started again"),
-            (None, false) => info!(%node, peer, "{id} is a member"),
+            (Some(_), false) if is_new => info!(%node, peer, "{id} has restarted"),
+            (None, false) => info!(%node, peer, "{id} has joined the cluster"),
             _ => {}
         }
     }
 }
 
-/// Logs which members, this node included, have become unsteady or steady again, and whether they give up their partitions.
+/// Logs each member, including this node, that has become unstable or stable again, and whether it
+/// hands off its partitions.
 fn log_unstable(before: &View, now: &View) {
     for member in now.members.iter().filter(|member| member.takes_copies()) {
         let (node, id) = (&now.me, &member.id);
@@ -311,38 +335,38 @@ fn log_unstable(before: &View, now: &View) {
             let member = view.member(id)?;
             Some((member.unstable?.name(), view.stands_aside(member)))
         };
-        let was = before.member(id);
-        let is_same_process = was.is_some_and(|was| was.generation == member.generation);
+        let previous = before.member(id);
+        let is_same_process = previous.is_some_and(|previous| previous.generation == member.generation);
         if state(now) == state(before) {
             continue;
         }
         match state(now) {
             Some((reason, true)) => {
-                tracing::warn!(%node, "{id} is {reason}: others take its partitions until it has been steady");
+                tracing::warn!(%node, "{id} is {reason}: other nodes take over its partitions until it is stable");
             }
             Some((reason, false)) => {
-                tracing::warn!(%node, "{id} is {reason}, and keeps its partitions: too few other nodes are steady");
+                tracing::warn!(%node, "{id} is {reason} but keeps its partitions: too few other nodes are stable");
             }
-            None if is_same_process => tracing::info!(%node, "{id} is steady again"),
+            None if is_same_process => tracing::info!(%node, "{id} is stable again"),
             None => {}
         }
     }
 }
 
-/// Logs when the zones have become uneven, and when they are even again.
+/// Logs when the zones become uneven and when they are even again.
 #[derive(Default)]
 struct ZoneLog {
-    present: Option<UnevenZones>,
+    current: Option<UnevenZones>,
     logged: Option<UnevenZones>,
-    /// The time at which `present` is logged.
+    /// When to log `current`.
     due: Option<Instant>,
 }
 
 impl ZoneLog {
-    fn note(&mut self, uneven: Option<UnevenZones>) {
-        if uneven != self.present {
+    fn update(&mut self, uneven: Option<UnevenZones>) {
+        if uneven != self.current {
             self.due = (uneven != self.logged).then(|| Instant::now() + UNEVEN_LOG_DELAY);
-            self.present = uneven;
+            self.current = uneven;
         }
     }
 
@@ -350,8 +374,8 @@ impl ZoneLog {
         if self.due.take_if(|due| *due <= Instant::now()).is_none() {
             return;
         }
-        self.logged.clone_from(&self.present);
-        if let Some(uneven) = &self.present {
+        self.logged.clone_from(&self.current);
+        if let Some(uneven) = &self.current {
             tracing::warn!(%node, "{uneven}");
         } else {
             tracing::info!(%node, "the zones are even again");
@@ -359,17 +383,19 @@ impl ZoneLog {
     }
 }
 
-/// Returns whether the addresses of a seed lead to one host. The loopback addresses of IPv4 and IPv6 count as one.
+/// Returns true if all of a seed's addresses refer to the same host. The IPv4 and IPv6 loopback
+/// addresses count as the same host.
 fn is_one_host(addresses: &[SocketAddr]) -> bool {
     let host = |address: &SocketAddr| match address.ip().to_canonical() {
         ip if ip == Ipv6Addr::LOCALHOST => Ipv4Addr::LOCALHOST.into(),
         ip => ip,
     };
-    let mut pairs = addresses.windows(2);
-    pairs.all(|two| host(&two[0]) == host(&two[1]))
+    addresses
+        .windows(2)
+        .all(|pair| host(&pair[0]) == host(&pair[1]))
 }
 
-/// Why a seed has no addresses. The next round of exchanges tries again.
+/// A failure to resolve a seed. The next round of exchanges retries.
 #[derive(Debug, thiserror::Error)]
 enum ResolveError {
     #[error("its name cannot be resolved: {0}")]
@@ -386,86 +412,87 @@ async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     }
 }
 
-// ---- connections --------------------------------------------------------------------------------
 
-/// The connections for gossip, one for each address.
+/// The pool of gossip connections, one per peer address.
 struct GossipPool {
     gate: Arc<PeerGate>,
     readiness: Arc<Readiness>,
     /// The configured seeds, as `host:port`.
     seeds: Vec<String>,
     seed_addresses: watch::Sender<SeedAddresses>,
-    /// The peers by their `host:port`.
+    /// Keyed by `host:port`.
     peers: Mutex<HashMap<String, Peer>>,
 }
 
 #[derive(Clone)]
 struct Peer {
-    /// Connects at the first call, and again after an error.
+    /// Connects on first use and reconnects after an error.
     client: PeerClient<Channel>,
     connector: Connector,
-    /// The queue for packets. It is closed while no call carries them.
+    /// The outgoing packet queue. It is closed whenever no `Gossip` stream is open to drain it.
     packets: mpsc::Sender<GossipPacket>,
-    used: Instant,
+    last_used: Instant,
 }
 
 impl GossipPool {
-    /// Publishes which node has answered at each address of a seed.
-    fn note_addresses(
+    /// Publishes which node responded at each of a seed's addresses.
+    fn publish_addresses(
         &self,
         seed: &str,
         addresses: &[SocketAddr],
-        answers: &[Result<NodeId, Status>],
+        results: &[Result<NodeId, Status>],
     ) {
         let found = addresses
             .iter()
-            .zip(answers)
-            .map(|(address, answer)| SeedAddress {
+            .zip(results)
+            .map(|(address, result)| SeedAddress {
                 address: *address,
-                node: answer.as_ref().ok().cloned(),
+                node: result.as_ref().ok().cloned(),
             });
         self.seed_addresses
-            .send_if_modified(|known| known.note(seed, found.collect()));
+            .send_if_modified(|known| known.update(seed, found.collect()));
     }
 
-    /// Handles the results of the exchanges with all addresses of a seed. Each is the node that answered, or an error.
-    fn seed_asked(&self, seed: &str, is_one_host: bool, answers: &[Result<NodeId, Status>]) {
+    /// Handles the outcome of contacting a seed. `results` holds the responding node or an error
+    /// for each of the seed's addresses.
+    fn handle_seed_results(&self, seed: &str, is_one_host: bool, results: &[Result<NodeId, Status>]) {
         let router = &self.gate.router;
-        let mut nodes = answers.iter().flatten();
-        let is_us = is_one_host && nodes.clone().any(|node| node == router.me());
-        if is_us && self.seeds.len() == 1 {
-            // The only seed is this node itself, so there is nobody else to wait for.
-            router.cluster.found();
+        let mut nodes = results.iter().flatten();
+        let is_self = is_one_host && nodes.clone().any(|node| node == router.me());
+        if is_self && self.seeds.len() == 1 {
+            // This node is its own only seed, so there are no other nodes to wait for.
+            router.cluster.bootstrap();
         }
-        let has_answered = is_us || nodes.any(|node| node != router.me());
-        let failures = || answers.iter().filter_map(|answer| answer.as_ref().err());
-        // Report a refusal if there is one: it tells the operator more than an address where nobody listens.
+        let has_responded = is_self || nodes.any(|node| node != router.me());
+        let failures = || results.iter().filter_map(|result| result.as_ref().err());
+        // Prefer to report a rejection, which is more useful to the operator than a connection
+        // failure.
         let failure = failures().min_by_key(|status| !super::is_rejection(status));
-        let failure = failure.filter(|_| !has_answered).map(|status| Failure {
-            reason: super::reason(status, self.gate.tls.is_none()),
+        let failure = failure.filter(|_| !has_responded).map(|status| Failure {
+            reason: super::failure_reason(status, self.gate.tls.is_none()),
             clocks: failures()
                 .filter(|status| status.code() == CLOCKS_DIFFER)
                 .count(),
         });
         let is_alone = router.topology().links().next().is_none();
-        // Readiness checks take this lock, too, so it is released before the log is written.
+        // Readiness checks also take this lock, so release it before logging.
         let due = self
             .readiness
             .failed_seeds()
-            .asked(Instant::now(), seed, failure, is_alone)
+            .record(Instant::now(), seed, failure, is_alone)
             .cloned();
         if let Some(Failure { reason, .. }) = due {
             tracing::warn!(node = %router.me(), seed, reason, "cannot reach a seed");
         }
     }
 
-    /// Sends a packet, which may get lost.
+    /// Sends a packet on a best-effort basis.
     pub fn send(&self, address: &str, packet: Bytes) {
         let caller = Some(self.gate.caller());
         let packet = GossipPacket { caller, packet };
-        let sent = self.peer(address, |peer| {
+        let sent = self.with_peer(address, |peer| {
             if peer.packets.is_closed() {
-                peer.packets = carry(peer.client.clone());
+                peer.packets = open_packet_stream(peer.client.clone());
             }
             peer.packets.try_send(packet).is_ok()
         });
@@ -481,44 +508,46 @@ impl GossipPool {
         request: MemberList,
         is_seed: bool,
     ) -> Result<MemberList, Status> {
-        let mut peer = self.peer(address, |peer| peer.clone())?;
-        let Ok(answer) = timeout(EXCHANGE_TIMEOUT, peer.client.exchange(request)).await else {
+        let mut peer = self.with_peer(address, |peer| peer.clone())?;
+        let Ok(response) = timeout(EXCHANGE_TIMEOUT, peer.client.exchange(request)).await else {
             locked(&self.peers).remove(address);
-            return Err(Status::deadline_exceeded("no answer"));
+            return Err(Status::deadline_exceeded("the request timed out"));
         };
-        let answer = answer.inspect_err(|rejection| {
+        let response = response.inspect_err(|rejection| {
             if let Some(sender) = super::metadata::caller(rejection.metadata())
                 && peer.connector.is_certified_as(&sender.node)
             {
-                // Records the conflict on this side, too, or the cluster that a seed offers.
+                // Record the cluster ID conflict on this side as well, or the cluster that a seed
+                // is offering to join.
                 let _ = self.gate.check_identity(&address, &sender, is_seed);
             }
         });
-        let answer = answer?.into_inner();
-        if answer
+        let response = response?.into_inner();
+        if response
             .sender()
             .is_ok_and(|sender| peer.connector.is_certified_as(sender.as_str()))
         {
-            let sender = answer
+            let sender = response
                 .caller
                 .as_ref()
                 .ok_or_else(|| Status::invalid_argument("no sender"))?;
             self.gate.check_identity(&address, sender, is_seed)?;
-            return Ok(answer);
+            return Ok(response);
         }
-        let reason = "its certificate is not for the node that it says it is";
+        let reason = "its certificate does not match its node ID";
         self.gate.reject(address, reason);
         Err(Status::permission_denied(reason))
     }
 
-    /// Calls `take` with the peer at `address`. If the peer is new, creates it, and closes idle connections.
-    fn peer<R>(&self, address: &str, take: impl FnOnce(&mut Peer) -> R) -> Result<R, Status> {
+    /// Calls `f` with the pool entry for `address`. Creating a missing entry also closes idle
+    /// connections.
+    fn with_peer<R>(&self, address: &str, f: impl FnOnce(&mut Peer) -> R) -> Result<R, Status> {
         let (mut peers, now) = (locked(&self.peers), Instant::now());
         if let Some(peer) = peers.get_mut(address) {
-            peer.used = now;
-            return Ok(take(peer));
+            peer.last_used = now;
+            return Ok(f(peer));
         }
-        peers.retain(|_, peer| now < peer.used + IDLE_MAX);
+        peers.retain(|_, peer| now < peer.last_used + IDLE_MAX);
         let connector = Connector::new(&self.gate, None);
         let channel = Channel::new(&endpoint(address)?, connector.clone());
         let new = Peer {
@@ -526,20 +555,20 @@ impl GossipPool {
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
             connector,
-            // A closed queue, so that the first packet starts the call.
+            // Start with a closed queue, so that the first packet opens the stream.
             packets: mpsc::channel(1).0,
-            used: now,
+            last_used: now,
         };
-        Ok(take(peers.entry(address.to_owned()).or_insert(new)))
+        Ok(f(peers.entry(address.to_owned()).or_insert(new)))
     }
 }
 
-/// Begins a call that carries packets until the connection ends. Returns their queue.
-fn carry(mut client: PeerClient<Channel>) -> mpsc::Sender<GossipPacket> {
+/// Opens a `Gossip` stream that sends packets until the connection closes, and returns its queue.
+fn open_packet_stream(mut client: PeerClient<Channel>) -> mpsc::Sender<GossipPacket> {
     let (packets, queue) = mpsc::channel(PACKETS_MAX);
     tokio::spawn(async move {
         if let Err(status) = client.gossip(ReceiverStream::new(queue)).await {
-            tracing::trace!(error = %super::short(&status), "gossip packets are lost");
+            tracing::trace!(error = %super::format_status(&status), "gossip packets were lost");
         }
     });
     packets
@@ -550,7 +579,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_two_loopback_addresses_belong_to_one_host() {
+    fn treats_only_ipv4_and_ipv6_loopback_as_the_same_host() {
         let is_one = |addresses: &[&str]| {
             let addresses = addresses.iter().map(|address| address.parse().unwrap());
             is_one_host(&addresses.collect::<Vec<_>>())

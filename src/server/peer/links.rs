@@ -1,10 +1,14 @@
-//! The links between nodes: each node has a long-lived stream to every live member, for requests and their replies.
+//! Links: the long-lived gRPC streams that carry requests and replies between nodes.
 //!
-//! A batch takes the requests that are queued at the moment when the stream can
-//! send. So batching needs no timer and adds no latency.
+//! Every node opens a link to every other live member. [`OutgoingLink`] sends requests and receives
+//! replies, and [`IncomingLink`] is its counterpart on the peer.
 //!
-//! A link runs on the first route that works. When a better route is found, the link *moves*: its call is ended cleanly,
-//! and a call on the new connection continues it. The router notices nothing, and no request is lost or repeated.
+//! A batch consists of whatever requests are queued when the stream becomes ready to send, so
+//! batching needs no timer and adds no latency.
+//!
+//! A link starts on the first route that works. When a better route is found, the link *moves*: its
+//! `Link` call ends cleanly, and a new call on the new connection continues where it left off. A
+//! move is invisible to the router, and no request is lost or duplicated.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,8 +23,8 @@ use ringpost_base::util::backoff::Backoff;
 use ringpost_base::util::lock::locked;
 use ringpost_base::util::span;
 use ringpost_messaging::auth::login::TicketKey;
-use ringpost_protocol::link::conversations::StepAnswer;
-use ringpost_protocol::link::{Answer, PeerId, Reply};
+use ringpost_protocol::link::conversations::StepOutput;
+use ringpost_protocol::link::{ReplyBody, PeerId, Reply};
 use ringpost_protocol::wire::proto::{ReplyBatch, RequestBatch};
 use ringpost_protocol::wire::{Replies, Requests, Wire};
 use tokio::sync::{Notify, oneshot};
@@ -30,7 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::metadata::{self, LINK_ID, SESSION_KEY, TICKET_KEY};
-use super::path::{Path, Paths, in_time};
+use super::path::{Path, Paths, with_open_timeout};
 use super::route::{Route, RoutePolicy};
 use super::subtasks::Spawner;
 use super::{PeerGate, REASON_CHARS_MAX};
@@ -38,20 +42,21 @@ use crate::router::{PeerLink, ReplyQueue, Topology};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::Tasks;
 
-/// Maximum time for the end of a call whose link moves. After it the link counts as broken.
+/// How long a moving link waits for its old call to finish before the link is considered broken.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A peer's requests are not read while this many replies wait for it, about 5 MB.
-/// That cannot deadlock, because the peer always reads its replies.
+/// A peer's requests are not read while this many replies (about 5 MB) are queued for it. This
+/// cannot deadlock, because the peer always reads its replies.
 const REPLIES_MAX: usize = 64 * 1024;
 const BATCH_ITEMS: usize = 256;
-/// Approximate bytes in one batch; a single request or reply may exceed them.
+/// Soft limit on the size of a batch. A single request or reply may exceed it.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// A random id of a link. When the link moves, the new call has the same id, by which the peer knows to continue it.
+/// A link's random ID. After a move, the new call presents the same ID so that the peer continues
+/// the link.
 type LinkId = [u8; 16];
 
-/// Checks a received batch. The error ends the link.
-fn checked<T: Wire>(batch: T::Proto) -> Result<T, Status> {
+/// Validates and converts a received batch. An error closes the link.
+fn decode_batch<T: Wire>(batch: T::Proto) -> Result<T, Status> {
     T::from_proto(batch).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
@@ -59,49 +64,48 @@ fn closed() -> Status {
     Status::unavailable("the peer closed it")
 }
 
-// ---- the calling node ---------------------------------------------------------------------------
 
-/// Runs the links that are new in the topology `now`, on the present runtime.
+/// Spawns a task on the current runtime for each link that is in `now` but not in `before`.
 pub(crate) fn spawn_links(gate: &Arc<PeerGate>, before: &Topology, now: &Topology, tasks: &Tasks) {
     let is_new = |link: &&Arc<PeerLink>| !before.links().any(|known| Arc::ptr_eq(known, link));
     for link in now.links().filter(is_new) {
         let (gate, link) = (Arc::clone(gate), Arc::clone(link));
         let (gone, span) = (link.gone.clone(), span::link(gate.router.me(), link.node()));
-        let carrying = OutgoingLink { gate, link }.run().instrument(span);
-        tasks.spawn_essential("link", gone.run_until_cancelled_owned(carrying));
+        let driving = OutgoingLink { gate, link }.run().instrument(span);
+        tasks.spawn_essential("link", gone.run_until_cancelled_owned(driving));
     }
 }
 
-/// The calling node's end of a link.
+/// The client side of a link.
 struct OutgoingLink {
     gate: Arc<PeerGate>,
     link: Arc<PeerLink>,
 }
 
-/// A call of `Link` that the peer has answered. It has a connection of its own, so that an old call never takes a batch of
-/// the next one.
+/// A `Link` call that the peer has accepted. Each call has its own connection, so an old call can
+/// never consume a batch meant for its successor.
 struct Call {
     path: Path,
     id: LinkId,
-    /// The peer continues the earlier call with this id.
+    /// Whether the peer is continuing an earlier call with the same ID.
     is_continued: bool,
     replies: Streaming<ReplyBatch>,
-    /// Tells the stream of requests to begin.
+    /// Starts the request stream.
     start: oneshot::Sender<()>,
-    /// Tells the stream of requests to end after the current batch.
+    /// Ends the request stream after the current batch.
     finish: oneshot::Sender<()>,
 }
 
 impl OutgoingLink {
-    /// Connects and carries requests, again and again, until the task is cancelled.
+    /// Connects and sends requests, reconnecting with backoff until the task is canceled.
     async fn run(self) {
-        let pause_min = Duration::from_millis(20);
-        let mut backoff = Backoff::spread(pause_min, pause_min, Duration::from_secs(1));
-        let mut rejected = LogThrottle::default();
+        let backoff_min = Duration::from_millis(20);
+        let mut backoff = Backoff::spread(backoff_min, backoff_min, Duration::from_secs(1));
+        let mut rejection_log = LogThrottle::default();
         let mut policy = RoutePolicy::default();
         loop {
-            if let Some(call) = self.connect(policy, &mut rejected).await {
-                self.carry(call, &mut policy).await;
+            if let Some(call) = self.connect(policy, &mut rejection_log).await {
+                self.drive(call, &mut policy).await;
                 backoff.reset();
             } else {
                 policy.round_failed();
@@ -115,8 +119,8 @@ impl OutgoingLink {
         Paths { gate, link }
     }
 
-    /// Tries the routes of one round. Returns the call on the first one that works.
-    async fn connect(&self, policy: RoutePolicy, rejected: &mut LogThrottle) -> Option<Call> {
+    /// Tries one round of routes in order, and returns a call on the first that works.
+    async fn connect(&self, policy: RoutePolicy, rejection_log: &mut LogThrottle) -> Option<Call> {
         let paths = self.paths();
         for route in policy.round(paths.relays()) {
             let path = paths.open(route.clone(), policy.tcp_timeout());
@@ -126,44 +130,44 @@ impl OutgoingLink {
             };
             self.link.set_reachable(false);
             if route == Route::Direct && super::is_rejection(&error) {
-                if rejected.allow().is_some() {
+                if rejection_log.allow().is_some() {
                     let reason = Quoted::up_to(REASON_CHARS_MAX, error.message());
-                    tracing::warn!(%reason, "a peer refuses this node");
+                    tracing::warn!(%reason, "a peer rejected this node");
                 }
-                // The peer would refuse this node on any other route too.
+                // The peer would reject this node on every other route as well.
                 break;
             }
-            tracing::debug!(?route, error = %super::short(&error), "cannot reach a peer");
+            tracing::debug!(?route, error = %super::format_status(&error), "cannot reach a peer");
         }
         None
     }
 
-    /// Carries requests, on this call and on those that continue it, until the link is down.
-    async fn carry(&self, mut call: Call, policy: &mut RoutePolicy) {
+    /// Sends requests on `call`, and on any calls that continue it, until the link goes down.
+    async fn drive(&self, mut call: Call, policy: &mut RoutePolicy) {
         tracing::info!("link is up");
-        self.note_route(&call.path.route);
+        self.record_route(&call.path.route);
         self.link.set_reachable(true);
-        // This must precede the first batch: the router registers its readers again, and
-        // messages that have waited must not reach the peer before that.
+        // This must happen before the first batch is sent. The router re-registers its readers
+        // here, and queued messages must not reach the peer ahead of those registrations.
         self.gate.router.link_connected(&self.link);
         let _connected = Connected(self);
         let ended = loop {
             let (route, since) = (call.path.route.clone(), Instant::now());
-            call = match self.carry_until_moved(call, policy.hold()).await {
+            call = match self.drive_until_moved(call, policy.hold()).await {
                 Ok(next) => next,
                 Err(ended) => {
                     policy.link_ended(&route, since.elapsed());
                     break ended;
                 }
             };
-            self.note_route(&call.path.route);
+            self.record_route(&call.path.route);
         };
-        // tonic reports every broken connection as a protocol error of h2, which would mislead
-        // in the log. Such a status has a source; one that the peer has sent has none.
+        // tonic reports every broken connection as an h2 protocol error, which would be misleading
+        // in the log. Transport errors have a source, whereas a status sent by the peer does not.
         let is_broken = std::error::Error::source(&ended).is_some();
-        tracing::debug!(error = %super::short(&ended), "the call of a link has ended");
+        tracing::debug!(error = %super::format_status(&ended), "outgoing link call ended");
         let reason = if is_broken {
-            "the connection has ended"
+            "the connection was closed"
         } else {
             ended.message()
         };
@@ -171,7 +175,7 @@ impl OutgoingLink {
         tracing::info!(%reason, "link is down");
     }
 
-    fn note_route(&self, route: &Route) {
+    fn record_route(&self, route: &Route) {
         let was_relayed = self.link.set_relayed(*route != Route::Direct);
         match route {
             Route::Via(relay) => tracing::warn!(%relay, address = &*self.link.address,
@@ -181,62 +185,67 @@ impl OutgoingLink {
         }
     }
 
-    /// Carries requests on one call. Returns the call on a better route that continues it, or why the link is down.
-    async fn carry_until_moved(&self, mut call: Call, hold: Duration) -> Result<Call, Status> {
-        // Fails only if the call has ended, which the replies report.
+    /// Sends requests on a single call. Returns its successor if the link moved to a better route,
+    /// or the reason the link went down.
+    async fn drive_until_moved(&self, mut call: Call, hold: Duration) -> Result<Call, Status> {
+        // Fails only if the call has already ended, which the reply stream will report.
         let _ = call.start.send(());
         let (paths, route) = (self.paths(), &call.path.route);
-        let carrying = async {
+        let driving = async {
             let mut receiving = std::pin::pin!(self.receive(call.replies));
             let better = tokio::select! {
                 biased;
                 ended = &mut receiving => return Err(ended.err().unwrap_or_else(closed)),
-                // Boxed, because it is large and most links never need it.
-                better = paths.better_than(route, hold).boxed() => better,
+                // Boxed because the future is large and most links never need it.
+                better = paths.find_better_than(route, hold).boxed() => better,
             };
-            // Move: end the requests, and read the old call's replies to their end, so that none is lost or overtaken.
+            // Move the link: end the request stream, then drain the old call's replies so that none
+            // is lost or reordered.
             let _ = call.finish.send(());
-            let too_late = |_| Status::deadline_exceeded("the peer does not end the old call");
-            timeout(MOVE_TIMEOUT, receiving).await.map_err(too_late)??;
+            let timed_out = |_| Status::deadline_exceeded("the peer did not end the old call");
+            timeout(MOVE_TIMEOUT, receiving).await.map_err(timed_out)??;
             Ok(better)
         };
-        let better = call.path.subtasks.run(carrying).await?;
+        let better = call.path.subtasks.run(driving).await?;
         drop(call.path);
         let next = self.call(better, call.id).await?;
         if !next.is_continued {
-            return Err(Status::aborted("the peer does not continue it"));
+            return Err(Status::aborted("the peer did not continue it"));
         }
         Ok(next)
     }
 
-    /// Makes the call, and stores the keys in the peer's answer.
+    /// Starts a `Link` call on `path`, and stores the keys from the peer's response metadata.
     async fn call(&self, mut path: Path, id: LinkId) -> Result<Call, Status> {
         let ((start, may_send), (finish, finished)) = (oneshot::channel(), oneshot::channel());
         let mut call = Request::new(self.requests(may_send, finished));
         metadata::set_caller(call.metadata_mut(), &self.gate.caller());
         metadata::set(call.metadata_mut(), LINK_ID, &id);
-        // Boxed, because the compiler cannot prove otherwise that this future is `Send`.
-        let calling = in_time(path.client.link(call).boxed());
-        let (answer, replies, _) = path.subtasks.run(calling).await?.into_parts();
-        // The keys never change during the life of a link.
-        if let Some(key) = metadata::get_array(&answer, TICKET_KEY) {
+        // Boxed because the compiler cannot otherwise prove that the future is `Send`.
+        let calling = with_open_timeout(path.client.link(call).boxed());
+        let (headers, replies, _) = path.subtasks.run(calling).await?.into_parts();
+        // The keys are fixed for the lifetime of a link.
+        if let Some(key) = metadata::get_array(&headers, TICKET_KEY) {
             let _ = self.link.ticket_key.set(TicketKey(key));
         }
-        if let Some(key) = metadata::get_array(&answer, SESSION_KEY) {
+        if let Some(key) = metadata::get_array(&headers, SESSION_KEY) {
             let _ = self.link.session_key.set(key);
         }
         Ok(Call {
             path,
             id,
-            is_continued: metadata::get_array(&answer, LINK_ID) == Some(id),
+            is_continued: metadata::get_array(&headers, LINK_ID) == Some(id),
             replies,
             start,
             finish,
         })
     }
 
-    /// Returns the batches of requests, which begin with `may_send` and end with `finished`. hyper holds one batch while
-    /// the peer can take no more, and asks for the next only afterwards.
+    /// Returns the stream of request batches, which starts when `may_send` fires and ends when
+    /// `finished` does.
+    ///
+    /// Under backpressure, hyper buffers one batch and does not poll for the next until the peer
+    /// has capacity.
     fn requests(
         &self,
         may_send: oneshot::Receiver<()>,
@@ -245,7 +254,7 @@ impl OutgoingLink {
         let link = Arc::clone(&self.link);
         let queued =
             stream::poll_fn(move |cx| link.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES).map(Some));
-        // The first batch is empty. The peer waits for it before it repeats its own requests.
+        // The first batch is empty. The peer waits for it before resending its own requests.
         let first = stream::once(async {
             if may_send.await.is_err() {
                 std::future::pending::<()>().await;
@@ -258,29 +267,30 @@ impl OutgoingLink {
             .boxed()
     }
 
-    /// Handles the replies until the call ends. `Ok` means that all replies which the peer has sent on it have arrived.
+    /// Processes replies until the call ends. `Ok` means that every reply the peer sent on this
+    /// call was received.
     async fn receive(&self, mut replies: Streaming<ReplyBatch>) -> Result<(), Status> {
         let (router, link) = (&self.gate.router, &self.link);
         let mut warnings = LogThrottle::default();
         while let Some(batch) = replies.message().await? {
-            let batch: Replies = checked(batch)?;
+            let batch: Replies = decode_batch(batch)?;
             let invalid = batch.rejected.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.allow() {
                     tracing::warn!(%error, count,
                         "a peer sent an invalid reply");
                 }
-                Reply::new(seq, Outcome::Unknown, Answer::None)
+                Reply::new(seq, Outcome::Unknown, ReplyBody::None)
             });
             for reply in batch.items.into_iter().chain(invalid) {
                 router.link_reply(link, reply);
             }
         }
-        // A stream that is reset may look like one that has ended, but it has no trailers.
+        // A reset stream can look like a cleanly finished one, except that it has no trailers.
         replies.trailers().await?.map(drop).ok_or_else(closed)
     }
 }
 
-/// Marks the link as disconnected on drop, even if its task is cancelled.
+/// A guard that marks the link as disconnected when dropped, even if the task is canceled.
 struct Connected<'a>(&'a OutgoingLink);
 
 impl Drop for Connected<'_> {
@@ -291,38 +301,41 @@ impl Drop for Connected<'_> {
     }
 }
 
-// ---- the called node ----------------------------------------------------------------------------
 
-/// The newest incoming call of each peer's link.
+/// The newest incoming `Link` call from each peer.
 ///
-/// When a new call arrives, the older one is cancelled at once, not at its next batch. This node discards the state that the
-/// peer reported on the older call, and a peer with nothing to send would not notice that. Ending the call makes the peer
-/// connect again and repeat its state. That matters because the newer call may be one that the peer has already given up.
+/// A new call cancels the previous one immediately instead of at its next batch. This node discards
+/// the state that the peer reported on the previous call, and an idle peer would not notice.
+/// Canceling the call forces the peer to reconnect and resend its state. This matters because the
+/// call that arrived last may be one that the peer has already abandoned.
 ///
-/// The inner lock is held while a batch is handled, so that an old stream never acts after a new one has begun.
+/// The inner lock is held while a batch is processed, so an old call never has any effect after a
+/// new one has started.
 pub(super) type NewestCalls = Mutex<HashMap<NodeId, Arc<Mutex<NewestCall>>>>;
 
-/// The newest call of a peer's link.
+/// One peer's entry in [`NewestCalls`].
 #[derive(Default)]
 pub(super) struct NewestCall {
-    /// Ends the call.
+    /// Cancels the call.
     ended: CancellationToken,
-    /// Set if the peer has ended its requests, and all of them are handled. Its next call may continue the link.
+    /// Set once the peer has ended its request stream and every request has been handled. The
+    /// peer's next call may then continue the link.
     suspended: Option<Suspended>,
 }
 
-/// A link that is moving: its old call has ended, and the next one has not begun.
+/// A link in the middle of a move: the old call has ended, and the new one has not started yet.
 struct Suspended {
     id: LinkId,
-    /// Holds the replies that were not sent yet, and receives those to requests that are still in progress.
+    /// Holds unsent replies, and collects the replies to requests that are still in progress.
     replies: Arc<ReplyQueue>,
 }
 
-/// The batches of replies on a link.
+/// The stream of reply batches on a link.
 pub(super) type ReplyStream = BoxStream<'static, Result<ReplyBatch, Status>>;
 
-/// Accepts the link of `peer`. A subtask handles its requests, until they end or the peer opens a newer link.
-pub(super) fn answer(
+/// Accepts a link from `peer`. A subtask handles its requests until the stream ends or the peer
+/// opens a newer link.
+pub(super) fn accept(
     gate: &Arc<PeerGate>,
     peer: PeerId,
     call: Request<Streaming<RequestBatch>>,
@@ -350,18 +363,18 @@ pub(super) fn answer(
     });
     let span = span::link(gate.router.me(), &link.peer.node);
     spawner.spawn(Arc::clone(&link).run(call.into_inner()).instrument(span));
-    let mut answer = Response::new(link.into_replies());
+    let mut response = Response::new(link.into_replies());
     if let Some(key) = gate.router.sessions.redirects.ticket_key() {
-        metadata::set(answer.metadata_mut(), TICKET_KEY, &key.0);
+        metadata::set(response.metadata_mut(), TICKET_KEY, &key.0);
     }
     if let Some(continued) = continued {
-        metadata::set(answer.metadata_mut(), LINK_ID, &continued.id);
+        metadata::set(response.metadata_mut(), LINK_ID, &continued.id);
     }
-    metadata::set(answer.metadata_mut(), SESSION_KEY, &gate.session_key);
-    answer
+    metadata::set(response.metadata_mut(), SESSION_KEY, &gate.session_key);
+    response
 }
 
-/// The called node's end of a link.
+/// The server side of a link.
 struct IncomingLink {
     gate: Arc<PeerGate>,
     peer: PeerId,
@@ -369,12 +382,13 @@ struct IncomingLink {
     newest: Arc<Mutex<NewestCall>>,
     /// `None` if the link cannot move.
     id: Option<LinkId>,
-    /// The call continues an earlier one, so the state that the peer has reported stays valid.
+    /// Whether this call continues an earlier one, in which case the state that the peer reported
+    /// is still valid.
     is_continued: bool,
-    /// Ends both directions.
+    /// Closes both directions of the call.
     ended: CancellationToken,
     replies: Arc<ReplyQueue>,
-    /// Notified when `replies` was emptied.
+    /// Notified whenever `replies` is drained.
     replies_taken: Notify,
 }
 
@@ -382,13 +396,14 @@ impl IncomingLink {
     async fn run(self: Arc<Self>, requests: Streaming<RequestBatch>) {
         let receiving = self.ended.run_until_cancelled(self.receive(requests));
         if let Some(Err(reason)) = receiving.await {
-            let reason = super::short(&reason);
-            tracing::debug!(reason, "the link of a peer has ended");
+            let reason = super::format_status(&reason);
+            tracing::debug!(reason, "incoming link ended");
         }
         self.ended.cancel();
     }
 
-    /// Handles the requests until they end, and then suspends the link. After an error it cannot be continued.
+    /// Handles requests until the stream ends, then suspends the link. A link that ends with an
+    /// error cannot be continued.
     async fn receive(&self, mut requests: Streaming<RequestBatch>) -> Result<(), Status> {
         let (router, peer) = (&self.gate.router, &self.peer);
         let mut is_first = !self.is_continued;
@@ -398,9 +413,9 @@ impl IncomingLink {
                 self.replies_taken.notified().await;
             }
             let batch = requests.message().await?;
-            let batch: Option<Requests> = batch.map(checked).transpose()?;
-            // A newer call cancels this one under the same lock. So after this check the batch
-            // is handled before the newer call begins.
+            let batch: Option<Requests> = batch.map(decode_batch).transpose()?;
+            // A newer call cancels this one under the same lock, so a batch that passes this check
+            // is fully handled before the newer call starts.
             let mut newest = locked(&self.newest);
             if self.ended.is_cancelled() {
                 return Err(Status::aborted("the peer has opened a newer one"));
@@ -411,7 +426,8 @@ impl IncomingLink {
                 return Ok(());
             };
             if std::mem::take(&mut is_first) {
-                // This waits for the first batch, because the peer drops its answers until it knows that the stream is open.
+                // Deferred until the first batch, because the peer drops its responses until it
+                // knows that the stream is open.
                 router.peer_opened(&peer.node);
             }
             for (seq, error) in batch.rejected {
@@ -419,21 +435,21 @@ impl IncomingLink {
                     tracing::warn!(%error, count,
                         "a peer sent an invalid request");
                 }
-                let reply = Reply::new(seq, Outcome::Unreachable, Answer::None);
+                let reply = Reply::new(seq, Outcome::Unreachable, ReplyBody::None);
                 self.replies.push(reply, None);
             }
             router.peer_requests(peer, batch.items, &self.replies);
         }
     }
 
-    /// Returns the batches of replies. hyper holds one batch while the peer can take no more.
+    /// Returns the stream of reply batches. Under backpressure, hyper buffers one batch.
     fn into_replies(self: Arc<Self>) -> ReplyStream {
         let mut ended = Box::pin(self.ended.clone().cancelled_owned());
         let mut taken = Vec::new().into_iter();
         let batches = stream::poll_fn(move |cx| {
             if taken.as_slice().is_empty() {
-                // End only when all taken replies are sent: a call that continues this one gets
-                // only those that are still in the queue.
+                // End the stream only after sending every reply already taken from the queue. A
+                // call that continues this one sees only the replies that are still queued.
                 if ended.poll_unpin(cx).is_ready() {
                     return Poll::Ready(None);
                 }
@@ -447,30 +463,24 @@ impl IncomingLink {
     }
 }
 
-/// Takes replies up to the limits of a batch. Only the kinds of answers that can be large count towards its bytes.
+/// Takes replies until the batch limits are reached. Only reply types that can be large count
+/// toward the byte limit.
 fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < BATCH_ITEMS
         && bytes < BATCH_BYTES
         && let Some(reply) = replies.next()
     {
-        if let Answer::History(history) = &reply.answer {
-            let messages = history.messages.iter();
-            bytes += messages.map(|(_, message)| message.size()).sum::<usize>();
-        } else if let Answer::Steps(results) = &reply.answer {
-            bytes += results
-                .iter()
-                .flatten()
-                .map(StepAnswer::size)
-                .sum::<usize>();
-        }
-        if let Answer::IndexNames(page) = &reply.answer {
-            bytes += page
-                .rooms
-                .iter()
-                .map(|room| room.as_str().len())
-                .sum::<usize>();
-        }
+        let size: usize = match &reply.answer {
+            ReplyBody::History(history) => {
+                let messages = history.messages.iter();
+                messages.map(|(_, message)| message.size()).sum()
+            }
+            ReplyBody::Steps(results) => results.iter().flatten().map(StepOutput::size).sum(),
+            ReplyBody::IndexNames(page) => page.rooms.iter().map(|room| room.as_str().len()).sum(),
+            _ => 0,
+        };
+        bytes += size;
         batch.push(reply);
     }
     batch

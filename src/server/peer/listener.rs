@@ -1,4 +1,5 @@
-//! Accepts the connections of other nodes: limits them, authenticates them, and passes them to the [`Server`].
+//! The peer listener, which limits and authenticates incoming connections before handing them to
+//! the [`Server`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,21 +16,22 @@ use super::server::Server;
 use super::slots::{Slot, Slots};
 use crate::net::accept::accept_all;
 
-/// Time from an accepted connection to the end of its HTTP/2 preface.
+/// Time allowed from accepting a connection to receiving its complete HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Every HTTP/2 connection begins with these bytes (RFC 9113, section 3.4).
+/// The bytes that start every HTTP/2 connection (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// First byte of a TLS connection: the type of a handshake record.
+/// The content type of a TLS handshake record, which is the first byte of every TLS connection.
 const TLS_RECORD: u8 = 22;
 
-/// Serves the peers of a node until it stops. Handshakes run on the present runtime.
+/// Spawns the task that accepts peer connections until the node stops. Handshakes run on the
+/// current runtime.
 pub(crate) fn serve(socket: TcpListener, server: Server) {
     let tasks = server.tasks.clone();
     let listener = Arc::new(Listener { server });
     let slots = Slots::new();
     tasks.spawn_essential("peer listener", async move {
         let Server { gate, tasks, .. } = &listener.server;
-        let take = |stream, remote: SocketAddr| {
+        let on_accept = |stream, remote: SocketAddr| {
             if permits(&gate.networks, remote.ip()) {
                 let slot = slots.reserve(remote.ip());
                 tasks.spawn(Arc::clone(&listener).accept(stream, remote, slot));
@@ -37,7 +39,7 @@ pub(crate) fn serve(socket: TcpListener, server: Server) {
                 gate.reject(remote, "it is not in --peer-networks");
             }
         };
-        accept_all(socket, gate.router.counters(), &tasks.stop, take).await;
+        accept_all(socket, gate.router.counters(), &tasks.stop, on_accept).await;
     });
 }
 
@@ -46,7 +48,7 @@ struct Listener {
 }
 
 impl Listener {
-    /// Passes a connection to the server after its handshake.
+    /// Performs the handshake, then hands the connection to the server.
     async fn accept(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, slot: Slot) {
         let gate = &self.server.gate;
         let handshake = tokio::select! {
@@ -55,17 +57,18 @@ impl Listener {
         };
         match handshake {
             Ok(Some(stream)) => self.server.serve(stream, slot).await,
-            // `handshake` has logged the reason, if there is one.
+            // `handshake` has already logged any reason worth reporting.
             Ok(None) => {}
             Err(_) => {
                 let limit = HANDSHAKE_TIMEOUT;
-                let reason = format!("it has not completed its handshake within {limit:?}");
+                let reason = format!("it did not complete the handshake within {limit:?}");
                 gate.reject(remote, reason);
             }
         }
     }
 
-    /// Authenticates the other end, and reads the HTTP/2 preface. Returns `None` if the other end is not a peer.
+    /// Authenticates the remote end and reads the HTTP/2 preface. Returns `None` if it is not a
+    /// peer.
     async fn handshake(&self, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
         let gate = &self.server.gate;
         let stream = Transport::Left(stream);
@@ -84,13 +87,13 @@ impl Listener {
         };
         let info = PeerInfo { remote, admitted };
         let mut stream = PeerStream::new(io, Arc::clone(gate), info);
-        // Port scans and health checks close the connection here, which is not worth a warning.
+        // Port scans and health checks disconnect at this point, which does not merit a warning.
         let mut preface = [0; PREFACE.len()];
         stream.read_exact(&mut preface).await.ok()?;
         if preface != *PREFACE {
             let reason = if preface[0] == TLS_RECORD {
-                "it speaks TLS: it has a cluster secret or certificates, and this node has neither --cluster-secret-file nor \
-             --peer-ca"
+                "it speaks TLS: it has a cluster secret or certificates, but this node has neither \
+                 --cluster-secret-file nor --peer-ca"
             } else {
                 "it does not speak HTTP/2"
             };

@@ -1,7 +1,7 @@
-//! The transport for the calls by which nodes keep the partition map. `consensus` gives them their meaning.
+//! Transport for the RPCs that replicate the partition map. The `consensus` module implements them.
 //!
-//! They have a connection of their own, so that they never wait behind messages. It takes the route that the link to the
-//! same node has found.
+//! These RPCs use a dedicated connection to each peer, so they never queue behind messages. The
+//! connection is relayed whenever the link to that peer is.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,41 +19,42 @@ use tonic::{Request, Status};
 
 use super::channel::Channel;
 use super::connection::Connector;
-use super::path::{Paths, in_time};
+use super::path::{Paths, with_open_timeout};
 use super::subtasks::Subtasks;
 use super::{PeerGate, endpoint, metadata, tunnel};
 
-/// Maximum size of a call or a reply. It is far above the largest ones: a promise
-/// with two whole maps, and a batch of large records.
+/// Maximum size of a request or reply. This is far above the largest expected ones: a bootstrap
+/// promise that contains two complete maps, or a batch of large records.
 pub(super) const MAP_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Connections that were not used for this time are closed.
+/// Connections that have been idle for this long are closed.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 
-/// Answers the calls of other nodes about the map.
+/// Handles partition map RPCs from other nodes.
 #[tonic::async_trait]
 pub(crate) trait MapService: Send + Sync {
-    /// `caller` has passed the [`PeerGate`].
-    async fn answer(
+    /// Handles one request. `caller` has already passed the [`PeerGate`].
+    async fn handle(
         &self,
         caller: &NodeId,
         request: proto::Request,
     ) -> Result<proto::Reply, Status>;
 }
 
-/// Calls other nodes about the map.
+/// The client for partition map RPCs.
 pub(crate) struct MapCalls {
     gate: Arc<PeerGate>,
     slots: Mutex<HashMap<NodeId, ConnectionSlot>>,
 }
 
-/// The connection to one node. The first call opens it, and concurrent calls wait for that.
+/// The connection to one node. The first request opens it, and concurrent requests wait for it to
+/// open.
 struct ConnectionSlot {
     destination: Destination,
     connection: Arc<tokio::sync::OnceCell<Connection>>,
-    used: Instant,
+    last_used: Instant,
 }
 
-/// Where a connection leads. It is replaced when any of these fields changes.
+/// The target of a connection. If any field changes, the connection is replaced.
 #[derive(PartialEq, Eq)]
 struct Destination {
     address: Arc<str>,
@@ -63,8 +64,8 @@ struct Destination {
 
 struct Connection {
     client: ConsensusClient<Channel>,
-    /// Ends the task that carries the bytes.
-    _end: DropGuard,
+    /// Stops the connection's I/O task when dropped.
+    _stop_on_drop: DropGuard,
 }
 
 impl MapCalls {
@@ -73,8 +74,10 @@ impl MapCalls {
         Self { gate, slots }
     }
 
-    /// Calls a member, even one that gossip has declared down. If there is no answer within `limit`,
-    /// the connection is dropped, because it may stay silent long after a broken path works again.
+    /// Sends a request to `member`, even if gossip has declared it down.
+    ///
+    /// If no reply arrives within `limit`, the connection is dropped, because it could stay silent
+    /// long after a broken path has recovered.
     pub async fn call(
         &self,
         member: &Member,
@@ -90,29 +93,32 @@ impl MapCalls {
             let connection = shared
                 .get_or_try_init(|| self.open(member, is_relayed))
                 .await?;
-            // Boxed, because the compiler cannot prove otherwise that this future is `Send`.
+            // Boxed because the compiler cannot otherwise prove that the future is `Send`.
             connection.client.clone().ask(call).boxed().await
         };
-        let answer = timeout(limit, calling).await;
-        // A status with a source is an error of the transport. One that the peer has sent has none, and the connection is fine.
+        let result = timeout(limit, calling).await;
+        // A status with a source is a transport error. A status sent by the peer has none, and
+        // leaves the connection usable.
         let is_broken = |status: &Status| std::error::Error::source(status).is_some();
-        if answer
-            .as_ref()
-            .map_or(true, |answer| answer.as_ref().is_err_and(is_broken))
-        {
+        let must_reconnect = match &result {
+            Ok(reply) => reply.as_ref().is_err_and(is_broken),
+            Err(_) => true,
+        };
+        if must_reconnect {
             let mut slots = locked(&self.slots);
-            slots.retain(|_, known| !Arc::ptr_eq(&known.connection, &shared));
+            slots.retain(|_, existing| !Arc::ptr_eq(&existing.connection, &shared));
         }
-        let answer = answer.map_err(|_| Status::deadline_exceeded("no answer"))?;
-        Ok(answer?.into_inner())
+        let reply = result.map_err(|_| Status::deadline_exceeded("the request timed out"))?;
+        Ok(reply?.into_inner())
     }
 
-    /// Closes the connections that are no longer used.
+    /// Closes connections that have been idle for [`IDLE_MAX`].
     pub fn close_idle(&self) {
-        locked(&self.slots).retain(|_, slot| slot.used.elapsed() < IDLE_MAX);
+        locked(&self.slots).retain(|_, slot| slot.last_used.elapsed() < IDLE_MAX);
     }
 
-    /// Returns the cell with the connection to a member. The cell is new and empty if the destination has changed.
+    /// Returns the cell that holds the connection to `member`, replacing it with an empty one if
+    /// the destination has changed.
     fn slot(&self, member: &Member, is_relayed: bool) -> Arc<tokio::sync::OnceCell<Connection>> {
         let destination = Destination {
             address: Arc::clone(&member.peer),
@@ -120,13 +126,13 @@ impl MapCalls {
             is_relayed,
         };
         let mut slots = locked(&self.slots);
-        let known = slots.remove(&member.id);
-        let known = known.filter(|slot| slot.destination == destination);
-        let connection = known.map(|slot| slot.connection).unwrap_or_default();
+        let existing = slots.remove(&member.id);
+        let existing = existing.filter(|slot| slot.destination == destination);
+        let connection = existing.map(|slot| slot.connection).unwrap_or_default();
         let slot = ConnectionSlot {
             destination,
             connection: Arc::clone(&connection),
-            used: Instant::now(),
+            last_used: Instant::now(),
         };
         slots.insert(member.id.clone(), slot);
         connection
@@ -143,7 +149,7 @@ impl MapCalls {
             let relay = relays.iter().flatten().find_map(|node| topology.link(node));
             let relay = relay.ok_or_else(|| Status::unavailable("no node can relay the call"))?;
             let opening = tunnel::open(gate, relay, &member.id, &spawner);
-            connector = connector.through(subtasks.run(in_time(opening)).await?);
+            connector = connector.through(subtasks.run(with_open_timeout(opening)).await?);
         }
         let endpoint = endpoint(&member.peer)?.executor(spawner);
         let client = ConsensusClient::new(Channel::new(&endpoint, connector))
@@ -153,7 +159,7 @@ impl MapCalls {
         tokio::spawn(subtasks.run_until(end.clone().cancelled_owned()));
         Ok(Connection {
             client,
-            _end: end.drop_guard(),
+            _stop_on_drop: end.drop_guard(),
         })
     }
 }

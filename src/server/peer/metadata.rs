@@ -1,42 +1,44 @@
-//! The metadata of the calls of the service `Links`. `peer.proto` describes it, too.
+//! gRPC metadata keys and accessors for the `Links` service. The keys are also documented in
+//! `peer.proto`.
 
 use bytes::Bytes;
 use prost::Message as _;
 use ringpost_protocol::wire::proto::Caller;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 
-/// In every call: the calling node.
+/// Identifies the calling node. Present in every request.
 const CALLER: &str = "caller-bin";
-/// In the call of a tunnel: the id of the node at its other end.
+/// In a `Tunnel` request: the ID of the target node.
 pub(super) const TARGET: &str = "target-bin";
-/// In the call of a link: random bytes, equal in calls that continue each other. In the answer: the call continues one.
+/// In a `Link` request: the link's random ID, which stays the same when the link moves. The
+/// response echoes it if the call continues an earlier one.
 pub(super) const LINK_ID: &str = "link-id-bin";
-/// In the answer to a link: the key of tickets for the called node.
+/// In a `Link` response: the key for tickets that redirect to the responding node.
 pub(super) const TICKET_KEY: &str = "ticket-key-bin";
-/// In the answer to a link: the key that verifies the names of the called node's sessions.
+/// In a `Link` response: the key that verifies the responding node's session names.
 pub(super) const SESSION_KEY: &str = "session-key-bin";
 
-/// Sets a value.
+/// Inserts a binary value.
 pub(super) fn set(metadata: &mut MetadataMap, key: &'static str, value: &[u8]) {
     metadata.insert_bin(key, BinaryMetadataValue::from_bytes(value));
 }
 
-/// Returns a value, unless it is absent or not base64.
+/// Returns a binary value, or `None` if it is missing or not valid base64.
 pub(super) fn get(metadata: &MetadataMap, key: &str) -> Option<Bytes> {
     metadata.get_bin(key)?.to_bytes().ok()
 }
 
-/// Returns a value if it has exactly `N` bytes.
+/// Returns a binary value if it is exactly `N` bytes long.
 pub(super) fn get_array<const N: usize>(metadata: &MetadataMap, key: &str) -> Option<[u8; N]> {
     get(metadata, key)?[..].try_into().ok()
 }
 
-/// Names the caller in a call.
+/// Attaches the caller's identity to a request.
 pub(super) fn set_caller(call: &mut MetadataMap, caller: &Caller) {
     set(call, CALLER, &caller.encode_to_vec());
 }
 
-/// Returns the node that a call names as its caller.
+/// Returns the identity that the caller claims. It has not been verified yet.
 pub(super) fn caller(call: &MetadataMap) -> Option<Caller> {
     Caller::decode(get(call, CALLER)?).ok()
 }

@@ -1,12 +1,18 @@
-//! Communication with other nodes: gossip and links over gRPC.
+//! Node-to-node communication over gRPC.
 //!
-//! Each node keeps two connections to every other one: [`gossip`] finds out who is alive, and [`links`] carry
-//! requests. They run on separate threads, so that a full link never makes a healthy node look dead. The
-//! [`listener`] accepts both kinds, the [`server`] answers their calls, and the [`PeerGate`] checks every caller. The
-//! [`map_calls`] use a third connection, mostly between the coordinator of the partition map and each other node.
+//! A node opens up to three connections to each peer:
 //!
-//! If the direct [`route`] of a link is broken, the link runs through a [`tunnel`] at a third node. Gossip needs
-//! no tunnel: the failure detector asks other members to probe a silent one, and news spread from node to node.
+//! - [`gossip`] detects which nodes are up.
+//! - [`links`] carry requests and replies. They run on different threads from gossip, so a
+//!   saturated link never makes a healthy node look dead.
+//! - [`map_calls`] replicate the partition map, mostly between the coordinator and each other node.
+//!
+//! All three arrive at the same port. The [`listener`] accepts them, the [`server`] dispatches
+//! their RPCs, and the [`PeerGate`] verifies every caller.
+//!
+//! If a link's direct [`route`] is broken, the link runs through a [`tunnel`] on a third node.
+//! Gossip needs no tunnel, because the failure detector asks other members to probe a silent peer,
+//! and updates spread from node to node.
 
 mod channel;
 mod connection;
@@ -57,43 +63,46 @@ use crate::credentials::PeerTls;
 use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 
-/// Maximum number of characters of a peer's text in the log.
+/// Peer-supplied text is truncated to this many characters before it is logged.
 const REASON_CHARS_MAX: usize = 300;
-/// Maximum size of a gRPC message, far above all usual ones. The largest is the
-/// first chunk of a transfer, which lists all streams and events of a partition.
+/// Maximum gRPC message size, far above that of any typical message. The largest is the first chunk
+/// of a transfer, which lists all of a partition's streams and events.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The flow control windows of HTTP/2. They are wide and never adaptive, because h2 treats many
-/// small unread DATA frames as an attack once they exceed half of the connection's window.
+/// The HTTP/2 flow control windows are large and fixed, not adaptive, because h2 treats many small
+/// unread DATA frames as an attack once they exceed half of the connection window.
 const STREAM_WINDOW: u32 = 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
-/// Maximum size of an HTTP/2 frame. It is above the default of 16 KiB, because each frame takes a system call at both ends.
+/// Maximum HTTP/2 frame size. It is raised from the default of 16 KiB because every frame costs a
+/// system call on both ends.
 const FRAME_BYTES_MAX: u32 = 64 * 1024;
 const HEADERS_BYTES_MAX: u32 = 16 * 1024;
-/// Interval of pings on a connection without traffic, so that a live peer is never [silent](silence).
+/// How often an idle connection is pinged, so that a live peer never appears [silent](silence).
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A connection is closed if a ping is not answered within this time, even if other bytes arrive. The time is long,
-/// because the answer may wait behind a [`STREAM_WINDOW`] of data. [`silence`] notices a dead path much sooner.
+/// A connection is closed if a ping is not acknowledged within this time, even if other data is
+/// arriving. The timeout is long because the acknowledgment may be queued behind a full
+/// [`STREAM_WINDOW`] of data. [`silence`] detects a dead path much sooner.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Decides which peers this node talks to.
+/// Decides which peers this node may talk to, and holds the state shared by all peer connections.
 pub(crate) struct PeerGate {
     cluster: String,
+    partitions: Partitions,
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
     router: Arc<Router>,
-    /// The key with which other nodes verify the names of this node's sessions.
+    /// The key that other nodes use to verify this node's session names.
     session_key: [u8; 32],
     newest: NewestCalls,
-    /// Has a permit for each tunnel that this node may carry.
+    /// Limits how many tunnels this node relays at a time.
     tunnels: Arc<Semaphore>,
-    /// Throttles for the three kinds of warnings: refused peers, failed TLS handshakes, and invalid records of members.
-    rejected: Mutex<LogThrottle>,
-    failed: Mutex<LogThrottle>,
-    invalid_records: Mutex<LogThrottle>,
+    /// Each kind of warning is throttled separately.
+    rejection_log: Mutex<LogThrottle>,
+    tls_failure_log: Mutex<LogThrottle>,
+    invalid_record_log: Mutex<LogThrottle>,
 }
 
 impl PeerGate {
-    /// Creates the gate. Without `tls`, peers are not authenticated.
+    /// Creates the gate. If `tls` is `None`, peers are not authenticated.
     pub fn new(
         config: &Config,
         tls: Option<Arc<PeerTls>>,
@@ -102,19 +111,20 @@ impl PeerGate {
     ) -> Self {
         Self {
             cluster: config.cluster.clone(),
+            partitions: Partitions::configured(config),
             tls,
             networks: config.peer_networks(),
             router,
             session_key,
             newest: NewestCalls::default(),
             tunnels: Arc::new(Semaphore::new(tunnel::TUNNELS_MAX)),
-            rejected: Mutex::default(),
-            failed: Mutex::default(),
-            invalid_records: Mutex::default(),
+            rejection_log: Mutex::default(),
+            tls_failure_log: Mutex::default(),
+            invalid_record_log: Mutex::default(),
         }
     }
 
-    /// Returns the description of this node that goes with each of its calls.
+    /// Returns the identity that this node attaches to every request.
     fn caller(&self) -> Caller {
         let now = self.router.clock().since_start();
         let identity = self.router.cluster.peer_filter().identity(now).cloned();
@@ -124,12 +134,15 @@ impl PeerGate {
             protocol_version: PROTOCOL_VERSION,
             node: self.router.me().as_str().to_owned(),
             generation: self.router.generation().0,
-            partitions: Partitions::DEFAULT.count().into(),
+            partitions: self.partitions.count().into(),
         }
     }
 
-    /// Returns the identity of a caller. Refuses a caller of another cluster, protocol version or number of partitions,
-    /// one whose certificate does not name its id, and one whose message names another node as its `author`.
+    /// Verifies a caller and returns its identity.
+    ///
+    /// The caller is rejected if its certificate does not match its node ID, if its cluster,
+    /// protocol version or partition count differs from this node's, or if the `author` of its
+    /// message is another node.
     fn check(
         &self,
         info: &PeerInfo,
@@ -139,26 +152,26 @@ impl PeerGate {
         let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
         let node = Quoted::new(&caller.node);
         let names = info.admitted.as_ref().map(|admitted| &admitted.names);
-        let partitions = u32::from(Partitions::DEFAULT.count());
-        let rejected = if !names.map_or(self.tls.is_none(), |names| names.has(&caller.node)) {
+        let partitions = u32::from(self.partitions.count());
+        let rejected = if !names.map_or(self.tls.is_none(), |names| names.contains(&caller.node)) {
             let names = names.map(ToString::to_string).unwrap_or_default();
-            let reason = format!("it says it is node {node}, and its certificate is for {names}");
+            let reason = format!("it claims to be node {node}, but its certificate is for {names}");
             Status::permission_denied(reason)
         } else if caller.cluster != self.cluster {
             let (theirs, ours) = (Quoted::new(&caller.cluster), &self.cluster);
-            let reason = format!("node {node} is of cluster {theirs}, this is cluster {ours:?}");
+            let reason = format!("node {node} belongs to cluster {theirs}, not {ours:?}");
             Status::failed_precondition(reason)
         } else if caller.protocol_version != PROTOCOL_VERSION {
             let theirs = caller.protocol_version;
             Status::failed_precondition(format!(
-                "node {node} speaks version {theirs} of the protocol, this node {PROTOCOL_VERSION}"
+                "node {node} uses protocol version {theirs}, but expected {PROTOCOL_VERSION}"
             ))
         } else if caller.partitions != partitions {
             let theirs = caller.partitions;
-            let reason = format!("node {node} has {theirs} partitions, this node {partitions}");
+            let reason = format!("node {node} has {theirs} partitions, but expected {partitions}");
             Status::failed_precondition(reason)
         } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
-            Status::permission_denied(format!("node {node} speaks as node {author:?}"))
+            Status::permission_denied(format!("node {node} is impersonating node {author:?}"))
         } else {
             return self.check_identity(&info.remote.ip(), caller, false);
         };
@@ -166,8 +179,8 @@ impl PeerGate {
         Err(rejected)
     }
 
-    /// Checks that a peer belongs to this node's cluster. `is_seed` means that it has responded at
-    /// one of this node's seed addresses.
+    /// Checks that a peer belongs to this node's cluster. `is_seed` is true if the peer responded
+    /// at one of this node's seed addresses.
     fn check_identity(
         &self,
         address: &dyn Display,
@@ -175,7 +188,7 @@ impl PeerGate {
         is_seed: bool,
     ) -> Result<PeerId, Status> {
         let invalid =
-            |error: &dyn Display| Status::invalid_argument(format!("the caller's id: {error}"));
+            |error: &dyn Display| Status::invalid_argument(format!("invalid caller ID: {error}"));
         let node = NodeId::new(&peer.node).map_err(|error| invalid(&error))?;
         let identity = optional(peer.identity.clone()).map_err(|error| invalid(&error))?;
         let generation = Generation(peer.generation);
@@ -205,40 +218,42 @@ impl PeerGate {
         if rejection != Rejection::NotJoined {
             self.reject(format_args!("{node} at {address}"), rejection);
         }
-        // With this node's identity, the peer can report the conflict, too, or join this cluster.
+        // Include this node's identity, so that the peer can report the conflict as well or join
+        // this cluster.
         let mut status = Status::failed_precondition(rejection.to_string());
         metadata::set_caller(status.metadata_mut(), &self.caller());
         Err(status)
     }
 
-    /// Counts a peer that was refused or not called, and logs some of them.
+    /// Counts a peer that was rejected or deliberately not dialed, and logs a throttled warning.
     fn reject(&self, peer: impl Display, reason: impl Display) {
         self.router.counters().peers_refused.inc();
-        if locked(&self.rejected).allow().is_some() {
-            tracing::warn!(%peer, %reason, "a peer is refused");
+        if locked(&self.rejection_log).allow().is_some() {
+            tracing::warn!(%peer, %reason, "rejected a peer");
         }
     }
 
-    /// Counts a failed TLS handshake. Returns the error with a reason that names the settings.
+    /// Counts and logs a failed TLS handshake. Returns an error whose message points to the
+    /// relevant settings.
     fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
         self.router.counters().peer_tls_errors.inc();
-        let reason = crate::credentials::reason(error);
-        if locked(&self.failed).allow().is_some() {
+        let reason = crate::credentials::handshake_failure_reason(error);
+        if locked(&self.tls_failure_log).allow().is_some() {
             tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
         }
         io::Error::new(error.kind(), reason)
     }
 
-    /// Counts `count` implausible records of members, and logs some of them.
+    /// Counts invalid member records, and logs a throttled warning.
     fn count_invalid_records(&self, count: u64, node: impl Display, reason: impl Display) {
         self.router.counters().records_refused.inc_by(count);
-        if locked(&self.invalid_records).allow().is_some() {
+        if locked(&self.invalid_record_log).allow().is_some() {
             tracing::warn!(%node, %reason, "ignored invalid information about a member");
         }
     }
 }
 
-/// Returns the settings of a connection to the peer at `host:port`.
+/// Returns the HTTP/2 client settings for the peer at `host:port`.
 fn endpoint(address: &str) -> Result<Endpoint, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     Ok(endpoint
@@ -252,32 +267,35 @@ fn endpoint(address: &str) -> Result<Endpoint, Status> {
         .keep_alive_while_idle(true))
 }
 
-/// Returns true if a node answered and refuses this one as a member.
+/// Returns true if the peer was reached but rejected this node as a member.
 fn is_rejection(status: &Status) -> bool {
     use tonic::Code::{FailedPrecondition, PermissionDenied};
     [FailedPrecondition, PermissionDenied, gossip::CLOCKS_DIFFER].contains(&status.code())
 }
 
-/// Returns the reason for a failed call, for people to read. Text of the peer is cut, and the log escapes it.
-/// `is_plain` is true if this node uses no TLS between nodes.
-fn reason(status: &Status, is_plain: bool) -> String {
+/// Explains a failed request to the operator. `is_plaintext` is true if TLS between nodes is
+/// disabled on this node.
+///
+/// Text from the peer is truncated here and escaped by the logger.
+fn failure_reason(status: &Status, is_plaintext: bool) -> String {
     use tonic::Code::{DeadlineExceeded, Unavailable};
     let message: String = status.message().chars().take(REASON_CHARS_MAX).collect();
     let is_connected =
         !matches!(status.code(), Unavailable | DeadlineExceeded) || message == "transport error";
     if is_rejection(status) {
-        format!("it refuses this node: {message}")
-    } else if is_connected && is_plain {
-        "no node without TLS answers there: either it is not a --peer-listen address, or that node has a cluster \
-         secret (--cluster-secret-file) or certificates, and this one has none"
+        format!("it rejected this node: {message}")
+    } else if is_connected && is_plaintext {
+        "it is not a plaintext peer port: either the address is not a --peer-listen address, or \
+         that node has a cluster secret (--cluster-secret-file) or certificates and this one has \
+         none"
             .to_owned()
     } else {
         message.trim_start_matches("transport error: ").to_owned()
     }
 }
 
-/// Returns a peer's error for the log, cut to [`REASON_CHARS_MAX`].
-fn short(status: &Status) -> String {
+/// Formats a status for logging, with its message truncated to [`REASON_CHARS_MAX`].
+fn format_status(status: &Status) -> String {
     let message = Quoted::up_to(REASON_CHARS_MAX, status.message());
     format!("{:?}: {message}", status.code())
 }
@@ -287,18 +305,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_is_not_from_a_node_suggests_settings_to_check() {
+    fn suggests_settings_when_the_response_is_not_from_a_node() {
         let rejected = Status::unavailable("transport error: refused");
-        assert_eq!(reason(&rejected, true), "refused");
-        for answer in [
+        assert_eq!(failure_reason(&rejected, true), "refused");
+        for status in [
             Status::unknown("h2 protocol error: http2 error"),
             Status::unavailable("transport error"),
             Status::unimplemented("status 404"),
         ] {
-            let said = reason(&answer, true);
-            assert!(said.contains("--peer-listen"), "{said}");
-            assert!(said.contains("--cluster-secret-file"), "{said}");
-            let with_tls = reason(&answer, false);
+            let reason = failure_reason(&status, true);
+            assert!(reason.contains("--peer-listen"), "{reason}");
+            assert!(reason.contains("--cluster-secret-file"), "{reason}");
+            let with_tls = failure_reason(&status, false);
             assert!(!with_tls.contains("--peer-listen"), "{with_tls}");
         }
     }

@@ -1,4 +1,4 @@
-//! The connection that carries a link, on one [`Route`], and the search for a better one.
+//! Opens the connection that carries a link over a given [`Route`], and probes for a better route.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,32 +18,35 @@ use super::subtasks::Subtasks;
 use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint, metadata, tunnel};
 use crate::router::PeerLink;
 
-/// Maximum time to open a connection and get the first answer on it. Opening a tunnel may take the same time again.
+/// Timeout for opening a connection and receiving the first response. Opening a tunnel beforehand
+/// has its own timeout of the same length.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between two probes, and between two searches for a better route.
+/// Delay between probes, and between attempts to find a better route.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// The payload of a probe and of its answer. It is larger than a jumbo frame, so
-/// probes fail on a path that loses only large packets.
+/// The payload of a probe and its response. It is larger than a jumbo frame, so probes fail on a
+/// path that drops only large packets.
 pub(super) const PROBE: RawBytes = RawBytes {
     data: Bytes::from_static(&[0; 10_000]),
 };
 
-/// A connection to a peer. It makes progress only inside [`Subtasks::run`] of its `subtasks`, and ends when it is dropped.
+/// A connection to a peer over a specific route. It makes progress only while [`Subtasks::run`] is
+/// polled on its `subtasks`, and closes when dropped.
 pub(super) struct Path {
     pub route: Route,
-    /// Connects at the first call.
+    /// Connects on first use.
     pub client: LinksClient<Channel>,
     pub subtasks: Subtasks,
 }
 
-/// Makes the connections for the link to one peer.
+/// Opens [`Path`]s for the link to one peer.
 pub(super) struct Paths<'a> {
     pub gate: &'a Arc<PeerGate>,
     pub link: &'a PeerLink,
 }
 
 impl Paths<'_> {
-    /// Returns the members that could relay the link, the best first: those to which this node has a direct link.
+    /// Returns the candidate relays, best first. A candidate is any other member to which this node
+    /// has a direct link.
     pub fn relays(&self) -> Vec<NodeId> {
         let topology = self.gate.router.topology();
         let (view, peer) = (&topology.view, self.link.node());
@@ -55,7 +58,8 @@ impl Paths<'_> {
         rank_relays(members, &ends, &mut rand::rng())
     }
 
-    /// Prepares a connection on a route, and opens its tunnel if it has one. `tcp_timeout` is for a direct route.
+    /// Prepares a connection over `route`, opening the tunnel if it is relayed. `tcp_timeout`
+    /// applies only to the direct route.
     pub async fn open(&self, route: Route, tcp_timeout: Duration) -> Result<Path, Status> {
         let (mut subtasks, spawner) = Subtasks::new();
         let connector = Connector::new(self.gate, Some(self.link.node().clone()));
@@ -65,7 +69,7 @@ impl Paths<'_> {
                 let relay = self.gate.router.topology().link(relay).cloned();
                 let relay = relay.ok_or_else(|| Status::unavailable("the relay has left"))?;
                 let opening = tunnel::open(self.gate, &relay, self.link.node(), &spawner);
-                connector.through(subtasks.run(in_time(opening)).await?)
+                connector.through(subtasks.run(with_open_timeout(opening)).await?)
             }
         };
         let endpoint = endpoint(&self.link.address)?.executor(spawner);
@@ -79,10 +83,12 @@ impl Paths<'_> {
         })
     }
 
-    /// Waits for a working connection that is better than the route `present`: a direct one that has answered all probes
-    /// for the time `hold`, or one through another relay if the present relay drains. Never returns if `present` is direct.
-    pub async fn better_than(&self, present: &Route, hold: Duration) -> Path {
-        let Route::Via(relay) = present else {
+    /// Waits for a working path that is better than the `current` route.
+    ///
+    /// That is either a direct path that has passed every probe for `hold`, or a path through
+    /// another relay if the current relay is draining. Never completes if `current` is direct.
+    pub async fn find_better_than(&self, current: &Route, hold: Duration) -> Path {
+        let Route::Via(relay) = current else {
             return std::future::pending().await;
         };
         let is_draining = |node: &NodeId| {
@@ -92,10 +98,13 @@ impl Paths<'_> {
                 .member(node)
                 .is_none_or(|member| member.draining)
         };
-        let direct = self.first_that_works(hold, || Some(Route::Direct));
-        let relayed = self.first_that_works(Duration::ZERO, || {
-            let other = is_draining(relay).then(|| self.relays().into_iter().next());
-            other?.filter(|other| !is_draining(other)).map(Route::Via)
+        let direct = self.first_working(hold, || Some(Route::Direct));
+        let relayed = self.first_working(Duration::ZERO, || {
+            if !is_draining(relay) {
+                return None;
+            }
+            let best = self.relays().into_iter().next();
+            best.filter(|other| !is_draining(other)).map(Route::Via)
         });
         tokio::select! {
             path = direct => path,
@@ -103,31 +112,31 @@ impl Paths<'_> {
         }
     }
 
-    /// Tries the routes that `next` returns, until one has answered all probes for the time `hold`.
-    async fn first_that_works(&self, hold: Duration, next: impl Fn() -> Option<Route>) -> Path {
+    /// Probes the routes returned by `next` until one passes every probe for `hold`.
+    async fn first_working(&self, hold: Duration, next: impl Fn() -> Option<Route>) -> Path {
         loop {
             sleep(PROBE_INTERVAL).await;
             if let Some(route) = next() {
-                match self.probed(route, hold).await {
+                match self.open_and_probe(route, hold).await {
                     Ok(path) => return path,
                     Err(error) => {
-                        tracing::trace!(error = %super::short(&error), "a probe has failed");
+                        tracing::trace!(error = %super::format_status(&error), "a probe failed");
                     }
                 }
             }
         }
     }
 
-    async fn probed(&self, route: Route, hold: Duration) -> Result<Path, Status> {
+    async fn open_and_probe(&self, route: Route, hold: Duration) -> Result<Path, Status> {
         let mut path = self.open(route, OPEN_TIMEOUT).await?;
         let client = &mut path.client;
         let probing = async {
-            let mut first_answer = None;
+            let mut first_response = None;
             loop {
                 let mut call = Request::new(PROBE);
                 metadata::set_caller(call.metadata_mut(), &self.gate.caller());
-                in_time(client.probe(call).boxed()).await?;
-                if first_answer.get_or_insert_with(Instant::now).elapsed() >= hold {
+                with_open_timeout(client.probe(call).boxed()).await?;
+                if first_response.get_or_insert_with(Instant::now).elapsed() >= hold {
                     return Ok::<_, Status>(());
                 }
                 sleep(PROBE_INTERVAL).await;
@@ -138,8 +147,8 @@ impl Paths<'_> {
     }
 }
 
-/// Waits for the answer to a call, at most for [`OPEN_TIMEOUT`].
-pub(super) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let answer = timeout(OPEN_TIMEOUT, call).await;
-    answer.map_err(|_| Status::deadline_exceeded("no answer to the call"))?
+/// Awaits `call` for at most [`OPEN_TIMEOUT`].
+pub(super) async fn with_open_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let result = timeout(OPEN_TIMEOUT, call).await;
+    result.map_err(|_| Status::deadline_exceeded("the request timed out"))?
 }

@@ -1,4 +1,7 @@
-//! Decides on which route a link runs: directly, or through a third node. It has no socket and reads no clock.
+//! Route selection: whether a link connects directly or is relayed through a third node.
+//!
+//! A link connects in *rounds*, each of which tries the direct route and a few relays. This module
+//! is pure policy, with no sockets or clocks.
 
 use std::time::Duration;
 
@@ -7,41 +10,45 @@ use rand::seq::SliceRandom as _;
 use ringpost_base::id::NodeId;
 use ringpost_cluster::ring::view::{Member, MemberState};
 
-/// Number of relays that are tried in one round. Nobody can reach a dead peer, and
-/// finding that out should not cost a handshake with each member.
+/// Number of relays tried per round. No relay can reach a dead peer, and discovering that should
+/// not cost a handshake with every member.
 const RELAYS_PER_ROUND: usize = 3;
-/// Timeout of the TCP handshake in the first round. It doubles with each round that fails. It can be short, because the kernel
-/// answers the handshake even if the peer is busy. It should be short, because a path that drops packets uses all of it.
+/// TCP handshake timeout in the first round. It doubles after each failed round.
+///
+/// It can be short because the kernel completes the handshake even when the peer is busy, and it
+/// should be short because a path that drops packets always uses it up.
 const TCP_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const TCP_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// A direct link that ends within this time counts as a flap. One that lasts longer clears the count.
-const STABLE: Duration = Duration::from_secs(30);
-/// After this many flaps in a row the relays are tried first. Otherwise a direct
-/// path that loses only large packets would win every round, and then fail.
+/// A direct link that fails within this time counts as a flap. One that lasts longer resets the
+/// flap count.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
+/// After this many consecutive flaps, relays are tried first. Otherwise, a direct path that drops
+/// only large packets would win every round and then fail.
 const FLAPS_MAX: u32 = 3;
-/// Time for which the direct route must work before a link returns to it. It doubles with each flap.
+/// How long the direct route must work before a relayed link moves back to it. It doubles with each
+/// flap.
 const HOLD_MIN: Duration = Duration::from_secs(2);
 const HOLD_MAX: Duration = Duration::from_secs(120);
 
-/// The way to a peer.
+/// How a peer is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Route {
     Direct,
-    /// Through a tunnel at this member.
+    /// Through a tunnel relayed by this member.
     Via(NodeId),
 }
 
-/// The history of one link's failures, from which the routes and timeouts of its next connection follow.
+/// Tracks a link's recent failures, which determine the routes and timeouts of its next attempt.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct RoutePolicy {
-    /// Rounds in a row in which no route has worked.
+    /// Consecutive rounds in which every route failed.
     failed_rounds: u32,
-    /// Direct links in a row that have ended early.
+    /// Consecutive direct links that failed within [`STABLE_AFTER`].
     flaps: u32,
 }
 
 impl RoutePolicy {
-    /// Returns the routes of one round, in the order in which they are tried. `relays` are from [`rank_relays`].
+    /// Returns the routes to try in one round, in order. `relays` comes from [`rank_relays`].
     pub fn round(self, relays: Vec<NodeId>) -> Vec<Route> {
         let relays = relays.into_iter().take(RELAYS_PER_ROUND);
         let mut routes: Vec<Route> = relays.map(Route::Via).collect();
@@ -50,26 +57,27 @@ impl RoutePolicy {
         routes
     }
 
-    /// Returns the time for the TCP handshake of a direct connection.
+    /// Returns the TCP handshake timeout for the direct route.
     pub fn tcp_timeout(self) -> Duration {
         doubled(TCP_TIMEOUT_MIN, self.failed_rounds).min(TCP_TIMEOUT_MAX)
     }
 
-    /// Returns the time for which the direct route must answer all probes before a relayed link returns to it.
+    /// Returns how long the direct route must pass every probe before a relayed link moves back to
+    /// it.
     pub fn hold(self) -> Duration {
         doubled(HOLD_MIN, self.flaps).min(HOLD_MAX)
     }
 
-    /// Notes that no route of a round has worked.
+    /// Records a round in which every route failed.
     pub fn round_failed(&mut self) {
         self.failed_rounds = self.failed_rounds.saturating_add(1);
     }
 
-    /// Notes that a link has ended, after it has run on `route` for the time `lasted`.
-    pub fn link_ended(&mut self, route: &Route, lasted: Duration) {
+    /// Records that a link went down after running on `route` for `uptime`.
+    pub fn link_ended(&mut self, route: &Route, uptime: Duration) {
         self.failed_rounds = 0;
         match route {
-            Route::Direct if lasted < STABLE => self.flaps = self.flaps.saturating_add(1),
+            Route::Direct if uptime < STABLE_AFTER => self.flaps = self.flaps.saturating_add(1),
             Route::Direct => self.flaps = 0,
             Route::Via(_) => {}
         }
@@ -80,11 +88,11 @@ fn doubled(time: Duration, times: u32) -> Duration {
     time.saturating_mul(2_u32.saturating_pow(times))
 }
 
-/// Orders the members that could relay a link between two `ends`, the best first. Equally good ones are in random order,
-/// which spreads the load.
+/// Sorts the candidate relays for a link between `ends`, best first. Ties are broken at random to
+/// spread the load.
 ///
-/// Members that drain or are suspect come last. Those in a third zone come first, because a fault between two nodes is
-/// often one between their zones.
+/// Draining and suspect members come last. Members in a third zone come first, because a fault
+/// between two nodes is often a fault between their zones.
 pub(super) fn rank_relays(
     mut members: Vec<&Member>,
     ends: &[&Member],
@@ -92,8 +100,8 @@ pub(super) fn rank_relays(
 ) -> Vec<NodeId> {
     members.shuffle(rng);
     members.sort_by_key(|member| {
-        let is_near = member.zone.is_some() && ends.iter().any(|end| end.zone == member.zone);
-        (member.draining, member.state != MemberState::Alive, is_near)
+        let shares_zone = member.zone.is_some() && ends.iter().any(|end| end.zone == member.zone);
+        (member.draining, member.state != MemberState::Alive, shares_zone)
     });
     members
         .into_iter()
@@ -119,39 +127,39 @@ mod tests {
     }
 
     #[test]
-    fn a_round_tries_the_direct_route_and_then_a_few_relays() {
+    fn tries_the_direct_route_before_a_few_relays() {
         let round = RoutePolicy::default().round(["a", "b", "c", "d"].map(node).into());
         assert_eq!(round, [Route::Direct, via("a"), via("b"), via("c")]);
     }
 
     #[test]
-    fn a_flapping_route_comes_last_and_is_held_off_longer_until_it_has_been_stable() {
+    fn penalizes_a_flapping_direct_route_until_it_is_stable() {
         let mut policy = RoutePolicy::default();
         for hold in [2, 4, 8] {
             assert_eq!(policy.hold(), hold * SECOND);
             assert_eq!(policy.round(vec![node("a")])[0], Route::Direct);
             policy.link_ended(&Route::Direct, 6 * SECOND);
         }
-        policy.link_ended(&via("a"), STABLE);
+        policy.link_ended(&via("a"), STABLE_AFTER);
         assert_eq!(policy.round(vec![node("a")]), [via("a"), Route::Direct]);
         assert_eq!(policy.round(Vec::new()), [Route::Direct]);
         (0..100).for_each(|_| policy.link_ended(&Route::Direct, SECOND));
         assert_eq!(policy.hold(), HOLD_MAX);
-        policy.link_ended(&Route::Direct, STABLE);
+        policy.link_ended(&Route::Direct, STABLE_AFTER);
         assert_eq!(policy.hold(), HOLD_MIN);
     }
 
     #[test]
-    fn a_slow_path_gets_more_time_in_later_rounds() {
+    fn increases_the_tcp_timeout_after_failed_rounds() {
         let mut policy = RoutePolicy::default();
         (0..100).for_each(|_| policy.round_failed());
         assert_eq!(policy.tcp_timeout(), TCP_TIMEOUT_MAX);
-        policy.link_ended(&Route::Direct, STABLE);
+        policy.link_ended(&Route::Direct, STABLE_AFTER);
         assert_eq!(policy.tcp_timeout(), TCP_TIMEOUT_MIN);
     }
 
     #[test]
-    fn the_best_relay_is_in_a_third_zone_and_stays() {
+    fn prefers_healthy_relays_in_a_third_zone() {
         let mut members = view(&["a1", "a2", "b1", "c1", "c2", "c3"]).members.clone();
         for member in &mut members {
             member.zone = ZoneName::new(&member.id.as_str()[..1]).ok();

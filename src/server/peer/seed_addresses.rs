@@ -1,4 +1,5 @@
-//! The addresses that the seeds stand for, and the nodes there. The first bootstrap waits for them.
+//! Tracks the addresses that each seed resolves to, and the node found at each. A cluster's first
+//! bootstrap waits for these nodes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,11 +11,12 @@ use ringpost_cluster::ring::view::View;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SeedAddress {
     pub address: SocketAddr,
-    /// The node that has answered gossip there.
+    /// The node that responded to gossip at this address, if any.
     pub node: Option<NodeId>,
 }
 
-/// What gossip has last found out about each seed. A seed has no addresses until its name is resolved.
+/// The latest gossip results for each seed. A seed has no addresses until its name has been
+/// resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct SeedAddresses(BTreeMap<String, Vec<SeedAddress>>);
 
@@ -28,34 +30,35 @@ impl SeedAddresses {
         )
     }
 
-    /// Notes the addresses of a seed. Returns true if that has changed anything.
-    pub(super) fn note(&mut self, seed: &str, mut addresses: Vec<SeedAddress>) -> bool {
-        addresses.sort_by_key(|one| one.address);
-        addresses.dedup_by_key(|one| one.address);
+    /// Replaces a seed's addresses. Returns true if they changed.
+    pub(super) fn update(&mut self, seed: &str, mut addresses: Vec<SeedAddress>) -> bool {
+        addresses.sort_by_key(|entry| entry.address);
+        addresses.dedup_by_key(|entry| entry.address);
         self.0.insert(seed.to_owned(), addresses.clone()) != Some(addresses)
     }
 
-    /// Returns each address with its node, or with `None` where that is unknown. A seed that
-    /// is not resolved yet counts as one address.
+    /// Returns every seed address with its node, or `None` if the node is unknown. An unresolved
+    /// seed counts as a single address.
     pub fn nodes(&self, view: &View) -> Vec<(String, Option<NodeId>)> {
-        // Gossip asks a seed again only after a while, but may have met its node meanwhile.
-        let advertises = |address: &str| {
+        // Seeds are contacted only periodically, but gossip may have discovered the node at this
+        // address in the meantime.
+        let node_advertising = |address: &str| {
             let member = view.members.iter().find(|member| *member.peer == *address);
             member.map(|member| member.id.clone())
         };
-        let node = |one: &SeedAddress| {
-            let address = one.address.to_string();
-            let node = one.node.clone().or_else(|| advertises(&address));
+        let node = |entry: &SeedAddress| {
+            let address = entry.address.to_string();
+            let node = entry.node.clone().or_else(|| node_advertising(&address));
             (address, node)
         };
-        let of_seed = |(seed, addresses): (&String, &Vec<SeedAddress>)| {
-            // A host with an IPv4 and an IPv6 address is one node, and may listen on only one
-            // of them. So count only the family in which more nodes are known.
+        let seed_nodes = |(seed, addresses): (&String, &Vec<SeedAddress>)| {
+            // A dual-stack host is a single node and may listen on only one of its addresses, so
+            // count only the address family with more known nodes.
             let family = |is_v4: bool| -> Vec<_> {
-                let same = addresses
+                let in_family = addresses
                     .iter()
-                    .filter(|one| one.address.is_ipv4() == is_v4);
-                same.map(node).collect()
+                    .filter(|entry| entry.address.is_ipv4() == is_v4);
+                in_family.map(node).collect()
             };
             let rank = |nodes: &Vec<(String, Option<NodeId>)>| {
                 let known = nodes.iter().filter(|(_, node)| node.is_some());
@@ -65,11 +68,11 @@ impl SeedAddresses {
                 nodes if nodes.len() > 1 => nodes,
                 mut nodes => {
                     let node = nodes.pop().and_then(|(_, node)| node);
-                    vec![(seed.clone(), node.or_else(|| advertises(seed)))]
+                    vec![(seed.clone(), node.or_else(|| node_advertising(seed)))]
                 }
             }
         };
-        self.0.iter().flat_map(of_seed).collect()
+        self.0.iter().flat_map(seed_nodes).collect()
     }
 }
 
@@ -79,7 +82,7 @@ mod tests {
     use crate::router::tests::view;
 
     #[test]
-    fn a_name_counts_once_for_each_address_of_one_family() {
+    fn counts_a_seed_once_per_address_of_one_family() {
         let mut seeds = SeedAddresses::new(&["all:1".to_owned(), "unknown:1".to_owned()]);
         let n2 = NodeId::new("n2").ok();
         let addresses = [
@@ -92,8 +95,8 @@ mod tests {
             address: address.parse().unwrap(),
             node,
         });
-        assert!(seeds.note("all:1", addresses.to_vec()));
-        assert!(!seeds.note("all:1", addresses.to_vec()));
+        assert!(seeds.update("all:1", addresses.to_vec()));
+        assert!(!seeds.update("all:1", addresses.to_vec()));
         let expected = [
             ("10.0.0.1:1", None),
             ("10.0.0.2:1", n2),

@@ -1,9 +1,11 @@
-//! Answers the gRPC calls of other nodes, each connection on the threads that its calls belong to.
+//! The gRPC server for the peer port, which runs each connection on the runtime that suits its
+//! RPCs.
 //!
-//! A link must run on the network threads, so that a message passes through a node without a change of
-//! thread. Gossip must run elsewhere, so that a busy link never makes a healthy node look dead. But both
-//! arrive at one address. So a connection begins on the threads that accepted it, and its first call
-//! decides its [`Purpose`]. The connection then moves to the right runtime, with its socket and its calls.
+//! Links must run on the network threads, so that a message passes through the node without
+//! switching threads. Gossip must run elsewhere, so that a busy link never makes a healthy node
+//! look dead. Since both arrive at the same port, a connection starts on the runtime that accepted
+//! it, and its first RPC determines its [`Purpose`]. The connection then moves to the matching
+//! runtime, together with its socket and in-flight RPCs.
 
 use std::sync::Arc;
 
@@ -36,41 +38,41 @@ use super::{
 };
 use crate::runtime::tasks::Tasks;
 
-/// Most calls on one connection at the same time.
+/// Maximum number of concurrent RPCs per connection.
 const CALLS_MAX: u32 = 256;
-/// A connection is closed after this many calls that were reset before they began,
-/// or reset for an error. That guards against "rapid reset" attacks on HTTP/2.
+/// A connection is closed once this many streams have been reset, either before they were accepted
+/// or because of an error. This guards against HTTP/2 "rapid reset" attacks.
 const RESETS_MAX: usize = 32;
 
-/// Everything that the calls of other nodes need.
+/// Serves authenticated peer connections.
 pub(crate) struct Server {
     pub gate: Arc<PeerGate>,
-    /// The queue of the gossip's driver.
+    /// The gossip driver's command queue.
     pub commands: mpsc::Sender<Command>,
     /// The runtime for links.
     pub network: Handle,
     /// The runtime for gossip.
     pub gossip: Handle,
-    /// Answers the calls about the partition map, on its runtime.
+    /// Handles partition map RPCs, on `map_runtime`.
     pub map: Arc<dyn MapService>,
     pub map_runtime: Handle,
     pub tasks: Tasks,
 }
 
-/// What a connection is used for.
+/// The kind of traffic that a connection is dedicated to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Any number of calls of the service `Peer`.
+    /// Any number of `Peer` RPCs.
     Gossip,
-    /// One link or one tunnel. Probes may come before it.
+    /// A single link or tunnel, optionally preceded by probes.
     Link,
-    /// Any number of calls about the partition map.
+    /// Any number of partition map RPCs.
     Map,
 }
 
 impl Server {
-    /// Serves a connection until its first call, and then moves it to a task on the runtime for
-    /// that call.
+    /// Serves a connection until an RPC determines its purpose, then hands it to a task on the
+    /// matching runtime.
     pub(super) async fn serve(&self, mut stream: PeerStream, slot: Slot) {
         let (subtasks, spawner) = Subtasks::new();
         let (purpose, mut decided) = watch::channel(None);
@@ -96,9 +98,9 @@ impl Server {
             Some(Purpose::Map) => &self.map_runtime,
             None => return,
         };
-        // Fails only if the connection has ended.
+        // Fails only if the connection has closed.
         let _ = socket_mover.send(runtime.clone());
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         if purpose == Some(Purpose::Link) {
             self.tasks.spawn_essential("link", serving);
         } else {
@@ -107,7 +109,7 @@ impl Server {
     }
 }
 
-/// The services of one connection.
+/// Implements the gRPC services for a single connection.
 struct Connection {
     gate: Arc<PeerGate>,
     commands: mpsc::Sender<Command>,
@@ -115,12 +117,12 @@ struct Connection {
     info: PeerInfo,
     slot: Slot,
     spawner: Spawner,
-    /// `None` until the first call.
+    /// `None` until the first RPC other than a probe.
     purpose: watch::Sender<Option<Purpose>>,
 }
 
 impl Connection {
-    /// Answers calls until the connection ends or is evicted.
+    /// Serves RPCs until the connection closes or is evicted.
     async fn serve(self, stream: PeerStream) {
         let mut builder = http2::Builder::new(self.spawner.clone());
         builder
@@ -157,39 +159,41 @@ impl Connection {
         let serving = builder.serve_connection(TokioIo::new(stream), route);
         tokio::select! {
             served = serving => if let Err(error) = served {
-                tracing::debug!(%remote, %error, "the connection of a peer has failed");
+                tracing::debug!(%remote, %error, "a peer connection failed");
             },
             reason = connection.slot.evicted() => connection.gate.reject(remote, reason),
         }
     }
 
-    /// Checks a caller with [`PeerGate::check`]. The first one that passes admits the connection.
+    /// Verifies a caller with [`PeerGate::check`]. The first success admits the connection, which
+    /// protects it from eviction.
     fn check(&self, caller: Option<&Caller>, author: Option<&NodeId>) -> Result<PeerId, Status> {
         let peer = self.gate.check(&self.info, caller, author)?;
         if !self.slot.admit() {
-            let reason = "there are too many connections of peers";
+            let reason = "too many peer connections";
             self.gate.reject(self.info.remote, reason);
             return Err(Status::unavailable(reason));
         }
         Ok(peer)
     }
 
-    /// Returns the node that a call names in its metadata, or refuses the call.
-    fn caller_of<T>(&self, call: &Request<T>) -> Result<PeerId, Status> {
+    /// Verifies and returns the caller named in a request's metadata.
+    fn check_caller<T>(&self, call: &Request<T>) -> Result<PeerId, Status> {
         let caller = metadata::caller(call.metadata());
         self.check(caller.as_ref(), None)
     }
 
-    /// Decides the connection's purpose, or refuses a call that does not fit the earlier ones.
+    /// Sets the connection's purpose, or rejects an RPC that is incompatible with earlier ones.
     fn dedicate(&self, purpose: Purpose) -> Result<(), Status> {
-        // All calls of a connection run in one task, so nothing happens between these two steps.
+        // All of a connection's RPCs run in one task, so nothing can happen between this read and
+        // the write below.
         let before = *self.purpose.borrow();
         match (before, purpose) {
             (None, _) => self.purpose.send_modify(|decided| *decided = Some(purpose)),
             (Some(Purpose::Gossip), Purpose::Gossip) | (Some(Purpose::Map), Purpose::Map) => {}
             _ => {
                 return Err(Status::unimplemented(
-                    "a link needs a connection of its own",
+                    "a link requires a dedicated connection",
                 ));
             }
         }
@@ -197,11 +201,11 @@ impl Connection {
     }
 }
 
-type Answered<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Peer for Connection {
-    async fn gossip(&self, request: Request<Streaming<GossipPacket>>) -> Answered<GossipEnd> {
+    async fn gossip(&self, request: Request<Streaming<GossipPacket>>) -> RpcResult<GossipEnd> {
         self.dedicate(Purpose::Gossip)?;
         let mut packets = request.into_inner();
         while let Some(packet) = packets.message().await? {
@@ -212,7 +216,7 @@ impl Peer for Connection {
                 self.gate.count_invalid_records(1, &caller.node, error);
                 Status::invalid_argument(error.to_string())
             })?;
-            // If the queue is full, the packet is lost as on any network, which the failure detector tolerates.
+            // If the queue is full, drop the packet. The failure detector tolerates packet loss.
             let packet = Command::Input(Input::Packet(packet.packet));
             if self.commands.try_send(packet).is_err() {
                 self.gate.router.counters().gossip_dropped.inc();
@@ -221,17 +225,16 @@ impl Peer for Connection {
         Ok(Response::new(GossipEnd {}))
     }
 
-    async fn exchange(&self, request: Request<MemberList>) -> Answered<MemberList> {
+    async fn exchange(&self, request: Request<MemberList>) -> RpcResult<MemberList> {
         self.dedicate(Purpose::Gossip)?;
-        let asked = request.into_inner();
-        let author = asked.sender().ok();
-        self.check(asked.caller.as_ref(), author.as_ref())?;
-        let (reply, answer) = oneshot::channel();
-        let asked = Box::new(asked);
-        let command = Command::Exchange { asked, reply };
-        let stopping = || Status::unavailable("the node stops");
+        let request = Box::new(request.into_inner());
+        let author = request.sender().ok();
+        self.check(request.caller.as_ref(), author.as_ref())?;
+        let (reply, response) = oneshot::channel();
+        let command = Command::Exchange { request, reply };
+        let stopping = || Status::unavailable("the node is stopping");
         self.commands.send(command).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())?.map(Response::new)
+        response.await.map_err(|_| stopping())?.map(Response::new)
     }
 }
 
@@ -240,36 +243,38 @@ impl Links for Connection {
     type LinkStream = links::ReplyStream;
     type TunnelStream = tunnel::ChunkStream;
 
-    async fn link(&self, request: Request<Streaming<RequestBatch>>) -> Answered<Self::LinkStream> {
-        // Check the caller first, so that an unknown one never gets onto the network threads.
-        let peer = self.caller_of(&request)?;
+    async fn link(&self, request: Request<Streaming<RequestBatch>>) -> RpcResult<Self::LinkStream> {
+        // Verify the caller first, so that an unauthenticated one never reaches the network
+        // threads.
+        let peer = self.check_caller(&request)?;
         self.dedicate(Purpose::Link)?;
-        Ok(links::answer(&self.gate, peer, request, &self.spawner))
+        Ok(links::accept(&self.gate, peer, request, &self.spawner))
     }
 
-    async fn tunnel(&self, request: Request<Streaming<RawBytes>>) -> Answered<Self::TunnelStream> {
-        let peer = self.caller_of(&request)?;
+    async fn tunnel(&self, request: Request<Streaming<RawBytes>>) -> RpcResult<Self::TunnelStream> {
+        let peer = self.check_caller(&request)?;
         self.dedicate(Purpose::Link)?;
-        tunnel::answer(&self.gate, &peer, request, &self.spawner).await
+        tunnel::accept(&self.gate, &peer, request, &self.spawner).await
     }
 
-    async fn probe(&self, request: Request<RawBytes>) -> Answered<RawBytes> {
-        self.caller_of(&request)?;
+    async fn probe(&self, request: Request<RawBytes>) -> RpcResult<RawBytes> {
+        self.check_caller(&request)?;
         Ok(Response::new(path::PROBE))
     }
 }
 
 #[tonic::async_trait]
 impl Consensus for Connection {
-    async fn ask(&self, request: Request<map::Request>) -> Answered<map::Reply> {
-        let peer = self.caller_of(&request)?;
+    async fn ask(&self, request: Request<map::Request>) -> RpcResult<map::Reply> {
+        let peer = self.check_caller(&request)?;
         let is_first = self.purpose.borrow().is_none();
         self.dedicate(Purpose::Map)?;
         if is_first {
-            // Yield, so that the connection moves to its new runtime before this call creates any timers.
+            // Yield so that the connection moves to its new runtime before this RPC creates any
+            // timers.
             tokio::task::yield_now().await;
         }
-        let reply = self.map.answer(&peer.node, request.into_inner()).await;
+        let reply = self.map.handle(&peer.node, request.into_inner()).await;
         reply.map(Response::new)
     }
 }

@@ -1,10 +1,12 @@
-//! Notices a connection on which nothing arrives any more. A broken network path reports no error.
+//! Detects connections that have gone silent, since a broken network path produces no error.
 //!
-//! hyper pings a quiet peer, but accepts only the ping's answer as a sign of life, and on a
-//! slow path that answer waits behind much data. Here any received byte is a sign of life.
+//! hyper pings a quiet peer, but treats only the ping's acknowledgment as a sign of life, and on a
+//! slow path that acknowledgment is queued behind a lot of data. This module treats any received
+//! byte as a sign of life.
 //!
-//! h2 stops reading while its ping waits for space in the socket, and on a broken path a busy link
-//! soon has no space. So a write that has to wait also reads ahead, and fails if nothing arrives.
+//! h2 stops reading while its ping waits for space in the send buffer, and on a broken path a busy
+//! link quickly fills that buffer. A blocked write therefore also reads ahead, and fails if nothing
+//! arrives.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -18,23 +20,27 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use super::STREAM_WINDOW;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer counts as silent after this many checks without a byte, which is 5 to 6 s. By then it has had 3 s to answer a
-/// ping. A peer that only receives sends nothing before a batch is complete, so a busy link needs a path of about 70 KB/s.
+/// A peer is considered silent after this many checks without a byte, which takes 5 to 6 s. By then
+/// it has had 3 s to acknowledge a ping.
+///
+/// A peer that is only receiving sends nothing until it has a complete batch, so a busy link needs
+/// a bandwidth of about 70 KB/s.
 const QUIET_CHECKS_MAX: u8 = 6;
-/// Maximum number of bytes that are read ahead. Flow control stops the peer of a link before it
-/// has sent this much. Further bytes stay in the socket, and do not count as a sign of life.
+/// Maximum number of bytes to read ahead. Flow control stops a link's peer before it sends this
+/// much. Any further bytes stay in the socket and do not count as a sign of life.
 const READ_AHEAD_BYTES_MAX: usize = 2 * STREAM_WINDOW as usize;
 const READ_AHEAD_CHUNK_BYTES: usize = 8 * 1024;
 
 type Polled<T> = Poll<io::Result<T>>;
 
-/// A socket whose waiting reads and writes fail with `TimedOut` when the peer is
-/// silent. Reads and writes must come from the same task.
+/// A socket whose pending reads and writes fail with `TimedOut` once the peer goes silent. Reads
+/// and writes must come from the same task.
 ///
-/// It counts checks instead of measuring time. So a read needs no clock, and a stall of this node counts as only one check.
+/// It counts periodic checks instead of measuring time. Reads therefore need no clock, and a pause
+/// of this process counts as a single check.
 pub(super) struct WatchedSocket<S> {
     socket: S,
-    /// Bytes that the next reads return.
+    /// Bytes received during a blocked write. Reads return these first.
     read_ahead: BytesMut,
     checks: Interval,
     quiet_checks: u8,
@@ -47,7 +53,7 @@ fn start_checks() -> Interval {
 }
 
 impl<S: AsyncRead + Unpin> WatchedSocket<S> {
-    /// Begins to count, with a timer of the present runtime.
+    /// Wraps `socket` and starts the timer on the current runtime.
     pub fn new(socket: S) -> Self {
         Self {
             socket,
@@ -57,28 +63,29 @@ impl<S: AsyncRead + Unpin> WatchedSocket<S> {
         }
     }
 
-    /// Returns the socket inside. A read from it could overtake bytes that were read ahead.
+    /// Returns the inner socket. Reading from it directly could skip bytes that were read ahead.
     pub fn get_mut(&mut self) -> &mut S {
         &mut self.socket
     }
 
-    /// Begins to count again, with a timer of the present runtime.
+    /// Resets the count and restarts the timer on the current runtime.
     pub fn restart(&mut self) {
         self.checks = start_checks();
         self.quiet_checks = 0;
     }
 
-    /// Is ready when the peer has been silent for too long.
+    /// Resolves to an error once the peer has been silent for too long.
     fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         while self.quiet_checks < QUIET_CHECKS_MAX {
             ready!(self.checks.poll_tick(cx));
             self.quiet_checks += 1;
         }
-        let reason = "the peer does not answer a ping";
+        let reason = "the peer did not respond to a ping";
         Poll::Ready(io::Error::new(ErrorKind::TimedOut, reason))
     }
 
-    /// Stores the bytes that have arrived. An error is returned at once; an orderly end is left to the reads.
+    /// Buffers any bytes that have arrived. Errors are returned immediately, but EOF is left for
+    /// the next read to report.
     fn fill_read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut chunk = [0; READ_AHEAD_CHUNK_BYTES];
         while self.read_ahead.len() < READ_AHEAD_BYTES_MAX {
@@ -89,13 +96,14 @@ impl<S: AsyncRead + Unpin> WatchedSocket<S> {
             }
             self.read_ahead.extend_from_slice(buf.filled());
             self.quiet_checks = 0;
-            // A pending read may be waiting for these bytes. The socket will not wake it for them, because we have taken them.
+            // A pending read may be waiting for these bytes, and the socket will not wake it now
+            // that they have been consumed.
             cx.waker().wake_by_ref();
         }
         Ok(())
     }
 
-    /// Polls a write, and listens for the peer if the write has to wait.
+    /// Polls a write, and watches for silence if the write is blocked.
     fn poll_watched<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -117,7 +125,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedSocket<S> {
             let size = this.read_ahead.len().min(buf.remaining());
             buf.put_slice(&this.read_ahead.split_to(size));
             if this.read_ahead.is_empty() {
-                // Frees the memory, which a connection seldom needs.
+                // Release the buffer, which is rarely needed.
                 this.read_ahead = BytesMut::new();
             }
             return Poll::Ready(Ok(()));
@@ -166,7 +174,7 @@ mod tests {
 
     const CAPACITY: usize = 4096;
     const TOO_MUCH: &[u8] = &[0; CAPACITY + 1];
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn connection() -> (WatchedSocket<DuplexStream>, DuplexStream) {
         let (near, peer) = tokio::io::duplex(CAPACITY);
@@ -174,19 +182,19 @@ mod tests {
     }
 
     async fn assert_write_times_out(socket: &mut WatchedSocket<DuplexStream>) {
-        let written = timeout(PATIENCE, socket.write_all(TOO_MUCH)).await;
-        let error = written.expect("the write ends").unwrap_err();
+        let written = timeout(TEST_TIMEOUT, socket.write_all(TOO_MUCH)).await;
+        let error = written.expect("the write should finish").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_write_to_a_silent_peer_fails_although_nobody_reads() {
+    async fn a_write_to_a_silent_peer_fails_without_a_reader() {
         let (mut socket, _peer) = connection();
         assert_write_times_out(&mut socket).await;
     }
 
     #[tokio::test]
-    async fn a_write_waits_as_long_as_bytes_arrive_and_reads_get_them_in_order() {
+    async fn a_blocked_write_survives_while_bytes_arrive_and_preserves_their_order() {
         let (mut socket, mut peer) = connection();
         let slow_peer = async move {
             for byte in 0..=QUIET_CHECKS_MAX {
@@ -203,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_floods_and_never_reads_takes_bounded_memory_and_is_dropped() {
+    async fn drops_a_flooding_peer_with_bounded_memory() {
         let (mut socket, mut peer) = connection();
         let flood = vec![0; 2 * READ_AHEAD_BYTES_MAX];
         tokio::select! {

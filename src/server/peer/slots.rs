@@ -1,8 +1,9 @@
-//! Bounds the connections to the peer port, so that strangers cannot crowd out peers.
+//! Connection limits for the peer port, which keep unauthenticated clients from crowding out peers.
 //!
-//! A connection is *pending* until one of its calls passes the [`PeerGate`](super::PeerGate). The
-//! end of the handshake would be too early: without TLS, any HTTP/2 client gets that far. Pending
-//! connections have their own budget, in which a new one evicts the oldest.
+//! A connection is *pending* until one of its RPCs passes the [`PeerGate`](super::PeerGate), and
+//! *admitted* afterward. Admitting it at the end of the handshake would be too early, because
+//! without TLS any HTTP/2 client gets that far. Pending connections have a separate budget, in
+//! which a new connection evicts the oldest.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -12,17 +13,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
-/// Maximum number of pending connections. Each holds at most 64 KiB of a TLS handshake.
+/// Maximum number of pending connections. Each buffers at most 64 KiB of TLS handshake data.
 const PENDING_MAX: usize = 1024;
-/// Beyond this, an address evicts its own connections, so one host cannot evict a distant peer.
-/// It is high because strangers may share a peer's address and reconnect immediately. The peer
-/// then has to finish its handshake before this many newer connections arrive.
+/// Beyond this limit, an address evicts its own pending connections, so a single host cannot evict
+/// a distant peer.
+///
+/// The limit is high because unauthenticated clients may share a peer's address and reconnect
+/// immediately. The peer must then finish its handshake before this many newer connections arrive.
 const PENDING_PER_ADDRESS_MAX: usize = PENDING_MAX / 2;
-/// Maximum number of admitted connections; calls on further ones are rejected. A peer has up to
-/// three, or twice that while it replaces them, and a cluster has a few hundred nodes at most.
+/// Maximum number of admitted connections. RPCs on any further connection are rejected. A peer uses
+/// up to three, or twice that while replacing them, and a cluster has at most a few hundred nodes.
 const ADMITTED_MAX: usize = 1024;
 
-/// The connection limits of one peer port.
+/// The connection limits for one peer port.
 pub(super) struct Slots {
     pending: SharedPreAuthBudget,
     admitted: Arc<Semaphore>,
@@ -48,7 +51,7 @@ impl Slots {
     }
 }
 
-/// Counts one connection until it is dropped.
+/// One connection's share of the limits, released on drop.
 pub(super) struct Slot {
     reservation: Reservation,
     admitted: Arc<Semaphore>,
@@ -56,8 +59,8 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Protects the connection from eviction. Returns false, and leaves it pending, if too many
-    /// connections are admitted already.
+    /// Protects the connection from eviction. Returns false, leaving it pending, if too many
+    /// connections are already admitted.
     pub fn admit(&self) -> bool {
         if self.permit.get().is_none() {
             let Ok(permit) = Arc::clone(&self.admitted).try_acquire_owned() else {
@@ -69,7 +72,7 @@ impl Slot {
         true
     }
 
-    /// Completes when the connection is evicted and must be closed. Returns the reason for the log.
+    /// Completes when the connection is evicted and must be closed. Returns the reason to log.
     pub async fn evicted(&self) -> &'static str {
         self.reservation.evicted.cancelled().await;
         "too many connections have not identified themselves as nodes, and this was the oldest"
@@ -94,9 +97,9 @@ mod tests {
     fn one_host_evicts_only_its_own_connections() {
         let slots = Slots::new();
         let peer = slots.reserve(PEER.into());
-        let strangers: Vec<_> = (0..2000).map(|n| slots.reserve(host(0, n))).collect();
+        let unauthenticated: Vec<_> = (0..2000).map(|n| slots.reserve(host(0, n))).collect();
         assert!(!is_evicted(&peer));
-        let (old, new) = strangers.split_at(2000 - PENDING_PER_ADDRESS_MAX);
+        let (old, new) = unauthenticated.split_at(2000 - PENDING_PER_ADDRESS_MAX);
         assert!(old.iter().all(is_evicted) && !new.iter().any(is_evicted));
     }
 
@@ -105,9 +108,9 @@ mod tests {
         let slots = Slots::new();
         let [admitted, pending] = [PEER; 2].map(|ip| slots.reserve(ip.into()));
         assert!(admitted.admit());
-        let strangers: Vec<_> = (0..2000).map(|n| slots.reserve(host(n, 0))).collect();
+        let unauthenticated: Vec<_> = (0..2000).map(|n| slots.reserve(host(n, 0))).collect();
         assert!(is_evicted(&pending) && !is_evicted(&admitted));
-        let open = strangers.iter().filter(|slot| !is_evicted(slot));
+        let open = unauthenticated.iter().filter(|slot| !is_evicted(slot));
         assert_eq!(open.count(), PENDING_MAX);
     }
 

@@ -1,8 +1,12 @@
-//! Runs the tasks of one HTTP/2 connection inside the task that owns the connection.
+//! An executor that runs an HTTP/2 connection's tasks inside the task that owns the connection.
 //!
-//! hyper and tonic would spawn a task for the connection and one for each stream. Running them as parts of
-//! one future has four benefits. They end at the moment it is dropped, their panics reach its supervisor,
-//! they move with it to another runtime, and a message passes between them without a change of thread.
+//! By default, hyper and tonic spawn one task for the connection and one per stream. Polling them
+//! all from a single future has four benefits:
+//!
+//! - They stop as soon as that future is dropped.
+//! - Their panics reach its supervisor.
+//! - They move with it to another runtime.
+//! - Messages pass between them without switching threads.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -14,31 +18,33 @@ use tokio::sync::mpsc;
 
 type Subtask = BoxFuture<'static, ()>;
 
-/// Adds tasks to a [`Subtasks`]. It is an executor for hyper and tonic.
+/// A handle that adds tasks to a [`Subtasks`] set. It serves as the executor for hyper and tonic.
 #[derive(Clone)]
 pub(super) struct Spawner(mpsc::UnboundedSender<Subtask>);
 
-/// Tasks that run only while [`Subtasks::run`] is polled, and end when this is dropped.
+/// A set of tasks that make progress only while [`Subtasks::run`] is polled, and are canceled when
+/// the set is dropped.
 pub(super) struct Subtasks {
-    /// Emptied in each poll. The connection's limit of streams bounds the number of tasks.
+    /// Drained on every poll. The connection's stream limit bounds the number of tasks.
     spawned: mpsc::UnboundedReceiver<Subtask>,
     running: FuturesUnordered<Subtask>,
 }
 
 impl Subtasks {
-    /// Creates an empty set of tasks, and the handle that adds to it.
+    /// Creates an empty set and its spawner.
     pub fn new() -> (Self, Spawner) {
         let (sender, spawned) = mpsc::unbounded_channel();
         let running = FuturesUnordered::new();
         (Self { spawned, running }, Spawner(sender))
     }
 
-    /// Like [`Self::run`], and ends the subtasks afterwards.
+    /// Like [`Self::run`], but cancels the subtasks when `main` completes.
     pub async fn run_until<T>(mut self, main: impl Future<Output = T>) -> T {
         self.run(main).await
     }
 
-    /// Runs `main` and the subtasks, and returns the output of `main`. The subtasks go on in the next call.
+    /// Polls `main` and the subtasks until `main` completes, and returns its output. Unfinished
+    /// subtasks resume on the next call.
     pub async fn run<T>(&mut self, main: impl Future<Output = T>) -> T {
         let mut main = pin!(main);
         let running = &mut self.running;
@@ -57,7 +63,7 @@ impl Subtasks {
 }
 
 impl Spawner {
-    /// Starts a subtask. It is dropped at once if the [`Subtasks`] are gone.
+    /// Starts a subtask, or drops it if the [`Subtasks`] set no longer exists.
     pub fn spawn(&self, subtask: impl Future<Output = ()> + Send + 'static) {
         let _ = self.0.send(Box::pin(subtask));
     }
@@ -97,7 +103,7 @@ mod tests {
 
     #[tokio::test]
     #[should_panic(expected = "in a subtask")]
-    async fn the_panic_of_a_subtask_reaches_the_owner() {
+    async fn propagates_a_subtask_panic_to_the_owner() {
         let (subtasks, spawner) = Subtasks::new();
         spawner.spawn(async { panic!("in a subtask") });
         subtasks.run_until(pending::<()>()).await;

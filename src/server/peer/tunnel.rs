@@ -1,11 +1,14 @@
-//! Tunnels: a third node carries the bytes of a connection between two nodes that cannot reach each other.
+//! Tunnels, through which a third node relays a connection between two nodes that cannot reach each
+//! other.
 //!
-//! The relay opens a TCP connection to the target, and copies bytes between it and a gRPC call. TLS and the link inside are
-//! those of a direct connection, so the relay can neither read nor forge them without the CA key
-//! (which it has with a cluster secret). It reads from one side only what the other side takes, and
-//! so holds at most a window of HTTP/2 and a few chunks in each direction.
+//! The relay opens a TCP connection to the target, and copies bytes between that connection and a
+//! `Tunnel` RPC. TLS and the link run end to end inside the tunnel, so the relay cannot read or
+//! forge traffic without the CA key (which it does have if the cluster uses a shared secret). The
+//! relay reads from one side only as fast as the other side accepts data, so it buffers at most one
+//! HTTP/2 window and a few chunks in each direction.
 //!
-//! Only a member may open a tunnel, and only to a member that the relay reaches directly. So a tunnel has one hop.
+//! Only a member may open a tunnel, and only to a member that the relay can reach directly. A
+//! tunnel therefore never has more than one relay.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -28,19 +31,24 @@ use super::subtasks::Spawner;
 use super::{PeerGate, endpoint, metadata};
 use crate::router::PeerLink;
 
-/// Maximum number of tunnels that a node carries. More are refused, and their callers try other nodes. For scale:
-/// if a hundred nodes are in three zones and two zones lose each other, each node of the third one carries 66.
+/// Maximum number of tunnels that a node relays. Further requests are rejected, and their callers
+/// try other relays.
+///
+/// For scale: if 100 nodes are spread over three zones and two of the zones lose contact, each node
+/// in the third zone relays 66 tunnels.
 pub(super) const TUNNELS_MAX: usize = 256;
-/// Most bytes in one message of a tunnel.
+/// Maximum number of bytes per tunnel message.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Time for the relay's connection to the target, which it has reached a moment ago.
+/// Timeout for the relay's connection to the target, which was reachable a moment ago.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The bytes from the target of a tunnel.
+/// The stream of bytes coming from a tunnel's target.
 pub(super) type ChunkStream = BoxStream<'static, Result<RawBytes, Status>>;
 
-/// Opens a tunnel to `target` at the other end of the link `relay`. The returned stream ends when the tunnel does, and
-/// works only while the subtasks of `spawner` run.
+/// Opens a tunnel to `target`, relayed by the peer of the `relay` link.
+///
+/// The returned stream closes when the tunnel does, and makes progress only while `spawner`'s
+/// subtasks are running.
 pub(super) async fn open(
     gate: &Arc<PeerGate>,
     relay: &PeerLink,
@@ -52,40 +60,42 @@ pub(super) async fn open(
     let mut client = LinksClient::new(Channel::new(&endpoint, connector));
     let (near, far) = tokio::io::duplex(CHUNK_BYTES);
     let (reader, writer) = tokio::io::split(far);
-    let mut call = Request::new(chunks_of(reader).boxed());
+    let mut call = Request::new(read_chunks(reader).boxed());
     metadata::set_caller(call.metadata_mut(), &gate.caller());
     let target = target.as_str().as_bytes();
     metadata::set(call.metadata_mut(), metadata::TARGET, target);
-    // Boxed, because the compiler cannot prove otherwise that this future is `Send`.
+    // Boxed because the compiler cannot otherwise prove that the future is `Send`.
     let chunks = client.tunnel(call).boxed().await?.into_inner();
     spawner.spawn(async move {
         write_chunks(chunks, writer, |_| {}).await;
-        // The connection lasts as long as its client.
+        // Keep the client alive until here, because dropping it closes the connection.
         drop(client);
     });
     Ok(near)
 }
 
-/// Answers the call of `caller` for a tunnel: connects to the target, and copies bytes until either side ends.
-pub(super) async fn answer(
+/// Accepts a tunnel request from `caller`: connects to the target, then copies bytes until either
+/// side closes.
+pub(super) async fn accept(
     gate: &Arc<PeerGate>,
     caller: &PeerId,
     call: Request<Streaming<RawBytes>>,
     spawner: &Spawner,
 ) -> Result<Response<ChunkStream>, Status> {
-    let target = target_of(gate, caller, call.metadata())?;
+    let target = target_link(gate, caller, call.metadata())?;
     let Ok(permit) = Arc::clone(&gate.tunnels).try_acquire_owned() else {
-        let reason = "the relay carries too many tunnels";
+        let reason = "the relay has too many tunnels";
         gate.reject(&caller.node, reason);
         return Err(Status::resource_exhausted(reason));
     };
-    // Yield, so that this call's connection moves to the network threads first. The new socket then belongs to their runtime.
+    // Yield so that this RPC's connection moves to the network threads first. The new socket is
+    // then registered with their runtime.
     tokio::task::yield_now().await;
     let socket = connect_tcp(gate, &target.address, TARGET_TIMEOUT).await;
     let socket = socket.map_err(|error| Status::unavailable(error.to_string()))?;
     let (reader, writer) = socket.into_split();
     let counters = Arc::clone(gate.router.counters());
-    // Both directions hold the permit, because either may end first.
+    // Both directions hold the permit, because either may finish first.
     let permit = Arc::new(permit);
     let count = move |chunk: &RawBytes| {
         let _held = &permit;
@@ -93,18 +103,19 @@ pub(super) async fn answer(
     };
     spawner.spawn(write_chunks(call.into_inner(), writer, count.clone()));
     Ok(Response::new(
-        chunks_of(reader).inspect(count).map(Ok).boxed(),
+        read_chunks(reader).inspect(count).map(Ok).boxed(),
     ))
 }
 
-/// Returns this node's link to the target that a call names, if the caller may have a tunnel to it.
-fn target_of(
+/// Returns this node's link to the requested target, provided that the caller may open a tunnel to
+/// it.
+fn target_link(
     gate: &PeerGate,
     caller: &PeerId,
     call: &MetadataMap,
 ) -> Result<Arc<PeerLink>, Status> {
     let topology = gate.router.topology();
-    // These refusals are not counted: they are usual while a node joins or dies.
+    // These rejections are not counted, because they are normal while a node is joining or failing.
     if topology
         .link(&caller.node)
         .is_none_or(|link| link.member != *caller)
@@ -113,7 +124,7 @@ fn target_of(
     }
     let target = metadata::get(call, metadata::TARGET);
     let target = target.and_then(|name| NodeId::new(str::from_utf8(&name).ok()?).ok());
-    let target = target.ok_or_else(|| Status::invalid_argument("the call names no target"))?;
+    let target = target.ok_or_else(|| Status::invalid_argument("the request has no target"))?;
     match topology.link(&target) {
         Some(link) if link.is_direct() => Ok(Arc::clone(link)),
         Some(_) => Err(Status::unavailable(
@@ -123,13 +134,14 @@ fn target_of(
     }
 }
 
-/// Returns the bytes of a connection up to its end or its first error. The link inside reports either as broken.
-fn chunks_of(reader: impl AsyncRead) -> impl Stream<Item = RawBytes> {
+/// Streams chunks from `reader` until EOF or the first error. The tunneled link treats both as a
+/// broken connection.
+fn read_chunks(reader: impl AsyncRead) -> impl Stream<Item = RawBytes> {
     let reads = ReaderStream::with_capacity(reader, CHUNK_BYTES);
     reads.filter_map(|read| ready(read.ok().map(|data| RawBytes { data })))
 }
 
-/// Writes the bytes of a call to a connection until either fails or ends, and then closes the connection.
+/// Copies an RPC's chunks to `writer` until either side fails or closes, then shuts `writer` down.
 async fn write_chunks(
     mut chunks: Streaming<RawBytes>,
     mut writer: impl AsyncWrite + Unpin,
@@ -140,6 +152,6 @@ async fn write_chunks(
     {
         count(&chunk);
     }
-    // Fails only if the connection has ended.
+    // Fails only if the connection has already closed.
     let _ = writer.shutdown().await;
 }
