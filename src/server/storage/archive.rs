@@ -1,5 +1,5 @@
-//! The file `archive`: how much each node has written to the archive. With it, a node that starts
-//! can notice that the database went back to an older state while the node was down.
+//! The `archive` file, which records how many events each node has written to the archive. It lets
+//! a restarting node detect that the database was rolled back while the node was down.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -13,10 +13,10 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::saved::Saved;
 
 const NAME: &str = "archive";
-/// A larger file is damaged: it has about 150 bytes for each of a few hundred writers.
+/// A larger file is treated as corrupt. Each of a few hundred writers takes about 150 bytes.
 const BYTES_MAX: u64 = 1024 * 1024;
 
-/// The file in a directory that this process has claimed. It ends in a checksum.
+/// The checksummed `archive` file in a data directory that this process has locked.
 pub(crate) struct ArchiveFile {
     directory: PathBuf,
     counters: Arc<Counters>,
@@ -24,7 +24,7 @@ pub(crate) struct ArchiveFile {
 }
 
 impl ArchiveFile {
-    /// Reads and writes nothing yet.
+    /// Creates the handle without touching the disk.
     pub fn new(directory: PathBuf, counters: Arc<Counters>) -> Self {
         Self {
             directory,
@@ -36,12 +36,15 @@ impl ArchiveFile {
 
 impl Saved for ArchiveFile {
     fn load(&self) -> Option<Vec<u8>> {
-        let path = Some(self.directory.join(NAME)).filter(|path| path.exists())?;
+        let path = self.directory.join(NAME);
+        if !path.exists() {
+            return None;
+        }
         let bytes = read_file(&path, BYTES_MAX).unwrap_or_default();
-        let content = data_dir::checked(&bytes).map(<[u8]>::to_vec);
+        let content = data_dir::verify_checksum(&bytes).map(<[u8]>::to_vec);
         if content.is_none() {
             self.counters.disk_errors.inc();
-            tracing::error!(path = %path.display(), "the counts of the archive in the data directory are unreadable or damaged");
+            tracing::error!(path = %path.display(), "the archive counts in the data directory are unreadable or damaged");
         }
         content
     }
@@ -50,7 +53,7 @@ impl Saved for ArchiveFile {
         if let Err(error) = data_dir::replace(&self.directory, NAME, content) {
             self.counters.disk_errors.inc();
             if let Some(times) = locked(&self.errors).allow() {
-                tracing::error!(%error, times, "the counts of the archive cannot be written to the data directory");
+                tracing::error!(%error, times, "the archive counts cannot be written to the data directory");
             }
         }
     }

@@ -1,5 +1,7 @@
-//! The data directory and its files, which only the node's user may access: they have messages in
-//! plain text.
+//! File system helpers for the data directory.
+//!
+//! The directory holds messages in plaintext, so it and its files are accessible only to the node's
+//! user.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -11,9 +13,11 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Creates the directory with mode 700, or takes the rights of others away from one that exists.
-/// Missing parents get the usual mode, because other users may have directories there, too. The new
-/// names are on disk afterwards.
+/// Creates the directory with mode 700, or removes group and other permissions if it already
+/// exists. New directory entries are synced to disk.
+///
+/// Missing parents are created with the default mode, because other users may keep directories
+/// there too.
 pub(crate) fn create(directory: &Path) -> io::Result<()> {
     let changed = parents_of_missing(directory);
     if let Some(parent) = directory.parent() {
@@ -27,28 +31,28 @@ pub(crate) fn create(directory: &Path) -> io::Result<()> {
     changed
         .into_iter()
         .try_for_each(|parent| match sync(parent) {
-            // A directory that the node may write, but not list, cannot be opened.
+            // A parent that the node can write to but not list cannot be opened for syncing.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             synced => synced,
         })
 }
 
-/// Returns the directories that get a new entry when this one is created.
+/// Returns the directories that would gain an entry if `directory` were created.
 pub(super) fn parents_of_missing(directory: &Path) -> Vec<&Path> {
-    let here = |path| {
+    let or_current_dir = |path| {
         if path == Path::new("") {
             Path::new(".")
         } else {
             path
         }
     };
-    let all = directory.ancestors().map(here);
+    let all = directory.ancestors().map(or_current_dir);
     let missing = all.clone().take_while(|path| !path.exists()).count();
     all.skip(1).take(missing).collect()
 }
 
-/// Opens a file for reading and writing. Creates it with mode 600, or takes the rights of others
-/// away.
+/// Opens a file for reading and writing. A new file is created with mode 600, and an existing one
+/// loses its group and other permissions.
 pub(crate) fn open_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     #[cfg(unix)]
@@ -63,8 +67,8 @@ pub(crate) fn open_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Replaces a small file by `content` and its checksum, by way of `NAME.new`. After a crash it has
-/// the old content or the new one.
+/// Atomically replaces a small file with `content` followed by its checksum, by writing and
+/// renaming `NAME.new`.
 pub(super) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let next = directory.join(format!("{name}.new"));
     let mut file = open_file(&next)?;
@@ -75,13 +79,13 @@ pub(super) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Resul
     sync(directory)
 }
 
-/// Returns the content of a file that [`replace`] has written, unless its checksum is wrong.
-pub(super) fn checked(file: &[u8]) -> Option<&[u8]> {
+/// Returns the content of a file written by [`replace`], or `None` if the checksum does not match.
+pub(super) fn verify_checksum(file: &[u8]) -> Option<&[u8]> {
     let (content, sum) = file.split_last_chunk()?;
     (xxh3_64(content).to_le_bytes() == *sum).then_some(content)
 }
 
-/// Deletes a file, if it is there.
+/// Deletes a file if it exists.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -89,14 +93,14 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Cuts a file to a length, and waits until it is on disk.
-pub(crate) fn cut(path: &Path, bytes: u64) -> io::Result<()> {
+/// Truncates a file to `bytes` and syncs it.
+pub(crate) fn truncate(path: &Path, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     file.set_len(bytes)?;
     file.sync_all()
 }
 
-/// Waits until the names in a directory are on disk. Only Unix has a call for that.
+/// Syncs a directory's entries to disk. This is a no-op except on Unix.
 pub(crate) fn sync(directory: &Path) -> io::Result<()> {
     if cfg!(unix) {
         File::open(directory)?.sync_all()?;
@@ -104,8 +108,7 @@ pub(crate) fn sync(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the bytes that the node may still write to the file system of a directory, if the system
-/// says so.
+/// Returns the space available to the node on the directory's file system, if the OS reports it.
 pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
     #[cfg(unix)]
     if let Ok(space) = rustix::fs::statvfs(directory) {
@@ -114,36 +117,36 @@ pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
     None
 }
 
-/// Keeps other processes out of a directory until it is dropped, or the process ends.
+/// An exclusive lock on a data directory, held until it is dropped or the process exits.
 #[derive(Debug)]
 pub(crate) struct Lock(File);
 
 impl Lock {
-    /// Locks the directory itself, which needs no space. Fails with `WouldBlock` if another process
-    /// has the lock.
+    /// Locks the directory itself, which works even on a full disk. Fails with `WouldBlock` if
+    /// another process holds the lock.
     #[cfg(unix)]
-    pub fn take(directory: &Path) -> io::Result<Self> {
+    pub fn acquire(directory: &Path) -> io::Result<Self> {
         let file = File::open(directory)?;
         rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
         Ok(Self(file))
     }
 
-    /// Opens a file in the directory, and shares it with nobody.
+    /// Locks the directory by opening a file in it with sharing disabled.
     #[cfg(windows)]
-    pub fn take(directory: &Path) -> io::Result<Self> {
+    pub fn acquire(directory: &Path) -> io::Result<Self> {
         use std::os::windows::fs::OpenOptionsExt as _;
         let mut options = File::options();
         let options = options.write(true).create(true).share_mode(0);
         options.open(directory.join("lock")).map(Self)
     }
 
-    /// Takes the lock again if the directory was deleted, and another one is in its place.
+    /// Reacquires the lock if the directory has been deleted and recreated.
     pub fn renew(&mut self, directory: &Path) -> io::Result<()> {
         #[cfg(unix)]
         {
-            let (locked, there) = (self.0.metadata()?, directory.metadata()?);
-            if (locked.dev(), locked.ino()) != (there.dev(), there.ino()) {
-                *self = Self::take(directory)?;
+            let (locked, current) = (self.0.metadata()?, directory.metadata()?);
+            if (locked.dev(), locked.ino()) != (current.dev(), current.ino()) {
+                *self = Self::acquire(directory)?;
                 restrict(directory);
             }
         }
@@ -151,8 +154,8 @@ impl Lock {
     }
 }
 
-/// Writes and deletes a file in the directory, or in its nearest parent that exists. Modes alone do
-/// not show a file system that is read-only or full.
+/// Creates and deletes a file in the directory, or in its nearest existing ancestor. Permission
+/// bits alone would not reveal a read-only or full file system.
 pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
     let mut ancestors = directory.ancestors();
     let nearest = ancestors.find(|path| path.symlink_metadata().is_ok());
@@ -169,8 +172,10 @@ pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
     })
 }
 
-/// Takes all rights away from the group and from others. A failure is only logged: a volume of
-/// Kubernetes belongs to root, and the node writes to it as a member of its group.
+/// Removes all group and other permissions from `path`.
+///
+/// Failures are only logged, because a Kubernetes volume is typically owned by root, and the node
+/// writes to it through group membership.
 #[cfg(unix)]
 pub(crate) fn restrict(path: &Path) {
     const NOT_OWNER: u32 = 0o077;
@@ -180,23 +185,23 @@ pub(crate) fn restrict(path: &Path) {
             return Ok(());
         }
         if metadata.is_dir() && is_shared(path, mode)? {
-            return Err(io::Error::other("it is not the node's alone"));
+            return Err(io::Error::other("it appears to be a shared directory"));
         }
         fs::set_permissions(path, fs::Permissions::from_mode(mode & !NOT_OWNER))
     });
     if let Err(error) = restricted
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "other users keep their access to this path (--data-dir)");
+        tracing::warn!(path = %path.display(), %error, "other users can still access this path (--data-dir)");
     }
 }
 
-/// Other systems have no such modes.
+/// Does nothing, because only Unix has permission bits.
 #[cfg(not(unix))]
 pub(crate) fn restrict(_: &Path) {}
 
-/// Recognises directories such as `/tmp` and `/var/lib`. Making them private would break other
-/// programs.
+/// Returns true for shared directories such as `/tmp` and `/var/lib`. Making them private would
+/// break other programs.
 #[cfg(unix)]
 fn is_shared(directory: &Path, mode: u32) -> io::Result<bool> {
     const STICKY: u32 = 0o1000;

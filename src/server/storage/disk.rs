@@ -1,13 +1,16 @@
-//! The files of a running node: appends to the journal, and replaces it by checkpoints. All calls
-//! block.
+//! Blocking I/O for a running node: appends to the journal, and compacts it into checkpoints.
 //!
-//! A *compaction* begins a new journal, writes a new checkpoint for each group of partitions that
-//! has changed, and then deletes the older journals. It runs in short steps between the commits,
-//! and each new checkpoint replaces its group's old file as soon as it is complete. A *repair* is a
-//! compaction after records were lost, by damage or by a failure of the disk. Until it has
-//! finished, a replay would stop at the missing records, so new changes do not count as written.
+//! A *commit* appends a batch of changes to the journal and syncs it.
 //!
-//! *Invariant:* a file is deleted only after a manifest without it is on disk. So a crash at any
+//! A *compaction* starts a new journal, writes a new checkpoint for each group of partitions that
+//! has changed, and then deletes the older journals. It runs in short steps between commits, and
+//! each checkpoint replaces its group's old file as soon as it is complete.
+//!
+//! A *repair* is a compaction that follows a loss of records through corruption or a disk failure.
+//! Until it finishes, a replay would stop at the missing records, so new changes are not reported
+//! as written.
+//!
+//! *Invariant:* a file is deleted only after a manifest that omits it is on disk, so a crash at any
 //! point loses nothing.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -30,37 +33,39 @@ use super::set_aside::SetAside;
 use crate::router::Compactions;
 
 const MIB: u64 = 1024 * 1024;
-/// Size of the changes at which a commit takes no more.
+/// A commit stops taking changes once it reaches this size.
 const COMMIT_BYTES: usize = 4 * 1024 * 1024;
-/// The journals are compacted when they are larger than the checkpoints, and than this.
+/// Compaction starts when the journals exceed both this size and the total size of the checkpoints.
 const JOURNAL_BYTES_MIN: u64 = 32 * MIB;
-/// Minimum number of bytes that one step of a compaction writes. Commits wait while a step runs. A
-/// smaller file also counts as this size, because each file costs a sync.
+/// Minimum number of bytes written per compaction step. Commits wait while a step runs. A smaller
+/// file counts as this size, because every file costs a sync.
 const STEP_BYTES: u64 = MIB;
-/// A compaction writes this many bytes for each byte of new changes, so that it ends before the
-/// journal has grown much.
-const PACE: u64 = 2;
-/// A checkpoint is synced whenever it has so many unsynced bytes, because one long sync would hold
-/// up commits.
+/// Bytes that a compaction writes per byte of new changes, so that it finishes before the journal
+/// has grown much.
+const COMPACTION_PACE: u64 = 2;
+/// A checkpoint is synced whenever this many bytes are unsynced, because one long sync at the end
+/// would stall commits.
 const UNSYNCED_BYTES_MAX: u64 = 4 * MIB;
-/// Shortest time between two periodic checks that no file was deleted.
+/// Minimum interval between periodic checks for deleted files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The node whose copies are written.
+/// Supplies the clocks and replica state that a [`Disk`] needs. Implemented by the router, and by a
+/// fake in tests.
 pub(super) trait Source {
-    /// Returns the wall clock at the time 0 of the node, in milliseconds since the Unix epoch.
+    /// Returns the wall-clock time at which [`Self::now`] was zero, in milliseconds since the Unix
+    /// epoch.
     fn clock(&self) -> u64;
-    /// Returns the time of the node's own clock.
+    /// Returns the time on the node's monotonic clock.
     fn now(&self) -> Duration;
-    /// Returns a checkpoint of a partition.
+    /// Serializes a partition's replicas as checkpoint records.
     fn checkpoint(&self, partition: PartitionId) -> Vec<JournalRecord>;
 }
 
-/// What a [`Disk`] needs to know of its node.
+/// The configuration of a [`Disk`], and the state that it shares with the node.
 #[derive(Debug)]
 pub(super) struct Settings {
     pub directory: PathBuf,
-    /// Begins each file.
+    /// Written at the start of every file.
     pub header: FileHeader,
     pub compact_interval: Duration,
     pub journal: Arc<Journal>,
@@ -70,135 +75,139 @@ pub(super) struct Settings {
 /// The result of [`Disk::commit`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Commit {
-    /// The [`Journal::count`] up to which all changes are on disk. `None` during a repair.
+    /// The [`Journal::count`] up to which all changes are durable. `None` during a repair.
     pub written: Option<u64>,
-    /// True if more changes wait.
+    /// Whether more changes are waiting to be committed.
     pub has_more: bool,
-    /// True if [`Disk::compact`] has work.
-    pub compacts: bool,
+    /// Whether [`Disk::compact`] has work to do.
+    pub is_compaction_running: bool,
 }
 
-/// A file that is being written.
+/// A file that is open for writing.
 #[derive(Debug)]
 struct OpenFile {
     name: FileName,
     writer: RecordWriter,
 }
 
-/// A compaction that is under way.
+/// The state of a compaction in progress.
 #[derive(Debug)]
 struct Compaction {
-    /// The last request of an operator that this compaction answers.
+    /// The latest operator request that this compaction satisfies.
     request: Option<u64>,
-    /// Bytes to write in the next step, for the changes since the last one.
+    /// Bytes that the next step must write to keep pace with the changes committed since the last
+    /// step.
     debt: u64,
     checkpoint: Option<Checkpoint>,
 }
 
-/// The checkpoint file that a compaction is writing.
+/// The checkpoint file that a compaction is currently writing.
 #[derive(Debug)]
 struct Checkpoint {
     file: OpenFile,
-    /// The partitions that have not been read yet.
+    /// The partitions that have not been serialized yet.
     partitions: Vec<PartitionId>,
-    /// The records of the last one that are not written yet.
+    /// The current partition's records that have not been written yet.
     records: VecDeque<JournalRecord>,
 }
 
-/// An operator's request for a compaction. It is carried out once all changes up to `after_count`
-/// are written.
+/// An operator's compaction request. It runs once all changes up to `after_count` are written.
 #[derive(Debug, Clone, Copy)]
 struct CompactionRequest {
     number: u64,
     after_count: u64,
 }
 
-/// The state of the marker file [`COMPLETE`].
+/// The state of the [`COMPLETE`] marker file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Marker {
-    /// It may exist although it must not. Nothing else is written before it is deleted.
-    Wrong,
+    /// The marker may exist but would be untrue. It must be deleted before anything else is
+    /// written.
+    Invalid,
     Absent,
     Present,
 }
 
-/// The data directory of a running node. After any error, [`Self::fail`] must be called; the next
-/// commit tries a repair.
+/// Writes the data directory of a running node.
+///
+/// After any error, the caller must call [`Self::fail`]. The next commit then attempts a repair.
 #[derive(Debug)]
 pub(super) struct Disk {
     settings: Settings,
     /// `None` if the disk was too full to create the directory.
     lock: Option<Lock>,
-    /// The files that count, as the next manifest will name them.
+    /// The live files, as the next manifest will list them.
     files: Files,
     last_number: u64,
-    /// The journal that grows. `None` before the first one and after a failure.
+    /// The journal being appended to. `None` before the first one is created and after a failure.
     current: Option<OpenFile>,
-    /// A journal that has ended, and whose file may be longer than `files` says. It is cut to that
-    /// length before the next journal begins.
+    /// A closed journal whose file may be longer than `files` records. It is truncated to that
+    /// length before the next journal starts.
     unsealed: Option<FileName>,
-    /// Files to delete after the next manifest.
+    /// Files to delete once the next manifest is written.
     obsolete: Vec<FileName>,
-    /// Files that are set aside instead of being deleted or replaced.
+    /// Corrupt files, which are set aside instead of being deleted or overwritten.
     damaged: BTreeSet<String>,
     set_aside: SetAside,
     marker: Marker,
-    /// Groups that need a new checkpoint before the older journals can go. The journal knows of
-    /// further ones.
+    /// Groups that need a new checkpoint before the older journals can be deleted. The [`Journal`]
+    /// tracks any that have changed since.
     stale: BTreeSet<usize>,
     needs_repair: bool,
-    /// Time at which a compaction has to begin, because the files have content that was removed
-    /// from the copies.
+    /// When a compaction must start in order to erase data that was removed from the replicas but
+    /// is still on disk.
     erase_at: Option<Duration>,
-    /// Time of the next check that no file was deleted.
+    /// When to next check for deleted files.
     check_at: Duration,
     request: Option<CompactionRequest>,
-    /// True from the beginning of a compaction until one has finished, also in a later process.
+    /// Set when a compaction starts and cleared when one finishes. It is persisted in the manifest,
+    /// so it survives a restart.
     is_compacting: bool,
     compaction: Option<Compaction>,
 }
 
 impl Disk {
-    /// Takes over what was found in the directory. The map's files must know of a loss by now.
+    /// Takes over the files found during recovery. Any loss must already have been recorded with
+    /// [`record_loss`](super::map_files::record_loss).
     pub fn new(
         settings: Settings,
         lock: Option<Lock>,
-        found: RecoveredDirectory,
+        recovered: RecoveredDirectory,
         has_gaps: bool,
     ) -> Self {
-        let stays_complete = settings.journal.is_strict && found.loss.is_none();
-        let is_new = found.files.is_empty();
+        let stays_complete = settings.journal.is_strict && recovered.loss.is_none();
+        let is_new = recovered.files.is_empty();
         Self {
             lock,
-            files: found.files,
-            last_number: found.last_number,
+            files: recovered.files,
+            last_number: recovered.last_number,
             current: None,
-            unsealed: found.open_journal,
-            obsolete: found.orphans,
-            damaged: found.damaged.into_iter().map(|(name, _)| name).collect(),
+            unsealed: recovered.open_journal,
+            obsolete: recovered.orphans,
+            damaged: recovered.damaged.into_iter().map(|(name, _)| name).collect(),
             set_aside: SetAside::find(&settings.directory),
             marker: if stays_complete && !is_new {
                 Marker::Present
             } else {
-                Marker::Wrong
+                Marker::Invalid
             },
             stale: if has_gaps {
                 (0..GROUPS).collect()
             } else {
-                found.changed
+                recovered.changed
             },
             needs_repair: has_gaps,
-            // It is unknown when that content was removed, so compact at once.
-            erase_at: found.has_erased.then_some(Duration::ZERO),
+            // It is unknown when the data was removed, so compact immediately.
+            erase_at: recovered.has_erased.then_some(Duration::ZERO),
             check_at: Duration::ZERO,
             request: None,
-            is_compacting: found.has_erased,
+            is_compacting: recovered.has_erased,
             compaction: None,
             settings,
         }
     }
 
-    /// Makes the directory ready for the first commit.
+    /// Prepares the directory for the first commit.
     pub fn start(&mut self, source: &impl Source) -> io::Result<()> {
         let names = self.files.keys().map(FileName::to_string);
         for name in names.chain([COMPLETE.to_owned()]) {
@@ -211,7 +220,8 @@ impl Disk {
         }
     }
 
-    /// Appends the oldest changes that wait, and syncs them.
+    /// Appends the oldest pending changes to the journal and syncs it. Also starts a compaction if
+    /// one is due.
     pub fn commit(&mut self, source: &impl Source) -> io::Result<Commit> {
         let journal = Arc::clone(&self.settings.journal);
         if self.current.is_none() || journal.is_suspended() {
@@ -223,7 +233,7 @@ impl Disk {
             self.check_files()?;
         }
         let number = self.settings.requests.requested.load(Ordering::Acquire);
-        if self.request.is_none() && number > self.last_request_begun() {
+        if self.request.is_none() && number > self.last_started_request() {
             let after_count = journal.count();
             self.request = Some(CompactionRequest {
                 number,
@@ -246,20 +256,20 @@ impl Disk {
             self.begin_compaction(source, request.map(|request| request.number))?;
             self.request.take_if(|_| request.is_some());
         }
-        // Removed text must leave the disk within `--compact-interval`. A damaged file may have
-        // text that was removed half an interval before it was set aside, and this check may come a
-        // tenth late. That leaves four tenths.
+        // Removed data must leave the disk within `--compact-interval`. A corrupt file may hold
+        // data that was removed half an interval before the file was set aside, and this check may
+        // run a tenth of an interval late. That leaves four tenths.
         let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 4);
         self.set_aside
             .delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
             written,
             has_more: taken.has_more,
-            compacts: self.compaction.is_some(),
+            is_compaction_running: self.compaction.is_some(),
         })
     }
 
-    /// Does a step of the compaction that is under way. Returns true if it has finished.
+    /// Runs one step of the current compaction, if any. Returns true if that step finished it.
     pub fn compact(&mut self, source: &impl Source) -> io::Result<bool> {
         let Some(mut compaction) = self.compaction.take() else {
             return Ok(false);
@@ -271,27 +281,27 @@ impl Disk {
         result
     }
 
-    /// Gives up the files that are being written, and suspends the journal.
+    /// Handles a disk failure by abandoning the open files and suspending the journal.
     pub fn fail(&mut self) {
         self.settings.journal.suspend();
         self.abandon_compaction();
-        if let Some(name) = self.end_journal()
+        if let Some(name) = self.close_journal()
             && self.needs_repair
         {
-            // Nothing in this journal has counted as written, so drop it. Otherwise a disk that
-            // stays full would get another file with each attempt.
+            // Nothing in this journal was reported as written, so discard it. Otherwise, a disk
+            // that stays full would gain another file with every attempt.
             self.files.remove(&name);
             self.obsolete.push(name);
         }
         self.needs_repair = true;
     }
 
-    /// Records the exact length of the journal, and that nothing is missing. All changes must be
-    /// written.
+    /// Records a clean shutdown: seals the journal at its exact length and marks the directory as
+    /// complete. All changes must already be written.
     pub fn close(&mut self, source: &impl Source) -> io::Result<()> {
         self.check_files()?;
         self.abandon_compaction();
-        self.end_journal();
+        self.close_journal();
         self.write_manifest(source)?;
         self.mark_complete()
     }
@@ -300,31 +310,30 @@ impl Disk {
         self.settings.directory.join(name)
     }
 
-    // ---- the journal -----------------------------------------------------------------------------
 
     fn append(&mut self, source: &impl Source, records: Vec<JournalRecord>) -> io::Result<()> {
         let mut changes = records.iter().flat_map(|record| &record.all);
         if changes.any(|(_, change)| change.may_erase()) {
-            // The other half of the interval is for the compaction itself.
+            // The other half of the interval is left for the compaction itself.
             let latest = source.now() + self.settings.compact_interval / 2;
             self.erase_at.get_or_insert(latest);
         }
-        let current = self.current.as_mut().expect("a commit begins a journal");
+        let current = self.current.as_mut().expect("commit opens a journal before appending");
         let before = current.writer.bytes();
         for record in records {
             current.writer.append(&record.into_proto())?;
         }
         current.writer.commit()?;
         if let Some(compaction) = &mut self.compaction {
-            compaction.debt += PACE * (current.writer.bytes() - before);
+            compaction.debt += COMPACTION_PACE * (current.writer.bytes() - before);
         }
-        // A write to a deleted file succeeds, so check that the file still exists.
+        // Writes to a deleted file succeed, so check that the file still exists.
         let name = current.name.to_string();
         self.check_file(&name)
     }
 
-    /// Ends the present journal at its synced length, and returns its name.
-    fn end_journal(&mut self) -> Option<FileName> {
+    /// Closes the current journal at its synced length, and returns its name.
+    fn close_journal(&mut self) -> Option<FileName> {
         let OpenFile { name, writer } = self.current.take()?;
         self.files.insert(name, Some(writer.synced_bytes()));
         if writer.bytes() > writer.synced_bytes() {
@@ -333,34 +342,34 @@ impl Disk {
         Some(name)
     }
 
-    /// Ends the present journal, if there is one, and begins a new one that the manifest names.
+    /// Closes the current journal, if any, then creates a new one and adds it to the manifest.
     fn begin_journal(&mut self, source: &impl Source) -> io::Result<()> {
         let directory = self.settings.directory.clone();
         if let Some(lock) = &mut self.lock {
             lock.renew(&directory)?;
         } else {
             data_dir::create(&directory)?;
-            self.lock = Some(Lock::take(&directory)?);
+            self.lock = Some(Lock::acquire(&directory)?);
         }
-        self.withdraw_marker()?;
-        self.end_journal();
+        self.clear_invalid_marker()?;
+        self.close_journal();
         if let Some(name) = self.unsealed.take()
             && let Some(Some(bytes)) = self.files.get(&name)
-            && data_dir::cut(&self.path(&name.to_string()), *bytes).is_err()
+            && data_dir::truncate(&self.path(&name.to_string()), *bytes).is_err()
         {
-            // The end of that file may not be on disk, so later changes must not depend on it.
+            // The end of that file may not be durable, so later changes must not depend on it.
             // Suspending the journal forces a repair.
             self.settings.journal.suspend();
         }
         if self.files.is_empty() || !self.obsolete.is_empty() {
-            // Write the manifest first in two cases. In a new directory, a journal without a
-            // manifest would look like damage. And on a full disk, obsolete files have to be
-            // deleted before there is space for a new one.
+            // Two cases need the manifest written first. In a new directory, a journal without a
+            // manifest would look like corruption. On a full disk, obsolete files must be deleted
+            // to make room for a new one.
             self.write_manifest(source)?;
         }
         let mut file = self.create(|number| FileName::Journal { number })?;
-        // If the first write fails, the file stays in `obsolete`, and is deleted with the next
-        // manifest.
+        // If the first write fails, the file stays in `obsolete` and is deleted after the next
+        // manifest is written.
         self.obsolete.push(file.name);
         file.writer.commit()?;
         self.obsolete.pop();
@@ -369,35 +378,34 @@ impl Disk {
         self.write_manifest(source)
     }
 
-    // ---- compaction ------------------------------------------------------------------------------
 
-    fn last_request_begun(&self) -> u64 {
-        let begun = self
+    fn last_started_request(&self) -> u64 {
+        let started = self
             .compaction
             .as_ref()
             .and_then(|compaction| compaction.request);
-        begun.unwrap_or_else(|| self.settings.requests.done.load(Ordering::Acquire))
+        started.unwrap_or_else(|| self.settings.requests.done.load(Ordering::Acquire))
     }
 
     fn is_compaction_due(&self, source: &impl Source) -> bool {
-        let growing = self.current.as_ref().map_or(0, |file| file.writer.bytes());
-        let (mut journals, mut checkpoints) = (growing, 0);
+        let current_bytes = self.current.as_ref().map_or(0, |file| file.writer.bytes());
+        let (mut journals, mut checkpoints) = (current_bytes, 0);
         for (name, bytes) in &self.files {
             match (name, bytes) {
                 (FileName::Checkpoint { .. }, Some(bytes)) => checkpoints += bytes,
-                // Each journal counts with a minimum size, so that restarts do not leave ever more
-                // small files.
+                // Count each journal with a minimum size, so that restarts do not accumulate small
+                // files.
                 (FileName::Journal { .. }, Some(bytes)) => journals += STEP_BYTES.max(*bytes),
                 (_, None) => {}
             }
         }
-        // A compaction needs space for a second copy of what is only in the journals. So compact
+        // Compaction needs room to duplicate the data that exists only in the journals, so start
         // early if the disk is filling up.
-        let is_short = |free: u64| journals > free / 2;
+        let is_low_on_space = |free: u64| journals > free / 2;
         self.erase_at.is_some_and(|at| at <= source.now())
             || journals > checkpoints.max(JOURNAL_BYTES_MIN)
-            || (growing > STEP_BYTES
-                && data_dir::free_bytes(&self.settings.directory).is_some_and(is_short))
+            || (current_bytes > STEP_BYTES
+                && data_dir::free_bytes(&self.settings.directory).is_some_and(is_low_on_space))
     }
 
     fn begin_compaction(&mut self, source: &impl Source, request: Option<u64>) -> io::Result<()> {
@@ -406,10 +414,10 @@ impl Disk {
         self.needs_repair |= self.settings.journal.resume();
         let changed = self.settings.journal.take_changed();
         self.stale.extend(changed.into_iter().map(group_of));
-        let is_gone = |name: &&FileName| !self.path(&name.to_string()).exists();
-        let gone: Vec<FileName> = self.files.keys().filter(is_gone).copied().collect();
+        let is_missing = |name: &&FileName| !self.path(&name.to_string()).exists();
+        let missing: Vec<FileName> = self.files.keys().filter(is_missing).copied().collect();
         self.stale
-            .extend(gone.into_iter().filter_map(FileName::group));
+            .extend(missing.into_iter().filter_map(FileName::group));
         self.erase_at = None;
         self.compaction = Some(Compaction {
             request,
@@ -419,11 +427,11 @@ impl Disk {
         Ok(())
     }
 
-    /// Writes checkpoints until the step has done its share. Returns true if the compaction has
-    /// finished.
+    /// Writes checkpoints until this step's byte budget is spent. Returns true if the compaction
+    /// has finished.
     fn advance(&mut self, source: &impl Source, compaction: &mut Compaction) -> io::Result<bool> {
-        let mut left = std::mem::take(&mut compaction.debt).max(STEP_BYTES);
-        while left > 0 {
+        let mut budget = std::mem::take(&mut compaction.debt).max(STEP_BYTES);
+        while budget > 0 {
             let Some(checkpoint) = &mut compaction.checkpoint else {
                 let Some(&group) = self.stale.first() else {
                     return self.finish(source, compaction.request).map(|()| true);
@@ -441,7 +449,7 @@ impl Disk {
             if let Some(record) = checkpoint.records.pop_front() {
                 let before = writer.bytes();
                 writer.append(&record.into_proto())?;
-                left = left.saturating_sub(writer.bytes() - before);
+                budget = budget.saturating_sub(writer.bytes() - before);
                 if writer.bytes() - writer.synced_bytes() >= UNSYNCED_BYTES_MAX {
                     writer.sync()?;
                 }
@@ -455,13 +463,14 @@ impl Disk {
                 self.files.insert(name, Some(bytes));
                 self.stale.retain(|group| Some(*group) != name.group());
                 self.write_manifest(source)?;
-                left = left.saturating_sub(STEP_BYTES.saturating_sub(bytes));
+                budget = budget.saturating_sub(STEP_BYTES.saturating_sub(bytes));
             }
         }
         Ok(false)
     }
 
-    /// Deletes the older journals, whose changes are all in checkpoints now.
+    /// Completes a compaction by deleting the older journals, whose changes are now all in
+    /// checkpoints.
     fn finish(&mut self, source: &impl Source, request: Option<u64>) -> io::Result<()> {
         let current = self.current.as_ref().map(|file| file.name);
         self.retire(|name| name.group().is_none() && Some(name) != current);
@@ -483,7 +492,8 @@ impl Disk {
             .take()
             .and_then(|compaction| compaction.checkpoint)
         {
-            // No manifest has named it, and a full disk needs the space for the next one.
+            // No manifest lists this file, so delete it now. A full disk needs the space for the
+            // next attempt.
             let name = checkpoint.file.name;
             drop(checkpoint);
             if data_dir::remove(&self.path(&name.to_string())).is_err() {
@@ -492,7 +502,6 @@ impl Disk {
         }
     }
 
-    // ---- files -----------------------------------------------------------------------------------
 
     fn create(&mut self, name: impl FnOnce(u64) -> FileName) -> io::Result<OpenFile> {
         self.last_number += 1;
@@ -502,7 +511,8 @@ impl Disk {
         Ok(OpenFile { name, writer })
     }
 
-    /// Fails if a file that counts was deleted. During a repair some are known to be missing.
+    /// Fails if a live file has been deleted. Skipped during a repair, when some files are known to
+    /// be missing.
     fn check_files(&self) -> io::Result<()> {
         if self.needs_repair {
             return Ok(());
@@ -521,14 +531,15 @@ impl Disk {
         }
     }
 
-    /// Takes files off the list. They are deleted after the next manifest is written.
-    fn retire(&mut self, goes: impl Fn(FileName) -> bool) {
+    /// Removes the matching files from the live set. They are deleted after the next manifest is
+    /// written.
+    fn retire(&mut self, is_obsolete: impl Fn(FileName) -> bool) {
         let names = self.files.keys().copied();
-        self.obsolete.extend(names.filter(|name| goes(*name)));
-        self.files.retain(|name, _| !goes(*name));
+        self.obsolete.extend(names.filter(|name| is_obsolete(*name)));
+        self.files.retain(|name, _| !is_obsolete(*name));
     }
 
-    /// Writes the manifest, and then deletes or sets aside the files that it no longer names.
+    /// Writes the manifest, then deletes or sets aside the files that it no longer lists.
     fn write_manifest(&mut self, source: &impl Source) -> io::Result<()> {
         let directory = &self.settings.directory;
         if self.damaged.contains(MANIFEST) {
@@ -552,11 +563,12 @@ impl Disk {
         Ok(())
     }
 
-    /// Deletes the marker [`COMPLETE`] if this process cannot guarantee what it says. The next
-    /// process then assumes a loss in any case, so the file [`RESTORED`] is deleted, too, but only
-    /// afterwards.
-    fn withdraw_marker(&mut self) -> io::Result<()> {
-        if self.marker == Marker::Wrong {
+    /// Deletes the [`COMPLETE`] marker if this process cannot guarantee that it is true.
+    ///
+    /// Without the marker, the next process assumes a loss anyway, so the [`RESTORED`] file can be
+    /// deleted as well, but only afterward.
+    fn clear_invalid_marker(&mut self) -> io::Result<()> {
+        if self.marker == Marker::Invalid {
             for name in [COMPLETE, RESTORED] {
                 let path = self.path(name);
                 if path.try_exists()? {
@@ -568,7 +580,7 @@ impl Disk {
             }
             self.marker = Marker::Absent;
         } else if !self.path(COMPLETE).exists() {
-            // The directory may be a new one.
+            // The directory may have been recreated.
             self.marker = Marker::Absent;
         }
         Ok(())
@@ -584,7 +596,7 @@ impl Disk {
     }
 }
 
-/// Returns the Unix time in seconds.
+/// Returns the current Unix time in seconds.
 fn unix_s(source: &impl Source) -> u64 {
     (Duration::from_millis(source.clock()) + source.now()).as_secs()
 }

@@ -1,29 +1,31 @@
-//! Why a data directory cannot be used.
+//! Errors that make a data directory unusable.
 
 use std::io;
 use std::path::PathBuf;
 
 use ringpost_protocol::wire::WireError;
 
-/// The format of `proto/ringpost/disk/v1`. A node refuses a directory with another one.
+/// The version of the on-disk format defined in `proto/ringpost/disk/v1`. A node rejects a
+/// directory with any other version.
 pub(super) const FORMAT: u32 = 10;
 
-/// Why a node must not use a directory. The node has not changed its files, and only the operator
-/// can help. A full disk and damaged files are not among the reasons: the node starts in spite of
-/// them.
+/// The reason a node must not use a data directory.
+///
+/// The files are left unchanged, and an operator has to intervene. A full disk and corrupt files
+/// are not included, because a node starts despite them.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unusable {
-    #[error("another process uses it")]
+    #[error("it is in use by another process")]
     Locked,
-    #[error("it belongs to the cluster {0}")]
+    #[error("it belongs to cluster {0}")]
     OtherCluster(String),
-    #[error("it belongs to the node {0}")]
+    #[error("it belongs to node {0}")]
     OtherNode(String),
-    #[error("a build with {0} partitions has written it")]
+    #[error("it was written by a build with {0} partitions")]
     OtherPartitions(u32),
     #[error(
-        "another version has written it in format {0}, and this version reads only format {FORMAT}; \
-         make a backup with that version, move the files away, and restore the backup"
+        "it was written in format {0}, but this version reads only format {FORMAT}; create a \
+         backup with the version that wrote it, move the files away, and restore the backup"
     )]
     OtherFormat(u32),
     #[error("{file} has {error}; another build may have written it")]
@@ -34,7 +36,7 @@ pub(crate) enum Unusable {
     Io(#[from] io::Error),
 }
 
-/// The data directory that cannot be used, and why.
+/// An error opening a data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub(crate) struct OpenError {
@@ -42,11 +44,11 @@ pub(crate) struct OpenError {
     pub reason: Unusable,
 }
 
-/// Returns true for an error of the disk itself, which may go away, and false for a wrong path or
-/// missing rights.
-pub(super) fn is_fault_of_disk(error: &io::Error) -> bool {
+/// Returns true if the error comes from the disk itself and may be temporary, as opposed to a wrong
+/// path or missing permissions.
+pub(super) fn is_disk_fault(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
-    /// `EIO`, for which the standard library has no kind.
+    /// `EIO`, which has no `ErrorKind` in the standard library.
     const IO_ERROR: i32 = 5;
     matches!(error.kind(), StorageFull | QuotaExceeded | FileTooLarge)
         || (cfg!(unix) && error.raw_os_error() == Some(IO_ERROR))

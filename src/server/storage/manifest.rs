@@ -1,4 +1,6 @@
-//! The names of the files in a data directory, and the manifest, which says which of them count.
+//! File naming in the data directory, and the manifest that lists the *live* files.
+//!
+//! Checkpoints and journals that the manifest does not list are leftovers, which recovery ignores.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -12,26 +14,26 @@ use ringpost_protocol::wire::proto::{self, FileHeader};
 use super::data_dir;
 use super::record::RecordWriter;
 
-/// The name of the manifest.
 pub(super) const MANIFEST: &str = "manifest";
-/// The name of a manifest while it is written.
+/// The temporary name of a manifest that is being written.
 const NEW_MANIFEST: &str = "manifest.new";
-/// An empty file that exists only while the other files have everything that the node has
-/// confirmed. It is a separate file, not a flag in the manifest, because a file can be deleted even
+/// An empty marker file that exists only while the other files contain everything the node has
+/// acknowledged. It is a file instead of a flag in the manifest because a file can be deleted even
 /// on a full disk.
 pub(super) const COMPLETE: &str = "complete";
-/// The file by which an operator says that the directory was put back to an older state.
+/// A marker file that an operator creates to declare that the directory was restored to an older
+/// state.
 pub(super) const RESTORED: &str = "restored";
-/// Number of checkpoint files. A compaction needs space for one more, and a lost one costs this
-/// fraction of the copies.
+/// Number of checkpoint files. A compaction needs space for one extra file, and losing a file loses
+/// `1 / GROUPS` of the replicas.
 pub(super) const GROUPS: usize = 64;
 
-/// Returns the group of partitions that share a checkpoint file with this one.
+/// Returns the checkpoint group that a partition belongs to. Each group is stored in one file.
 pub(super) fn group_of(partition: PartitionId) -> usize {
     partition.get() % GROUPS
 }
 
-/// A checkpoint or journal file. They sort in the order in which they are read.
+/// The name of a checkpoint or journal file. Names sort in the order in which recovery reads them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileName {
     Checkpoint { group: usize, number: u64 },
@@ -39,7 +41,7 @@ pub(super) enum FileName {
 }
 
 impl FileName {
-    /// Reads a name. Returns `None` for all other files.
+    /// Parses a file name. Returns `None` if it is not a checkpoint or journal.
     pub fn parse(text: &str) -> Option<Self> {
         let (kind, number) = text.rsplit_once('-')?;
         let number = number
@@ -56,13 +58,13 @@ impl FileName {
         (name.to_string() == text).then_some(name)
     }
 
-    /// Returns the number, which rises with each new file.
+    /// Returns the file's sequence number, which increases with every new file.
     pub fn number(self) -> u64 {
         let (Self::Checkpoint { number, .. } | Self::Journal { number }) = self;
         number
     }
 
-    /// Returns the group of a checkpoint, or `None` for a journal.
+    /// Returns a checkpoint's group, or `None` for a journal.
     pub fn group(self) -> Option<usize> {
         match self {
             Self::Checkpoint { group, .. } => Some(group),
@@ -80,10 +82,11 @@ impl fmt::Display for FileName {
     }
 }
 
-/// The files that count, each with its length in bytes. The journal that grows has none.
+/// The live files and their lengths in bytes. The length is `None` for the journal that is still
+/// being appended to.
 pub(super) type Files = BTreeMap<FileName, Option<u64>>;
 
-/// Replaces the manifest, durably and in one step. The files that it names must be synced.
+/// Atomically and durably replaces the manifest. The listed files must already be synced.
 pub(super) fn write(
     directory: &Path,
     header: &FileHeader,
@@ -104,38 +107,40 @@ pub(super) fn write(
         is_compacting,
     })?;
     writer.sync()?;
-    // The names of new files must be on disk before a manifest that has them.
+    // The directory entries of new files must be durable before the manifest that lists them.
     data_dir::sync(directory)?;
     fs::rename(path, directory.join(MANIFEST))?;
     data_dir::sync(directory)
 }
 
-/// Returns the files that a manifest names, or `None` if one of the names is invalid.
-pub(super) fn files_of(manifest: &proto::Manifest) -> Option<Files> {
+/// Returns the files listed in a manifest, or `None` if any name is invalid.
+pub(super) fn listed_files(manifest: &proto::Manifest) -> Option<Files> {
     let files = manifest.files.iter();
     files
         .map(|file| Some((FileName::parse(&file.name)?, file.bytes)))
         .collect()
 }
 
-/// Returns true if a manifest is in another file than the one that it was written to, which means
-/// that the directory was copied.
+/// Returns true if the manifest is no longer in the file it was written to, which means that the
+/// directory was copied.
 pub(super) fn is_copy(manifest: &proto::Manifest, file: &Metadata) -> bool {
     let (inode, born_ns) = identity(file);
-    let knows_birth = born_ns != 0 && manifest.born_ns != 0;
-    inode != manifest.inode || (knows_birth && born_ns != manifest.born_ns)
+    let has_creation_times = born_ns != 0 && manifest.born_ns != 0;
+    inode != manifest.inode || (has_creation_times && born_ns != manifest.born_ns)
 }
 
-/// Returns the inode of a file and its time of birth, or 0 for what the system does not have. Both
-/// change when a file is copied. Unlike the device and the time of the last change, they stay the
-/// same when a volume gets another owner or is mounted elsewhere.
+/// Returns a file's inode and creation time, using 0 for any value that the system does not
+/// provide.
+///
+/// Both change when a file is copied. Unlike the device ID and change time, they are unaffected
+/// when a volume changes owner or is mounted elsewhere.
 fn identity(file: &Metadata) -> (u64, u64) {
     #[cfg(unix)]
     let inode = std::os::unix::fs::MetadataExt::ino(file);
     #[cfg(not(unix))]
     let inode = 0;
-    let born = file.created().ok();
-    let born = born.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    let born_ns = born.and_then(|since| u64::try_from(since.as_nanos()).ok());
+    let created_at = file.created().ok();
+    let created_at = created_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+    let born_ns = created_at.and_then(|since| u64::try_from(since.as_nanos()).ok());
     (inode, born_ns.unwrap_or(0))
 }

@@ -1,7 +1,7 @@
-//! The files `map` and `tokens`: this node's Raft log, and the identity of the directory.
+//! The `map` and `tokens` files, which hold this node's Raft log and the directory's identity.
 //!
-//! `proto/ringpost/map/v1/consensus.proto` describes them. Each write is synced, whatever `--sync`
-//! says.
+//! `proto/ringpost/map/v1/consensus.proto` describes their formats. Every write is synced,
+//! regardless of `--sync`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -20,17 +20,17 @@ use super::recovery::LossReason;
 use super::reserve::{self, RESERVE};
 
 const MAP: &str = "map";
-/// The next content, until it is complete and replaces the file.
+/// The temporary name of a replacement log that is being written.
 const NEW_MAP: &str = "map.new";
-/// A log that may lack votes or entries that its voter has acknowledged. The node still reads its
-/// map, but becomes a new voter.
-const DOUBTED_MAP: &str = "map.old";
+/// A log that may be missing votes or entries that its voter acknowledged. The node still reads the
+/// map from it, but becomes a new voter.
+const SUSPECT_MAP: &str = "map.old";
 const TOKENS: &str = "tokens";
 const NEW_TOKENS: &str = "tokens.new";
-/// An empty file. An operator deletes it to undo a forced removal.
+/// An empty marker file. An operator can delete it to undo a forced removal.
 const FORCED_OUT: &str = "forced-out";
 const TOKENS_BYTES_MAX: u64 = 4096;
-/// The names that the file `tokens` can have, each with the most that its tokens can cover.
+/// The possible names of the `tokens` file. Each name caps the coverage of the tokens inside.
 const TOKEN_FILES: [(&str, Coverage); 4] = [
     (TOKENS, Coverage::Complete),
     ("tokens.partial", Coverage::Partial),
@@ -38,9 +38,10 @@ const TOKEN_FILES: [(&str, Coverage); 4] = [
     ("tokens.snapshot", Coverage::Snapshot),
 ];
 
-/// Returns the coverage of a token after a startup that has `found` this coverage.
-fn lowered(before: Coverage, found: Coverage) -> Coverage {
-    // An operator's declaration also applies to a directory that was first taken for a snapshot.
+/// Returns a token's coverage after a startup whose recovery found the coverage `found`.
+fn lower_coverage(before: Coverage, found: Coverage) -> Coverage {
+    // An operator's declaration takes precedence even if the directory was first classified as a
+    // snapshot.
     if found == Coverage::Restored {
         found
     } else {
@@ -53,10 +54,12 @@ fn find_tokens(directory: &Path) -> Option<(PathBuf, Coverage)> {
     files.into_iter().find(|(path, _)| path.exists())
 }
 
-/// Records what a directory has lost: lowers the coverage of its tokens, and marks its log as
-/// doubted if it may be an old one. This must precede the journal's repair, which removes every
-/// other sign of the loss. It only renames files, which works on a full disk.
-pub(super) fn note_loss(
+/// Records a data loss by lowering the coverage of the directory's tokens, and marks the Raft log
+/// as suspect if it may be stale.
+///
+/// This must run before the journal is repaired, which removes all other evidence of the loss. It
+/// only renames files, so it works on a full disk.
+pub(super) fn record_loss(
     directory: &Path,
     loss: Option<LossReason>,
     found: Coverage,
@@ -66,11 +69,11 @@ pub(super) fn note_loss(
         data_dir::sync(directory)
     };
     if loss.is_some_and(LossReason::may_be_old) && directory.join(MAP).exists() {
-        rename(&directory.join(MAP), DOUBTED_MAP)?;
+        rename(&directory.join(MAP), SUSPECT_MAP)?;
     }
     if let Some((path, before)) = find_tokens(directory) {
         for (name, coverage) in TOKEN_FILES {
-            if coverage == lowered(before, found) && coverage != before {
+            if coverage == lower_coverage(before, found) && coverage != before {
                 rename(&path, name)?;
             }
         }
@@ -78,68 +81,72 @@ pub(super) fn note_loss(
     Ok(())
 }
 
-/// The content of the files `tokens` and `forced-out`.
+/// The contents of the `tokens` and `forced-out` files.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DirectoryIdentity {
-    /// The cluster ID. It is also in the log, so it survives damage to either file.
+    /// The cluster ID. The Raft log also stores it, so it survives corruption of either file.
     pub cluster: Option<u64>,
     pub tokens: Vec<DirectoryToken>,
-    /// The cluster had other members. If the log is lost, the node must not bootstrap alone.
+    /// Whether the cluster had other members. If so, the node must not bootstrap alone after losing
+    /// its log.
     pub has_peers: bool,
-    /// The cluster has continued without this directory.
+    /// Whether the cluster has abandoned this directory and continued without it.
     pub is_forced_out: bool,
 }
 
-/// The records of the file `map`, up to its first flaw.
+/// The records in the `map` file, up to the first invalid one.
 #[derive(Debug, Default)]
 pub(crate) struct SavedLog {
     pub records: Vec<proto::Saved>,
     pub condition: Condition,
 }
 
-/// Whether a log has all that its voter has confirmed.
+/// Whether a Raft log can be trusted to contain everything its voter acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Condition {
     #[default]
     Whole,
-    /// The directory was restored, or other files of it are damaged.
+    /// The log may be stale, because the directory was restored or its other files are corrupt.
     Doubted,
     Damaged,
 }
 
-/// The two files of a directory that this process has claimed.
+/// The `map` and `tokens` files in a data directory that this process has locked.
 #[derive(Debug)]
 pub(crate) struct MapFiles {
     directory: PathBuf,
     header: FileHeader,
-    /// `None` before the first [`Self::replace_log`], and after a failure.
+    /// `None` until the first [`Self::replace_log`], and after a failed write.
     log: Option<RecordWriter>,
 }
 
 impl MapFiles {
-    /// Makes the files private, in case they were copied with other permissions. Reads nothing yet.
+    /// Creates the handle without reading anything. Restricts the files' permissions in case they
+    /// were copied with looser ones.
     pub fn new(directory: &Path, config: &Config) -> Self {
-        let others = [MAP, NEW_MAP, DOUBTED_MAP, NEW_TOKENS, RESERVE];
+        let others = [MAP, NEW_MAP, SUSPECT_MAP, NEW_TOKENS, RESERVE];
         for name in TOKEN_FILES.map(|(name, _)| name).into_iter().chain(others) {
             data_dir::restrict(&directory.join(name));
         }
         Self {
             directory: directory.to_owned(),
-            header: super::header(config, Partitions::DEFAULT.all().len()),
+            header: super::header(config, Partitions::configured(config).all().len()),
             log: None,
         }
     }
 
-    /// Returns the directory's identity, which is blank if the file is missing or damaged. `found`
-    /// is the result of the journal's recovery, in case [`note_loss`] could not record it.
+    /// Reads the directory's identity, which is empty if the file is missing or corrupt.
+    ///
+    /// `found` is the coverage determined by journal recovery. It is applied here in case
+    /// [`record_loss`] could not persist it.
     pub fn read_identity(&self, found: Coverage) -> DirectoryIdentity {
         let read = || {
-            let (path, noted) = find_tokens(&self.directory)?;
+            let (path, recorded) = find_tokens(&self.directory)?;
             let bytes = read_file(&path, TOKENS_BYTES_MAX).ok()?;
-            let file = proto::Tokens::decode(data_dir::checked(&bytes)?).ok()?;
+            let file = proto::Tokens::decode(data_dir::verify_checksum(&bytes)?).ok()?;
             let mut tokens: Vec<DirectoryToken> = at_most(TOKENS_MAX, file.tokens).ok()?;
             for token in &mut tokens {
-                token.coverage = lowered(token.coverage, lowered(noted, found));
+                token.coverage = lower_coverage(token.coverage, lower_coverage(recorded, found));
             }
             Some(DirectoryIdentity {
                 cluster: file.cluster,
@@ -170,7 +177,7 @@ impl MapFiles {
         outdated.try_for_each(|(name, _)| data_dir::remove(&self.directory.join(name)))
     }
 
-    /// Fails if one of the files was deleted. Writes to a deleted file would still succeed.
+    /// Fails if either file has been deleted, which writes alone would not reveal.
     pub fn check(&self) -> io::Result<()> {
         let mut paths = [MAP, TOKENS]
             .map(|name| self.directory.join(name))
@@ -178,16 +185,16 @@ impl MapFiles {
         paths.try_for_each(|path| path.metadata().map(drop))
     }
 
-    /// Reads the log. It has no records if there is no file.
+    /// Reads the Raft log. A missing file yields an empty log.
     pub fn read_log(&self) -> SavedLog {
         let mut records = Vec::new();
-        for (name, condition) in [(MAP, Condition::Whole), (DOUBTED_MAP, Condition::Doubted)] {
-            let is_whole = match RecordReader::open(&self.directory.join(name), 0) {
+        for (name, condition) in [(MAP, Condition::Whole), (SUSPECT_MAP, Condition::Doubted)] {
+            let is_intact = match RecordReader::open(&self.directory.join(name), 0) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(_) => false,
                 Ok(reader) => self.read_records(reader, &mut records).is_some(),
             };
-            let condition = if is_whole {
+            let condition = if is_intact {
                 condition
             } else {
                 Condition::Damaged
@@ -197,8 +204,8 @@ impl MapFiles {
         SavedLog::default()
     }
 
-    /// Reads the records into `records`. Returns `None` if something is missing that was synced. A
-    /// flaw after the synced length is only a write that was never finished.
+    /// Appends the log's records to `records`. Returns `None` if any synced data is missing. An
+    /// invalid record beyond the synced length is just a torn write.
     fn read_records(
         &self,
         mut reader: RecordReader,
@@ -207,7 +214,9 @@ impl MapFiles {
         let header = FileHeader::decode(reader.next_record()?.ok()?).ok()?;
         let (own, synced) = (&self.header, header.synced_bytes?);
         let is_own = header.format == own.format && header.cluster == own.cluster;
-        (is_own && header.node == own.node).then_some(())?;
+        if !is_own || header.node != own.node {
+            return None;
+        }
         loop {
             let at = reader.position();
             match reader.next_record() {
@@ -217,7 +226,7 @@ impl MapFiles {
         }
     }
 
-    /// Replaces the log. After a crash the file has the old content or the new one.
+    /// Atomically replaces the log with `records`.
     pub fn replace_log(&mut self, records: &[proto::Saved]) -> io::Result<()> {
         self.log = None;
         let new = self.directory.join(NEW_MAP);
@@ -225,16 +234,17 @@ impl MapFiles {
         let mut log = RecordWriter::create(&new, 0, &self.header)?;
         write(&mut log, records)?;
         fs::rename(new, self.directory.join(MAP))?;
-        data_dir::remove(&self.directory.join(DOUBTED_MAP))?;
+        data_dir::remove(&self.directory.join(SUSPECT_MAP))?;
         data_dir::sync(&self.directory)?;
         reserve::refill(&self.directory);
         self.log = Some(log);
         Ok(())
     }
 
-    /// Appends to the log.
+    /// Appends `records` to the log and syncs it. After a failure, the log must be replaced before
+    /// it can be appended to again.
     pub fn append(&mut self, records: &[proto::Saved]) -> io::Result<()> {
-        let failed = || io::Error::other("an earlier write has failed");
+        let failed = || io::Error::other("an earlier write failed");
         let mut log = self.log.take().ok_or_else(failed)?;
         reserve::make_room(&self.directory, size(records), false);
         write(&mut log, records)?;
@@ -263,7 +273,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory with a log of three records and one token. It is deleted with this value.
+    /// A temporary directory with one token and a log of three records. It is deleted on drop.
     struct Directory(MapFiles);
 
     impl Directory {
@@ -301,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_write_is_dropped_and_any_other_flaw_is_damage() {
+    fn ignores_a_torn_write_but_reports_other_corruption() {
         let Directory(files) = &Directory::new();
         let path = files.directory.join(MAP);
         let bytes = fs::read(&path).unwrap();
@@ -324,14 +334,14 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_remembered_across_a_later_clean_start() {
+    fn remembers_a_loss_across_a_clean_restart() {
         for (loss, coverage, condition) in [
             (LossReason::Unfinished, Coverage::Partial, Condition::Whole),
             (LossReason::Restored, Coverage::Snapshot, Condition::Doubted),
         ] {
             let Directory(files) = &mut Directory::new();
-            note_loss(&files.directory, Some(loss), coverage).unwrap();
-            note_loss(&files.directory, None, Coverage::Complete).unwrap();
+            record_loss(&files.directory, Some(loss), coverage).unwrap();
+            record_loss(&files.directory, None, Coverage::Complete).unwrap();
             let log = files.read_log();
             assert_eq!((log.records, log.condition), (records(), condition));
             assert_eq!(files.read_identity(Coverage::Complete), identity(coverage));

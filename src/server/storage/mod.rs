@@ -1,19 +1,18 @@
-//! Keeps the copies of a node on disk: checkpoints of whole copies, and a journal of their changes
-//! since.
+//! The data directory: persists a node's replicas as checkpoints, plus a journal of later changes.
 //!
-//! `proto/ringpost/disk/v1/files.proto` describes the files. What the records say is the subject of
-//! `store`.
+//! This module deals only with files. `ringpost_chat` defines what the records mean, and
+//! `proto/ringpost/disk/v1/files.proto` specifies the format. At startup, [`open`] replays the
+//! directory into the router and returns the [`JournalWriter`] task that keeps it up to date.
 //!
-//! | | |
-//! | --- | --- |
-//! | `data_dir` | the directory: its modes, its lock, its free space |
-//! | `record`, `manifest` | files of checksummed records, and the list of those that count |
-//! | `recovery`, `set_aside` | reading at the start: what is damaged or missing, and where a damaged file goes |
-//! | `disk` | appending to the journal, compaction, and the repair after a failure |
-//! | `map_files`, `reserve` | the Raft log and the space reserved for it; the cluster ID and tokens |
-//! | `keys` | the files with the last keys of identity providers |
-//! | `archive` | the file with the counts of the archive's writers |
-//! | `writer` | the task that drives `disk`, and tells the router what is written |
+//! - `recovery` reads the directory at startup and detects corrupt or missing files, which
+//!   `set_aside` keeps for inspection.
+//! - `writer` is the task that drives `disk` and notifies the router when changes are durable.
+//! - `disk` appends to the journal, compacts it, and repairs the files after a failure.
+//! - `record` implements checksummed record files, and `manifest` tracks which of them are live.
+//! - `data_dir` handles permissions, locking and free space.
+//! - `map_files` stores the Raft log, cluster ID and directory tokens, and `reserve` holds back
+//!   disk space for them.
+//! - `keys` caches identity providers' keys, and `archive` stores the archive writers' counts.
 
 #[cfg(feature = "postgres")]
 pub(crate) mod archive;
@@ -36,7 +35,7 @@ use std::sync::{Arc, Mutex};
 use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
-use self::error::{FORMAT, Unusable, is_fault_of_disk};
+use self::error::{FORMAT, Unusable, is_disk_fault};
 use self::recovery::RecoveredDirectory;
 pub(crate) use self::writer::{JournalWriter, SLOW};
 use ringpost_base::config::{Config, DiskSync};
@@ -47,7 +46,7 @@ use ringpost_protocol::wire::proto::FileHeader;
 
 use crate::router::{JournalHandle, Router};
 
-/// Returns the header of a node's files.
+/// Returns the header that starts each of this node's files.
 fn header(config: &Config, partitions: usize) -> FileHeader {
     FileHeader {
         format: FORMAT,
@@ -58,17 +57,19 @@ fn header(config: &Config, partitions: usize) -> FileHeader {
     }
 }
 
-/// Checks that this node could use a data directory, and leaves no files behind. The check passes
-/// even if a process has locked the directory, because operators check new settings while the node
-/// runs.
+/// Checks that this node could use a data directory, without leaving any files behind.
+///
+/// The check passes even if the directory is locked, because operators validate new settings while
+/// the node is running.
 pub(crate) fn check(directory: &Path, config: &Config) -> Result<(), Unusable> {
     data_dir::check_writable(directory)?;
-    recovery::check(directory, &header(config, Partitions::DEFAULT.all().len()))
+    recovery::check(directory, &header(config, Partitions::configured(config).all().len()))
 }
 
-/// Opens the data directory, if there is one, and gives the node the copies that it had before. A
-/// node starts in spite of damaged files and of a disk that cannot be written for now; both are
-/// logged and counted.
+/// Opens the data directory, if one is configured, and loads its replicas into `router`.
+///
+/// Corrupt files and a temporarily unwritable disk are logged and counted, but do not prevent the
+/// node from starting.
 pub(crate) fn open(
     router: Router,
     config: &Config,
@@ -91,19 +92,20 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let journal = Arc::new(Journal::new(config.sync == DiskSync::Always));
     let mut replay = router.replay(&journal);
     let lock = lock(path)?;
-    let found = match lock {
+    let recovered = match lock {
         Some(_) => recovery::read(path, &header, &mut replay)?,
         None => RecoveredDirectory::default(),
     };
-    for (file, damage) in &found.damaged {
+    for (file, damage) in &recovered.damaged {
         tracing::error!(node = %config.id, file = %path.join(file).display(), %damage,
-            "the data directory is damaged: the node keeps what it can read of this file, sets it aside, and gets the \
-             rest from other nodes if they have it");
+            "the data directory is damaged: keeping the readable part of this file, setting the \
+             file aside, and fetching the rest from other nodes if they have it");
         router.counters().disk_errors.inc();
     }
-    if let Some(reason) = found.loss {
+    if let Some(reason) = recovered.loss {
         tracing::warn!(node = %config.id, path = %path.display(), %reason,
-            "the data directory may lack messages; clients hear recovered:false unless another node has everything");
+            "the data directory may be missing messages; clients will receive recovered:false \
+             unless another node has a complete replica");
     }
     let handle = JournalHandle::new(Arc::clone(&journal));
     let settings = Settings {
@@ -114,26 +116,27 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         requests: Arc::clone(&handle.compactions),
     };
     let (urgent, has_gaps) = (Arc::clone(&handle.urgent), replay.needs_checkpoints());
-    let copies = replay.end();
-    let had_copies = !copies.is_empty();
-    let router = router.with_journal(handle, copies);
-    let is_new = found.files.is_empty();
-    let noted = map_files::note_loss(path, found.loss, found.coverage());
+    let replicas = replay.finish();
+    let had_copies = !replicas.is_empty();
+    let router = router.with_journal(handle, replicas);
+    let is_new = recovered.files.is_empty();
+    let recorded = map_files::record_loss(path, recovered.loss, recovered.coverage());
     let writer = JournalWriter {
         had_copies,
-        coverage: found.coverage(),
-        may_be_old: found.loss.is_some_and(recovery::LossReason::may_be_old),
+        coverage: recovered.coverage(),
+        may_be_old: recovered.loss.is_some_and(recovery::LossReason::may_be_old),
         router: Arc::new(router),
         journal,
         urgent,
-        disk: Arc::new(Mutex::new(Disk::new(settings, lock, found, has_gaps))),
+        disk: Arc::new(Mutex::new(Disk::new(settings, lock, recovered, has_gaps))),
     };
-    let started = noted.and_then(|()| locked(&writer.disk).start(&*writer.router));
+    let started = recorded.and_then(|()| locked(&writer.disk).start(&*writer.router));
     if let Err(error) = started {
-        // The kernel makes a file system read-only when its disk fails, so the node starts as with
-        // any failed disk. But a read-only directory without files was mounted that way by mistake.
+        // The kernel remounts a file system as read-only when its disk fails, so treat that like
+        // any other disk failure. An empty read-only directory, however, was mounted that way by
+        // mistake.
         let was_writable = error.kind() == io::ErrorKind::ReadOnlyFilesystem && !is_new;
-        if !is_fault_of_disk(&error) && !was_writable {
+        if !is_disk_fault(&error) && !was_writable {
             return Err(error.into());
         }
         locked(&writer.disk).fail();
@@ -142,17 +145,17 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     Ok(writer)
 }
 
-/// Creates and locks the directory. Returns `None` if the disk has no space for it.
+/// Creates and locks the directory. Returns `None` if the disk has no room to create it.
 fn lock(path: &Path) -> Result<Option<Lock>, Unusable> {
     match data_dir::create(path) {
-        Err(error) if is_fault_of_disk(&error) && matches!(path.try_exists(), Ok(false)) => {
+        Err(error) if is_disk_fault(&error) && matches!(path.try_exists(), Ok(false)) => {
             return Ok(None);
         }
         created => created?,
     }
-    match Lock::take(path) {
+    match Lock::acquire(path) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(Unusable::Locked),
-        taken => Ok(Some(taken?)),
+        result => Ok(Some(result?)),
     }
 }
 

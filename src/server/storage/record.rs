@@ -1,4 +1,4 @@
-//! Files of checksummed records. `proto/ringpost/disk/v1/files.proto` has their format.
+//! Files of checksummed records. The format is specified in `proto/ringpost/disk/v1/files.proto`.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
@@ -10,27 +10,30 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::data_dir;
 
-/// Begins each record. No UTF-8 text has these bytes, so no message can pass for a record.
+/// Marks the start of each record. These bytes never occur in UTF-8, so a message cannot be
+/// mistaken for a record.
 const MAGIC: [u8; 4] = [0xff, b'R', b'P', 0xfe];
-/// Bytes before the content of a record.
+/// Size of the frame that precedes a record's content.
 const FRAME_BYTES: usize = 20;
-/// Size of the buffers for reading and writing.
+/// Size of the read and write buffers.
 const BUFFER_BYTES: usize = 256 * 1024;
-/// The unit in which a disk fails to read.
+/// The granularity at which disk reads fail.
 const BLOCK_BYTES: usize = 4096;
 
-/// Returns the seed of a record's checksum. It depends on the file's number and the record's
-/// position, so a record is invalid anywhere else.
+/// Returns the seed for a record's checksum. It depends on the file number and the record's
+/// position, so a misplaced record fails validation.
 fn seed(number: u64, position: u64, length: [u8; 4]) -> u64 {
-    let mut place = [0; 20];
-    place[..8].copy_from_slice(&number.to_le_bytes());
-    place[8..16].copy_from_slice(&position.to_le_bytes());
-    place[16..].copy_from_slice(&length);
-    xxh3_64(&place)
+    let mut input = [0; 20];
+    input[..8].copy_from_slice(&number.to_le_bytes());
+    input[8..16].copy_from_slice(&position.to_le_bytes());
+    input[16..].copy_from_slice(&length);
+    xxh3_64(&input)
 }
 
-/// A new file, to which records are appended. It must not be used after an error, because it is
-/// unknown what a failed write or sync has left in the file.
+/// Appends records to a new file.
+///
+/// The writer must not be used after an error, because a failed write or sync leaves the file in an
+/// unknown state.
 #[derive(Debug)]
 pub(super) struct RecordWriter {
     file: BufWriter<File>,
@@ -41,7 +44,7 @@ pub(super) struct RecordWriter {
 }
 
 impl RecordWriter {
-    /// Creates the file with this number, or empties it, and writes its header.
+    /// Creates or truncates the file, and writes its header. `number` seeds the checksums.
     pub fn create(path: &Path, number: u64, header: &FileHeader) -> io::Result<Self> {
         let file = data_dir::open_file(path)?;
         file.set_len(0)?;
@@ -61,28 +64,28 @@ impl RecordWriter {
         Ok(writer)
     }
 
-    /// Returns the length of the file, with what is not synced yet.
+    /// Returns the file's length, including unsynced data.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the length up to which the file is on disk.
+    /// Returns the length up to which the file is durable.
     pub fn synced_bytes(&self) -> u64 {
         self.synced_bytes
     }
 
-    /// Returns the open file.
+    /// Returns the underlying file.
     pub fn file(&self) -> &File {
         self.file.get_ref()
     }
 
-    /// Appends a record.
+    /// Appends a record without syncing it.
     pub fn append(&mut self, record: &impl Message) -> io::Result<()> {
         self.bytes += self.write(self.bytes, &record.encode_to_vec())?;
         Ok(())
     }
 
-    /// Waits until all records are on disk.
+    /// Flushes and syncs all records to disk.
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.flush()?;
         self.file().sync_data()?;
@@ -90,26 +93,27 @@ impl RecordWriter {
         Ok(())
     }
 
-    /// Like [`Self::sync`], and records the length in the header. With that, a reader can tell a
-    /// file that has lost its end from a write that was never finished.
+    /// Like [`Self::sync`], but also records the length in the header, which lets a reader
+    /// distinguish a truncated file from a torn write.
     pub fn commit(&mut self) -> io::Result<()> {
         self.header.written_bytes = Some(self.bytes);
         self.write_header()?;
         self.sync()?;
-        // Only now may the header call these bytes synced. It needs no sync of its own: a header
-        // that lags claims less than the disk has.
+        // Only now may the header claim that these bytes are synced. The update needs no sync of
+        // its own, because a stale header merely understates what is on disk.
         self.header.synced_bytes = Some(self.bytes);
         self.write_header()
     }
 
     fn write_header(&mut self) -> io::Result<()> {
-        // A seek first writes what is in the buffer.
+        // Seeking flushes the buffer first.
         self.file.seek(SeekFrom::Start(0))?;
         self.write(0, &self.header.encode_to_vec())?;
         self.file.seek(SeekFrom::Start(self.bytes)).map(drop)
     }
 
-    /// Writes a record that is at `position`, and returns its size.
+    /// Frames and writes a record at the cursor, which must be at `position`. Returns the number of
+    /// bytes written.
     fn write(&mut self, position: u64, content: &[u8]) -> io::Result<u64> {
         let length = u32::try_from(content.len()).map_err(io::Error::other)?;
         let length = length.to_le_bytes();
@@ -123,30 +127,30 @@ impl RecordWriter {
     }
 }
 
-/// Why there is no valid record at some position.
+/// The reason there is no valid record at a position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Flaw {
-    /// The file ends within the record.
-    CutOff,
-    /// The bytes are wrong, or cannot be read.
-    Garbled,
+pub(super) enum RecordError {
+    /// The file ends in the middle of the record.
+    Truncated,
+    /// The bytes fail validation or cannot be read.
+    Corrupt,
 }
 
-/// Reads the records of a file, and finds the next one after a flaw. It copes with any bytes, and
-/// with errors of the disk.
+/// Reads a file's records, resynchronizing at the next record after an invalid one. It tolerates
+/// arbitrary bytes and I/O errors.
 #[derive(Debug)]
 pub(super) struct RecordReader {
     file: File,
     number: u64,
     length: u64,
     position: u64,
-    /// The bytes of the file from `buffered_at` on.
+    /// The file's contents starting at `buffered_at`.
     buffer: Vec<u8>,
     buffered_at: u64,
 }
 
 impl RecordReader {
-    /// Opens the file with this number.
+    /// Opens a file. `number` must match the one it was created with.
     pub fn open(path: &Path, number: u64) -> io::Result<Self> {
         let file = File::open(path)?;
         Ok(Self {
@@ -159,7 +163,7 @@ impl RecordReader {
         })
     }
 
-    /// Returns the length of the file.
+    /// Returns the file's length.
     pub fn length(&self) -> u64 {
         self.length
     }
@@ -170,7 +174,7 @@ impl RecordReader {
     }
 
     /// Returns the content of the next record, or `None` at the end of the file.
-    pub fn next_record(&mut self) -> Option<Result<&[u8], Flaw>> {
+    pub fn next_record(&mut self) -> Option<Result<&[u8], RecordError>> {
         let at = self.position;
         if at >= self.length {
             return None;
@@ -180,65 +184,65 @@ impl RecordReader {
                 self.position += (FRAME_BYTES + length) as u64;
                 Ok(self.read(at + FRAME_BYTES as u64, length))
             }
-            Err(flaw) => {
+            Err(error) => {
                 self.position = self.find_magic(at + 1);
-                Err(flaw)
+                Err(error)
             }
         })
     }
 
-    /// Checks the record at a position, and returns the length of its content.
-    fn check(&mut self, at: u64) -> Result<usize, Flaw> {
+    /// Validates the record at `at`, and returns its content length.
+    fn check(&mut self, at: u64) -> Result<usize, RecordError> {
         let frame: [u8; FRAME_BYTES] = self
             .read(at, FRAME_BYTES)
             .try_into()
-            .map_err(|_| Flaw::CutOff)?;
+            .map_err(|_| RecordError::Truncated)?;
         let length = [frame[4], frame[5], frame[6], frame[7]];
         let seed = seed(self.number, at, length);
         if frame[..4] != MAGIC || frame[8..12] != seed.to_le_bytes()[..4] {
-            return Err(Flaw::Garbled);
+            return Err(RecordError::Corrupt);
         }
         let length = u32::from_le_bytes(length) as usize;
         let content = self.read(at + FRAME_BYTES as u64, length);
         if content.len() < length {
-            Err(Flaw::CutOff)
+            Err(RecordError::Truncated)
         } else if frame[12..] == xxh3_64_with_seed(content, seed).to_le_bytes() {
             Ok(length)
         } else {
-            Err(Flaw::Garbled)
+            Err(RecordError::Corrupt)
         }
     }
 
-    /// Returns the next position at which a record may begin, or the end of the file.
+    /// Returns the next position at which a record may start, or the end of the file.
     fn find_magic(&mut self, mut from: u64) -> u64 {
         loop {
             let bytes = self.read(from, BLOCK_BYTES);
             match memchr::memmem::find(bytes, &MAGIC) {
                 Some(found) => return from + found as u64,
                 None if bytes.len() < BLOCK_BYTES => return self.length,
-                // The blocks overlap, so that a magic number across their border is found.
+                // Overlap the blocks, so that a magic number that spans two of them is still found.
                 None => from += (BLOCK_BYTES - MAGIC.len()) as u64,
             }
         }
     }
 
-    /// Returns bytes of the file; fewer at its end. Blocks that cannot be read come as zeros, which
-    /// no checksum accepts.
+    /// Returns `count` bytes starting at `at`, or fewer at the end of the file. Unreadable blocks
+    /// are returned as zeros, which fail validation.
     fn read(&mut self, at: u64, count: usize) -> &[u8] {
-        let left = usize::try_from(self.length.saturating_sub(at)).unwrap_or(usize::MAX);
-        let count = count.min(left);
+        let remaining = usize::try_from(self.length.saturating_sub(at)).unwrap_or(usize::MAX);
+        let count = count.min(remaining);
         let buffered_end = self.buffered_at + self.buffer.len() as u64;
         if at < self.buffered_at || at + count as u64 > buffered_end {
-            self.buffer.resize(count.max(BUFFER_BYTES).min(left), 0);
+            self.buffer.resize(count.max(BUFFER_BYTES).min(remaining), 0);
             self.buffered_at = at;
             if read_at(&self.file, at, &mut self.buffer).is_err() {
-                let places = (at..).step_by(BLOCK_BYTES);
-                for (at, block) in places.zip(self.buffer.chunks_mut(BLOCK_BYTES)) {
+                let offsets = (at..).step_by(BLOCK_BYTES);
+                for (at, block) in offsets.zip(self.buffer.chunks_mut(BLOCK_BYTES)) {
                     read_at(&self.file, at, block).unwrap_or_else(|_| block.fill(0));
                 }
             }
         }
-        let start = usize::try_from(at - self.buffered_at).expect("the place is in the buffer");
+        let start = usize::try_from(at - self.buffered_at).expect("the position is within the buffer");
         &self.buffer[start..start + count]
     }
 }

@@ -1,4 +1,5 @@
-//! Reads a data directory when a node starts, and finds out what is missing. It changes no content.
+//! Startup recovery: replays a data directory and determines whether any data may have been lost.
+//! Recovery never modifies the files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,11 +11,11 @@ use ringpost_cluster::map::Coverage;
 use ringpost_protocol::wire::proto::{FileHeader, Manifest};
 use ringpost_protocol::wire::{Wire as _, WireError};
 
-use super::error::{Unusable, is_fault_of_disk};
+use super::error::{Unusable, is_disk_fault};
 use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
-use super::record::{Flaw, RecordReader};
+use super::record::{RecordError, RecordReader};
 
-/// What is wrong with a file.
+/// The way in which a file is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Damage {
     #[error("it is missing")]
@@ -27,56 +28,57 @@ pub(super) enum Damage {
     Length { found: u64, expected: u64 },
 }
 
-/// Why the copies on disk may lack messages that the node has accepted.
+/// The reason the replicas on disk may be missing messages that the node accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LossReason {
     #[error("files are damaged")]
     Damage,
-    #[error("the directory is a copy, or was restored")]
+    #[error("the directory is a copy or was restored")]
     Restored,
-    #[error("the last process has not written everything")]
+    #[error("the previous process did not write all of its changes")]
     Unfinished,
-    #[error("the last write is garbled, and may have been confirmed")]
+    #[error("the last write is corrupt and may have been acknowledged")]
     LastWrite,
 }
 
 impl LossReason {
-    /// Returns true if the directory may be an old copy. Damage can hide that, because the manifest
-    /// that would show it may be unreadable.
+    /// Returns true if the directory may be a stale copy. Damage counts, because the manifest that
+    /// would reveal a copy may be unreadable.
     pub fn may_be_old(self) -> bool {
         matches!(self, Self::Restored | Self::Damage)
     }
 }
 
-/// What a directory has, apart from the copies.
+/// Everything that recovery found in a directory, other than the replicas themselves.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredDirectory {
-    /// The files that count, each with the length that it should have from now on.
+    /// The live files, each with the length it should have from now on.
     pub files: Files,
-    /// The journal that was still growing, if it is not damaged. It may end with a write that was
-    /// never finished.
+    /// The journal that was still being appended to, unless it is damaged. It may end in a torn
+    /// write.
     pub open_journal: Option<FileName>,
-    /// Files that a crash has left behind, and that do not count.
+    /// Files left behind by a crash that the manifest does not list.
     pub orphans: Vec<FileName>,
-    /// The highest number of any file.
+    /// The highest file number in use.
     pub last_number: u64,
-    /// The names of damaged files.
+    /// The damaged files, by name.
     pub damaged: Vec<(String, Damage)>,
     pub loss: Option<LossReason>,
-    /// Set if the directory is a copy that may be older than its original.
+    /// Set if the directory is a copy that may be older than the original.
     copy: Option<Coverage>,
-    /// The groups of partitions that have changes in a journal.
+    /// The checkpoint groups that have changes in a journal.
     pub changed: BTreeSet<usize>,
-    /// True if the files may have content that is gone from the copies.
+    /// Whether the files may contain data that has been removed from the replicas.
     pub has_erased: bool,
 }
 
-/// Checks that a directory is this node's and in this format, as far as its manifest says.
+/// Checks the manifest header to verify that the directory belongs to this node and uses the
+/// current format.
 pub(super) fn check(directory: &Path, own: &FileHeader) -> Result<(), Unusable> {
     read_manifest(directory, own).map(drop)
 }
 
-/// Gives `replay` all records that can be read. `own` is the header of this node's files.
+/// Feeds every readable record to `replay`. `own` is the header that this node's files must have.
 pub(super) fn read(
     directory: &Path,
     own: &FileHeader,
@@ -89,23 +91,23 @@ pub(super) fn read(
     }
     let is_complete = directory.join(COMPLETE).exists();
     let mut is_restored = directory.join(RESTORED).exists();
-    let mut found = RecoveredDirectory::default();
+    let mut recovered = RecoveredDirectory::default();
     if is_restored {
-        found.copy = Some(Coverage::Restored);
+        recovered.copy = Some(Coverage::Restored);
     }
     let listed = match manifest {
         Ok(listing) => {
-            // Only a clean stop seals the journal, and a copy taken after that has everything.
+            // Only a clean shutdown seals the journal, and a copy taken after one is complete.
             if listing.is_copy && listing.files.values().any(Option::is_none) {
-                found.copy.get_or_insert(Coverage::Snapshot);
+                recovered.copy.get_or_insert(Coverage::Snapshot);
             }
             is_restored |= listing.is_copy;
-            found.has_erased = listing.is_compacting;
+            recovered.has_erased = listing.is_compacting;
             listing.files
         }
-        Err(Damage::Missing) if present.is_empty() && !is_complete => return Ok(found),
+        Err(Damage::Missing) if present.is_empty() && !is_complete => return Ok(recovered),
         Err(damage) => {
-            found.damaged.push((MANIFEST.to_owned(), damage));
+            recovered.damaged.push((MANIFEST.to_owned(), damage));
             present.iter().map(|name| (*name, None)).collect()
         }
     };
@@ -113,38 +115,38 @@ pub(super) fn read(
         .iter()
         .chain(listed.keys())
         .map(|name| name.number());
-    found.last_number = numbers.max().unwrap_or(0);
-    found.orphans = present
+    recovered.last_number = numbers.max().unwrap_or(0);
+    recovered.orphans = present
         .into_iter()
         .filter(|name| !listed.contains_key(name))
         .collect();
     for (name, bytes) in listed {
         let damage = match open(directory, &name.to_string(), name.number())? {
-            Ok(reader) => found.read_file(reader, name, bytes, own, replay)?,
+            Ok(reader) => recovered.read_file(reader, name, bytes, own, replay)?,
             Err(damage) => {
-                // The file stays on the list until checkpoints have replaced it.
-                found.files.insert(name, Some(bytes.unwrap_or(0)));
+                // The file stays in the live set until checkpoints have replaced it.
+                recovered.files.insert(name, Some(bytes.unwrap_or(0)));
                 Some(damage)
             }
         };
-        found
+        recovered
             .damaged
             .extend(damage.map(|damage| (name.to_string(), damage)));
     }
-    found.has_erased |= replay.is_ahead_of_journal();
-    if !found.damaged.is_empty() {
+    recovered.has_erased |= replay.is_ahead_of_journal();
+    if !recovered.damaged.is_empty() {
         replay.mark_damaged();
-        found.loss = Some(LossReason::Damage);
+        recovered.loss = Some(LossReason::Damage);
     } else if is_restored {
-        found.loss = Some(LossReason::Restored);
+        recovered.loss = Some(LossReason::Restored);
     } else if !is_complete {
-        found.loss = Some(LossReason::Unfinished);
+        recovered.loss = Some(LossReason::Unfinished);
     }
-    Ok(found)
+    Ok(recovered)
 }
 
 impl RecoveredDirectory {
-    /// Returns how much of the last process's data the directory has.
+    /// Returns how much of the previous process's data the directory contains.
     pub fn coverage(&self) -> Coverage {
         let is_intact = !self.files.is_empty() && self.loss.is_none();
         self.copy.unwrap_or(if is_intact {
@@ -154,7 +156,8 @@ impl RecoveredDirectory {
         })
     }
 
-    /// Reads a file that should have so many bytes, or was still growing. Returns its first damage.
+    /// Replays one file, and returns any damage found. `bytes` is the length listed in the
+    /// manifest, or `None` if the file was still being appended to.
     fn read_file(
         &mut self,
         mut reader: RecordReader,
@@ -166,8 +169,8 @@ impl RecoveredDirectory {
         let header = read_header(&mut reader, own)?;
         let mut damage = header.is_none().then_some(Damage::Record(0));
         let header = header.filter(|_| name.group().is_none());
-        // If neither the manifest nor the header says how far the file was synced, assume that all
-        // of it was.
+        // If neither the manifest nor the header records the synced length, assume that the whole
+        // file was synced.
         let synced = bytes.or(header.as_ref().and_then(|header| header.synced_bytes));
         let synced = synced.unwrap_or(reader.length());
         let written = header.and_then(|header| header.written_bytes).unwrap_or(0);
@@ -184,27 +187,27 @@ impl RecoveredDirectory {
                         self.changed.insert(group_of(changes.partition));
                         self.has_erased |= changes.all.iter().any(|(_, change)| change.may_erase());
                     }
-                    replay.repeat(changes);
+                    replay.apply(changes);
                 }
                 Some(Ok(Err(error @ WireError::UnknownKind(_)))) => {
                     let file = name.to_string();
                     return Err(Unusable::UnknownContent { file, error });
                 }
-                Some(Err(flaw)) if bytes.is_none() && at >= synced => {
-                    // A flaw after the synced length is normally a write that a crash has
-                    // interrupted. But the write may also have been synced and confirmed just
-                    // before a power failure, and damaged afterwards. The two cases look alike,
-                    // except that a synced record cannot be cut off. So a garbled one counts as a
-                    // possible loss.
-                    if flaw == Flaw::Garbled && at < written {
+                Some(Err(error)) if bytes.is_none() && at >= synced => {
+                    // An invalid record beyond the synced length is normally a write torn by a
+                    // crash. However, the write could also have been synced and acknowledged just
+                    // before a power failure, and corrupted later. The two cases are
+                    // indistinguishable, except that a synced record cannot be truncated. A corrupt
+                    // record therefore counts as a possible loss.
+                    if error == RecordError::Corrupt && at < written {
                         self.loss = Some(LossReason::LastWrite);
                     }
-                    // The rest of the file may have a part of a message that no copy has, so no
-                    // removal would ever erase it. A compaction does.
+                    // The rest of the file may contain part of a message that no replica holds. No
+                    // removal would ever erase it, so schedule a compaction.
                     (end, self.has_erased) = (at, true);
                     break;
                 }
-                Some(Ok(Err(_)) | Err(_)) => _ = damage.get_or_insert(Damage::Record(at)),
+                Some(Ok(Err(_)) | Err(_)) => damage = damage.or(Some(Damage::Record(at))),
             }
         }
         let (found, expected) = (reader.length(), bytes.unwrap_or(end.max(synced)));
@@ -219,7 +222,7 @@ impl RecoveredDirectory {
     }
 }
 
-/// What the manifest says.
+/// The decoded manifest.
 struct ManifestContent {
     files: Files,
     is_copy: bool,
@@ -241,7 +244,7 @@ fn read_manifest(
     let manifest = reader.next_record().and_then(Result::ok);
     let manifest = manifest.and_then(|content| Manifest::decode(content).ok());
     let Some((files, manifest)) =
-        manifest.and_then(|decoded| Some((manifest::files_of(&decoded)?, decoded)))
+        manifest.and_then(|decoded| Some((manifest::listed_files(&decoded)?, decoded)))
     else {
         return Ok(Err(Damage::Record(at)));
     };
@@ -257,8 +260,8 @@ fn read_manifest(
     }))
 }
 
-/// Opens a file. If the node lacks the right to open it, the whole directory is unusable: the file
-/// is not damaged, and must not be replaced.
+/// Opens a file for reading. A permission error makes the whole directory unusable, because the
+/// file is not damaged and must not be replaced.
 fn open(
     directory: &Path,
     file: &str,
@@ -267,7 +270,7 @@ fn open(
     match RecordReader::open(&directory.join(file), number) {
         Ok(reader) => Ok(Ok(reader)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Err(Damage::Missing)),
-        Err(error) if is_fault_of_disk(&error) => Ok(Err(Damage::Unreadable)),
+        Err(error) if is_disk_fault(&error) => Ok(Err(Damage::Unreadable)),
         Err(error) => {
             let file = file.to_owned();
             Err(Unusable::File { file, error })
@@ -275,7 +278,7 @@ fn open(
     }
 }
 
-/// Reads the first record of a file. Returns `None` if it is damaged, and fails if it is not this
+/// Reads a file's header. Returns `None` if it is damaged, and fails if it does not match this
 /// node's.
 fn read_header(
     reader: &mut RecordReader,

@@ -1,25 +1,28 @@
-//! Damaged files that are kept for an operator to examine. They contain message text, so they are
-//! deleted soon, or by a compaction that an operator requests.
+//! Damaged files that are kept for an operator to inspect.
+//!
+//! They contain message bodies, so they are deleted after a short time, or when an operator
+//! requests a compaction.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::data_dir;
 
-/// Begins the name of a file that is set aside. The Unix time in seconds and the old name follow.
+/// A file that is set aside is renamed to this prefix, followed by the Unix time in seconds and its
+/// original name.
 const PREFIX: &str = "damaged-";
-/// Maximum number of files that are set aside. Beyond it the oldest ones are deleted.
+/// Maximum number of files to keep. Beyond this, the oldest are deleted.
 const FILES_MAX: usize = 8;
 
-/// The damaged files of a directory that are set aside.
+/// The damaged files that have been set aside in a directory.
 #[derive(Debug, Default)]
 pub(super) struct SetAside {
-    /// Each file with the Unix time in seconds at which it was set aside, the oldest first.
+    /// Each file and the Unix time in seconds at which it was set aside, oldest first.
     files: Vec<(u64, PathBuf)>,
 }
 
 impl SetAside {
-    /// Finds the files that earlier processes have set aside.
+    /// Scans for files that earlier processes set aside.
     pub fn find(directory: &Path) -> Self {
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let dated = entries.filter_map(|entry| {
@@ -32,7 +35,7 @@ impl SetAside {
         Self { files }
     }
 
-    /// Renames a file, if it is there.
+    /// Sets a file aside by renaming it. Does nothing if the file does not exist.
     pub fn add(&mut self, directory: &Path, name: &str, now_s: u64) -> io::Result<()> {
         let path = directory.join(format!("{PREFIX}{now_s}-{name}"));
         match fs::rename(directory.join(name), &path) {
@@ -47,11 +50,11 @@ impl SetAside {
         Ok(())
     }
 
-    /// Deletes the files for whose time `is_due` is true.
+    /// Deletes every file whose timestamp satisfies `is_due`.
     pub fn delete(&mut self, is_due: impl Fn(u64) -> bool) -> io::Result<()> {
-        while let Some(place) = self.files.iter().position(|(at, _)| is_due(*at)) {
-            data_dir::remove(&self.files[place].1)?;
-            self.files.remove(place);
+        while let Some(index) = self.files.iter().position(|(at, _)| is_due(*at)) {
+            data_dir::remove(&self.files[index].1)?;
+            self.files.remove(index);
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Data directories on a real file system: crashes at every step, damage, restores, and disks that
-//! fail or stall.
+//! Tests that use a real file system, covering crashes at every step, corruption, restores, and
+//! failed or stalled disks.
 
 mod compaction;
 mod damage;
@@ -15,17 +15,17 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio_util::sync::CancellationToken;
 
-use self::node::Scratch;
+use self::node::TempDir;
 use super::record::RecordWriter;
 use super::writer::SLOW;
 use super::*;
 use crate::router::BackendReceipt;
 use crate::router::RouterConfig;
-use crate::router::tests::{found, view};
+use crate::router::tests::{bootstrap, view};
 use crate::runtime::clock::SystemClock;
 use crate::service::BackendService;
 
-/// Returns the only node of a cluster.
+/// Returns the router of a single-node cluster.
 fn node(config: &Config) -> Router {
     let settings = RouterConfig::new(config, Arc::default());
     Router::new(view(&["n1"]), settings, 1, Arc::new(SystemClock))
@@ -46,18 +46,18 @@ fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<BackendReceipt> {
 }
 
 #[tokio::test]
-async fn messages_are_rejected_while_the_disk_stalls_and_accepted_afterwards() {
+async fn rejects_messages_only_while_the_disk_is_stalled() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
-    let directory = Scratch::new();
+    let directory = TempDir::new();
     (config.data_dir, config.sync) = (Some(directory.0.clone()), DiskSync::Always);
     let (node, journal_writer) = open(node(&config), &config).unwrap();
     let journal_writer = journal_writer.unwrap();
     let journal = Arc::clone(&journal_writer.journal);
-    // The disk stalls while the test holds this lock.
-    let gate = Arc::clone(&journal_writer.disk);
+    // Holding this lock simulates a stalled disk.
+    let disk = Arc::clone(&journal_writer.disk);
     let stop = CancellationToken::new();
     let journal_writer = tokio::spawn(journal_writer.run(stop.clone()));
-    found(&node);
+    bootstrap(&node);
     let ticking = Arc::clone(&node);
     let ticks = tokio::spawn(async move {
         loop {
@@ -68,12 +68,12 @@ async fn messages_are_rejected_while_the_disk_stalls_and_accepted_afterwards() {
     let before = send(&node, "before").await.unwrap().receipt;
     assert!(matches!(before, Receipt::Accepted { .. }), "{before:?}");
 
-    let (stall, go_on) = std::sync::mpsc::channel::<()>();
+    let (stall, resume) = std::sync::mpsc::channel::<()>();
     let (has_stalled, stalls) = oneshot::channel();
     let stalled = std::thread::spawn(move || {
-        let _stalled = locked(&gate);
+        let _stalled = locked(&disk);
         has_stalled.send(()).unwrap();
-        let _ = go_on.recv();
+        let _ = resume.recv();
     });
     stalls.await.unwrap();
     let mut written_late = send(&node, "written late");
@@ -81,11 +81,11 @@ async fn messages_are_rejected_while_the_disk_stalls_and_accepted_afterwards() {
     while !journal.rejects() {
         assert!(
             start.elapsed() < 3 * SLOW,
-            "the node has not noticed the stall"
+            "the node did not detect the stall"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let rejected = send(&node, "refused").await.unwrap().receipt;
+    let rejected = send(&node, "rejected").await.unwrap().receipt;
     let is_rejected = matches!(
         rejected,
         Receipt::Failed {
@@ -110,9 +110,9 @@ async fn messages_are_rejected_while_the_disk_stalls_and_accepted_afterwards() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
+async fn reports_and_replaces_a_deleted_file_at_shutdown() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
-    let directory = Scratch::new();
+    let directory = TempDir::new();
     config.data_dir = Some(directory.0.clone());
     let (first, journal_writer) = open(node(&config), &config).unwrap();
     std::fs::remove_file(directory.0.join(&directory.names("journal")[0])).unwrap();
@@ -128,9 +128,9 @@ async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
 }
 
 #[test]
-fn a_data_directory_of_another_format_is_rejected_and_left_as_it_is() {
+fn rejects_another_format_without_modifying_the_directory() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
-    let directory = Scratch::new();
+    let directory = TempDir::new();
     config.data_dir = Some(directory.0.clone());
     let assert_rejected = |expected: &str| {
         let before = directory.contents();
@@ -149,14 +149,14 @@ fn a_data_directory_of_another_format_is_rejected_and_left_as_it_is() {
         let manifest = RecordWriter::create(&directory.0.join("manifest"), 0, &other);
         manifest.unwrap().sync().unwrap();
         assert_rejected(&format!(
-            "in format {format}, and this version reads only format {FORMAT}"
+            "in format {format}, but this version reads only format {FORMAT}"
         ));
     }
 }
 
 #[test]
-fn each_directory_that_gets_a_new_entry_is_synced() {
-    let directory = Scratch::new();
+fn syncs_every_directory_that_gains_an_entry() {
+    let directory = TempDir::new();
     let (parent, new) = (directory.0.join("a"), directory.0.join("a/b"));
     assert_eq!(data_dir::parents_of_missing(&new), [&parent, &directory.0]);
     data_dir::create(&new).unwrap();

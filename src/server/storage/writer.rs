@@ -1,5 +1,5 @@
-//! The task that drives the disk: it writes when that is due, reports what is written, and notices
-//! a disk that fails.
+//! The task that drives the [`Disk`]. It schedules writes, reports which changes are durable, and
+//! detects a failed or stalled disk.
 
 use std::io;
 use std::pin::pin;
@@ -19,16 +19,16 @@ use super::disk::{Commit, Disk, Source};
 use crate::router::Router;
 use crate::runtime::supervisor::propagate_panic;
 
-/// Time between two attempts to use a disk that has failed.
-const RETRY: Duration = Duration::from_secs(5);
-/// A write that takes longer counts as a failure until it is done.
+/// Delay between attempts to use a failed disk.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A write that takes longer than this is treated as a disk failure until it completes.
 pub(crate) const SLOW: Duration = Duration::from_secs(5);
-/// While the disk has failed, whatever waits for it is released at this interval, and the node goes
-/// on from memory. That does not apply if the node refuses messages.
-const RELEASE: Duration = Duration::from_millis(50);
-/// Longest time between two steps while nothing changes. They check the files, and begin the
-/// compactions that are due.
-const IDLE_STEP: Duration = Duration::from_secs(1);
+/// While the disk is down, operations waiting for it are released at this interval, and the node
+/// keeps serving from memory. This does not apply if the node is rejecting messages instead.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time between steps on an idle node. Idle steps check for deleted files and start any
+/// compaction that is due.
+const IDLE_STEP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Source for Router {
     fn clock(&self) -> u64 {
@@ -44,46 +44,48 @@ impl Source for Router {
     }
 }
 
-/// Writes the changes of all copies until the node stops.
+/// Writes all replica changes to disk until the node stops.
 pub(crate) struct JournalWriter {
     pub(super) router: Arc<Router>,
     pub(super) journal: Arc<Journal>,
-    /// Notified when something must be written at once.
+    /// Notified when a change must be written immediately.
     pub(super) urgent: Arc<Notify>,
     pub(super) disk: Arc<Mutex<Disk>>,
-    /// How much of the last process's data the directory had at startup.
+    /// How much of the previous process's data the directory contained at startup.
     pub coverage: Coverage,
-    /// It may be an old copy, whose Raft log must not vote.
+    /// Whether the directory may be a stale copy, in which case its Raft log must not be used to
+    /// vote.
     pub may_be_old: bool,
-    /// It had copies of partitions, whole or not.
+    /// Whether the directory contained any replicas, complete or not.
     pub had_copies: bool,
 }
 
 impl JournalWriter {
-    /// Ends after the last write, when the node has stopped.
+    /// Runs until `stop` is canceled, then writes the remaining changes and closes the files.
     pub async fn run(self, stop: CancellationToken) {
         let config = &self.router.config.node;
-        // Urgent changes are written at once. Ticks also begin the compactions that are due.
+        // Urgent changes are written immediately. Ticks write the rest, and start any compaction
+        // that is due.
         let mut ticks = tokio::time::interval(match config.sync {
-            DiskSync::Always => IDLE_STEP,
+            DiskSync::Always => IDLE_STEP_INTERVAL,
             DiskSync::Within(time) => time.min(config.compact_interval / 10),
         });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.is_cancelled() {
             match self.step().await {
-                Ok(commit) if commit.has_more || commit.compacts => {}
+                Ok(commit) if commit.has_more || commit.is_compaction_running => {}
                 Ok(_) => tokio::select! {
                     () = self.urgent.notified() => {}
-                    () = self.tick_with_work(&mut ticks) => {}
+                    () = self.wait_for_work(&mut ticks) => {}
                     () = stop.cancelled() => {}
                 },
                 Err(error) => {
                     self.report(&error);
-                    let _ = self.without_disk(timeout(RETRY, stop.cancelled())).await;
+                    let _ = self.without_disk(timeout(RETRY_INTERVAL, stop.cancelled())).await;
                 }
             }
         }
-        // The second attempt repairs what the first one has found, such as a deleted file.
+        // A second attempt repairs any problem that the first one uncovers, such as a deleted file.
         for _ in 0..2 {
             match self.finish().await {
                 Ok(()) => return,
@@ -92,12 +94,13 @@ impl JournalWriter {
         }
     }
 
-    /// Waits for a tick at which changes wait, or at which the files have not been checked for a
-    /// while. Other ticks are skipped, because each step wakes a blocking thread, which costs more
-    /// than the rest of an idle node's tick.
-    async fn tick_with_work(&self, ticks: &mut Interval) {
-        let pause = IDLE_STEP.min(self.router.config.node.compact_interval / 10);
-        // The last tick that is not too late.
+    /// Waits for a tick at which changes are pending or the files are due for a check.
+    ///
+    /// Other ticks are skipped because every step wakes a blocking thread, which costs more than
+    /// the rest of an idle node's tick.
+    async fn wait_for_work(&self, ticks: &mut Interval) {
+        let pause = IDLE_STEP_INTERVAL.min(self.router.config.node.compact_interval / 10);
+        // Aim for the last tick that falls within `pause`.
         let due = Instant::now() + pause.saturating_sub(ticks.period());
         loop {
             ticks.tick().await;
@@ -109,7 +112,7 @@ impl JournalWriter {
         }
     }
 
-    /// Logs and counts a failure of the disk.
+    /// Marks the disk as failed, and logs and counts the error.
     pub(super) fn report(&self, error: &io::Error) {
         self.journal.set_failed(true);
         tracing::error!(node = %self.router.me(), %error,
@@ -117,23 +120,24 @@ impl JournalWriter {
         self.router.counters().disk_errors.inc();
     }
 
-    /// Writes some of what waits, and then does a step of a compaction.
+    /// Commits a batch of pending changes, then runs one compaction step.
     async fn step(&self) -> io::Result<Commit> {
         let commit = self.with_disk(Disk::commit).await?;
         match commit.written {
             Some(count) => self.confirm(count),
             None => self.release(),
         }
-        if commit.compacts && self.with_disk(Disk::compact).await? {
+        if commit.is_compaction_running && self.with_disk(Disk::compact).await? {
             self.router.counters().disk_compactions.inc();
         }
         Ok(commit)
     }
 
-    /// Writes the rest. A repair is finished first; another compaction is left to the next process.
+    /// Writes all remaining changes. A repair is completed first, but an ordinary compaction is
+    /// left for the next process.
     async fn finish(&self) -> io::Result<()> {
-        // Close the journal first. Otherwise the copies, which are dropped as the process ends,
-        // would record their own deletion.
+        // Close the journal first. Otherwise, the replicas would record their own deletion when
+        // they are dropped at exit.
         self.journal.close();
         loop {
             let commit = self.step().await?;
@@ -143,19 +147,21 @@ impl JournalWriter {
         }
     }
 
-    /// Continues with what has waited for the changes up to this count, which are on disk.
+    /// Reports that all changes up to `count` are durable, which resumes the operations waiting for
+    /// them.
     fn confirm(&self, count: u64) {
-        // The failure is over only when the disk also has the changes that were released without
-        // it.
+        // The failure is over only once the disk also has the changes that were released while it
+        // was down.
         let has_caught_up = count >= self.journal.written() && !self.journal.is_suspended();
         if self.journal.has_failed() && has_caught_up {
             self.journal.set_failed(false);
-            tracing::info!(node = %self.router.me(), "the data directory works again, and has all messages");
+            tracing::info!(node = %self.router.me(), "the data directory has recovered and contains all messages");
         }
         self.set_written(count);
     }
 
-    /// Lets a node that goes on from memory continue with what waits for its failed disk.
+    /// Releases the operations waiting for a failed disk, if the node is allowed to continue from
+    /// memory.
     fn release(&self) {
         if self.journal.has_failed() && !self.journal.rejects() {
             self.set_written(self.journal.count());
@@ -169,25 +175,25 @@ impl JournalWriter {
         }
     }
 
-    /// Waits for `end` while the disk has failed, and meanwhile releases whatever waits for the
+    /// Awaits `end` while the disk is down, periodically releasing the operations that wait for the
     /// disk.
     async fn without_disk<T>(&self, end: impl Future<Output = T>) -> T {
         let mut end = pin!(end);
         loop {
             if self.journal.is_behind() {
-                // A disk that does not answer at all must not hold up senders for ever.
+                // A hung disk must not block senders forever.
                 self.journal.suspend();
             }
             self.release();
             tokio::select! {
                 done = &mut end => return done,
-                () = sleep(RELEASE) => {}
+                () = sleep(RELEASE_INTERVAL) => {}
             }
         }
     }
 
-    /// Uses the disk on a blocking thread. A call that takes longer than [`SLOW`] is reported as a
-    /// failure, but is still awaited.
+    /// Runs `work` on a blocking thread. If it takes longer than [`SLOW`], the disk is reported as
+    /// failed, but the call is still awaited.
     async fn with_disk<T: Send + 'static>(
         &self,
         work: fn(&mut Disk, &Router) -> io::Result<T>,
@@ -200,7 +206,7 @@ impl JournalWriter {
         let done = if let Ok(done) = timeout(SLOW, &mut done).await {
             done
         } else {
-            self.report(&io::Error::other(format!("no answer for {SLOW:?}")));
+            self.report(&io::Error::other(format!("the disk did not respond within {SLOW:?}")));
             self.without_disk(done).await
         };
         propagate_panic(done).map_err(io::Error::other)?

@@ -1,11 +1,11 @@
-//! Damage is local and never silent, and a directory that was put back is noticed.
+//! Corruption is contained and always reported, and a restored directory is detected.
 
 use std::fs;
 
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::node::{INTERVAL, Node, Scratch};
+use super::node::{INTERVAL, Node, TempDir};
 use crate::storage::recovery::LossReason;
 
 const PARTITIONS: [u16; 4] = [0, 1, 64, 65];
@@ -17,8 +17,8 @@ fn send_to_all(node: &mut Node, round: u32) {
     node.settle();
 }
 
-/// Returns a running node with two checkpoints, a journal that has ended, and one that grows.
-fn filled(directory: &Scratch) -> Node {
+/// Returns a running node with two checkpoints, one sealed journal and one active journal.
+fn populated_node(directory: &TempDir) -> Node {
     let mut node = Node::start(directory);
     (0..20).for_each(|round| send_to_all(&mut node, round));
     node.compact();
@@ -29,34 +29,34 @@ fn filled(directory: &Scratch) -> Node {
     node
 }
 
-fn last_journal(directory: &Scratch) -> String {
+fn last_journal(directory: &TempDir) -> String {
     directory.names("journal").pop().unwrap()
 }
 
 #[derive(Debug, Clone)]
-enum Harm {
+enum Corruption {
     Flip(Index, u8),
-    Cut(Index),
+    Truncate(Index),
     Zero(Index, usize),
     Insert(Index, Vec<u8>),
     Replace(Vec<u8>),
     Delete,
 }
 
-fn harm() -> impl Strategy<Value = Harm> {
-    let (place, bytes) = (any::<Index>, || prop::collection::vec(any::<u8>(), 0..99));
+fn corruption() -> impl Strategy<Value = Corruption> {
+    let (position, bytes) = (any::<Index>, || prop::collection::vec(any::<u8>(), 0..99));
     prop_oneof![
-        (place(), 0..8_u8).prop_map(|(at, bit)| Harm::Flip(at, bit)),
-        place().prop_map(Harm::Cut),
-        (place(), 1..600_usize).prop_map(|(at, count)| Harm::Zero(at, count)),
-        (place(), bytes()).prop_map(|(at, bytes)| Harm::Insert(at, bytes)),
-        bytes().prop_map(Harm::Replace),
-        Just(Harm::Delete),
+        (position(), 0..8_u8).prop_map(|(at, bit)| Corruption::Flip(at, bit)),
+        position().prop_map(Corruption::Truncate),
+        (position(), 1..600_usize).prop_map(|(at, count)| Corruption::Zero(at, count)),
+        (position(), bytes()).prop_map(|(at, bytes)| Corruption::Insert(at, bytes)),
+        bytes().prop_map(Corruption::Replace),
+        Just(Corruption::Delete),
     ]
 }
 
-impl Harm {
-    fn apply(self, directory: &Scratch, name: &str) {
+impl Corruption {
+    fn apply(self, directory: &TempDir, name: &str) {
         if matches!(self, Self::Delete) {
             return fs::remove_file(directory.0.join(name)).unwrap();
         }
@@ -64,7 +64,7 @@ impl Harm {
             let length = bytes.len();
             match self {
                 Self::Flip(at, bit) => bytes[at.index(length)] ^= 1 << bit,
-                Self::Cut(at) => bytes.truncate(at.index(length)),
+                Self::Truncate(at) => bytes.truncate(at.index(length)),
                 Self::Zero(at, count) => {
                     let rest = bytes.iter_mut().skip(at.index(length));
                     rest.take(count).for_each(|byte| *byte = 0);
@@ -84,39 +84,41 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn any_damage_is_reported_leaves_no_hole_and_is_remembered(
-        harms in prop::collection::btree_map(0..5_usize, harm(), 1..3),
+    fn any_corruption_is_reported_and_recovers_a_stable_prefix(
+        corruptions in prop::collection::btree_map(0..5_usize, corruption(), 1..3),
         is_stopped: bool,
         steps in 0..70,
     ) {
-        let directory = Scratch::quick();
-        let node = filled(&directory);
+        let directory = TempDir::in_memory();
+        let node = populated_node(&directory);
         let all = node.bodies();
         if is_stopped { node.stop() } else { drop(node) }
         let mut before = directory.contents();
         before.remove("complete");
         let names: Vec<&String> = before.keys().collect();
         prop_assert_eq!(names.len(), 5);
-        for (file, harm) in harms {
-            harm.apply(&directory, names[file]);
+        for (file, corruption) in corruptions {
+            corruption.apply(&directory, names[file]);
         }
         let after = directory.contents();
-        let harmed: Vec<_> = names.into_iter().filter(|name| before.get(*name) != after.get(*name)).collect();
+        let corrupted: Vec<_> = names.into_iter().filter(|name| before.get(*name) != after.get(*name)).collect();
 
         let mut node = Node::start(&directory);
-        for name in &harmed {
-            // Without a manifest, nothing says what the other files should be.
+        for name in &corrupted {
+            // Without a manifest, recovery cannot tell what the other files should contain.
             let is_reported = |name: &str| node.damaged.iter().any(|damaged| damaged == name);
             prop_assert!(is_reported(name) || is_reported("manifest"), "{name}");
         }
-        prop_assert!(node.damaged.iter().all(|name| harmed.contains(&name)));
-        prop_assert!(harmed.is_empty() || node.loss.is_some());
+        prop_assert!(node.damaged.iter().all(|name| corrupted.contains(&name)));
+        prop_assert!(corrupted.is_empty() || node.loss.is_some());
         let kept = node.bodies();
         for (partition, bodies) in &kept {
             prop_assert!(all[partition].starts_with(bodies), "{bodies:?}");
         }
-        // The next crash may come before the repair has finished.
-        (0..steps).for_each(|_| _ = node.step());
+        // Crash again, possibly before the repair has finished.
+        for _ in 0..steps {
+            node.step();
+        }
         drop(node);
         let node = Node::start(&directory);
         prop_assert_eq!(node.bodies(), kept);
@@ -124,13 +126,13 @@ proptest! {
 }
 
 #[test]
-fn a_flipped_bit_costs_one_partition_and_its_file_is_set_aside_for_a_while() {
+fn a_flipped_bit_affects_one_partition_and_sets_the_file_aside() {
     for (prefix, text, left) in [
         ("checkpoint-00", "7 to 64;", 0),
         ("journal", "21 to 64;", 21),
     ] {
-        let directory = Scratch::new();
-        let node = filled(&directory);
+        let directory = TempDir::new();
+        let node = populated_node(&directory);
         let mut expected = node.bodies();
         node.stop();
         let name = directory.names(prefix).remove(0);
@@ -156,9 +158,9 @@ fn a_flipped_bit_costs_one_partition_and_its_file_is_set_aside_for_a_while() {
         if left == 0 {
             node.compact();
         } else {
-            // Its text may have been removed half an interval before, and a commit may be a tenth
-            // late.
-            node.copies.now += INTERVAL / 10 * 4;
+            // The data may have been removed half an interval earlier, and a commit may run a tenth
+            // of an interval late.
+            node.replicas.now += INTERVAL / 10 * 4;
             node.settle();
         }
         assert_eq!(directory.names("damaged").len(), 0);
@@ -166,8 +168,8 @@ fn a_flipped_bit_costs_one_partition_and_its_file_is_set_aside_for_a_while() {
 }
 
 #[test]
-fn only_a_few_damaged_files_are_kept() {
-    let directory = Scratch::new();
+fn limits_the_number_of_damaged_files_kept() {
+    let directory = TempDir::new();
     let mut node = Node::start(&directory);
     (0..20).for_each(|partition| node.send(partition, "1"));
     node.compact();
@@ -180,9 +182,9 @@ fn only_a_few_damaged_files_are_kept() {
 }
 
 #[test]
-fn a_journal_that_has_lost_exactly_its_last_commit_is_damaged() {
-    let directory = Scratch::new();
-    let mut node = filled(&directory);
+fn detects_a_journal_missing_exactly_its_last_commit() {
+    let directory = TempDir::new();
+    let mut node = populated_node(&directory);
     let name = last_journal(&directory);
     let length = directory.contents()[&name].len();
     send_to_all(&mut node, 99);
@@ -192,10 +194,10 @@ fn a_journal_that_has_lost_exactly_its_last_commit_is_damaged() {
 }
 
 #[test]
-fn a_write_that_a_crash_has_interrupted_is_no_loss() {
+fn a_torn_write_is_not_a_loss() {
     for cut in [1, 30] {
-        let directory = Scratch::new();
-        let mut node = filled(&directory);
+        let directory = TempDir::new();
+        let mut node = populated_node(&directory);
         let (name, confirmed) = (last_journal(&directory), node.bodies());
         let before = directory.contents().remove(&name).unwrap();
         node.send(
@@ -213,13 +215,13 @@ fn a_write_that_a_crash_has_interrupted_is_no_loss() {
             assert_eq!((node.bodies(), node.loss), (confirmed.clone(), None));
         }
         Node::start(&directory).settle();
-        assert!(!directory.has_text("never confirmed"));
+        assert!(!directory.contains_text("never confirmed"));
     }
 }
 
 #[test]
 fn a_crash_is_a_loss_unless_every_write_was_synced() {
-    let directory = Scratch::new();
+    let directory = TempDir::new();
     let start = |is_strict| {
         let mut node = Node::start_with(&directory, is_strict);
         send_to_all(&mut node, 0);
@@ -233,15 +235,15 @@ fn a_crash_is_a_loss_unless_every_write_was_synced() {
 }
 
 #[test]
-fn a_directory_that_was_copied_or_is_marked_as_restored_has_a_loss_once() {
-    let original = Scratch::new();
-    filled(&original).stop();
+fn reports_a_copied_or_restored_directory_as_a_loss_once() {
+    let original = TempDir::new();
+    populated_node(&original).stop();
     let copy = original.copy();
     assert_eq!(Node::start(&original).loss, None);
     fs::write(original.0.join("restored"), "").unwrap();
     for directory in [copy, original] {
         assert_eq!(Node::start(&directory).loss, Some(LossReason::Restored));
-        // That process has died before its first commit.
+        // The previous process crashed before its first commit.
         let mut node = Node::start(&directory);
         assert_eq!(
             (node.loss, node.damaged.len()),

@@ -1,4 +1,4 @@
-//! Each kind of file, change and operation comes back from the disk as it was written.
+//! Round-trips every kind of file, change and operation through the disk.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use ringpost_chat::{
 };
 use ringpost_cluster::ring::PartitionId;
 
-use super::node::{Node, Scratch, header};
+use super::node::{Node, TempDir, header};
 use crate::storage::recovery;
 
-/// The time of the changes on the node's clock.
+/// The node's clock reading for all changes.
 const NOW: u64 = 1000;
 
-fn new_copy(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog {
-    let mut copy = PartitionLog::new(&Arc::default());
-    copy.record(NOW, journal, PartitionId(partition));
-    copy.open(EpochId::numbered(round + 1), round > 0);
-    copy
+fn new_replica(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog {
+    let mut log = PartitionLog::new(&Arc::default());
+    log.record(NOW, journal, PartitionId(partition));
+    log.open(EpochId::numbered(round + 1), round > 0);
+    log
 }
 
-/// Returns most kinds of operation, key and value.
+/// Returns operations that cover most kinds of operation, key and value.
 fn operations() -> Vec<Operation> {
     let alice = UserId::new("alice").unwrap();
     let inbox = || StreamKey::from(&alice);
@@ -85,66 +85,66 @@ fn operations() -> Vec<Operation> {
     all
 }
 
-/// Writes a directory with every kind of file and change, and returns the node, which still runs.
-fn write(directory: &Scratch) -> Node {
+/// Populates a directory with every kind of file and change, and returns the running node.
+fn write(directory: &TempDir) -> Node {
     let mut node = Node::start(directory);
-    let journal = Arc::clone(&node.copies.journal);
-    // The first copy gets into a checkpoint, and the second one stays in the journal.
+    let journal = Arc::clone(&node.replicas.journal);
+    // The first replica ends up in a checkpoint, and the second stays in the journal.
     for partition in [1, 2] {
-        let mut copy = new_copy(&journal, partition, 0);
+        let mut log = new_replica(&journal, partition, 0);
         for operation in operations() {
-            copy.apply(NOW, &operation);
+            log.apply(NOW, &operation);
         }
-        node.copies.all.insert(PartitionId(partition), copy);
+        node.replicas.all.insert(PartitionId(partition), log);
         if partition == 1 {
             node.compact();
         }
     }
-    // A replica with a gap gets a chunk, and its earlier copy ends.
-    let owner = &node.copies.all[&PartitionId(1)];
-    let earlier = new_copy(&journal, 3, 4);
+    // A replica with a gap receives a chunk, and the former replica is dropped.
+    let owner = &node.replicas.all[&PartitionId(1)];
+    let former = new_replica(&journal, 3, 4);
     let mut replica = PartitionLog::new(&Arc::default());
     replica.record(NOW, &journal, PartitionId(3));
     replica.skip_to(owner.history(), owner.end());
     replica.add(NOW, content(owner));
-    drop(earlier);
-    node.copies.all.insert(PartitionId(3), replica);
+    drop(former);
+    node.replicas.all.insert(PartitionId(3), replica);
     node.settle();
     node
 }
 
-fn content(copy: &PartitionLog) -> Chunk {
-    let keys = copy.changed_after(0);
+fn content(log: &PartitionLog) -> Chunk {
+    let keys = log.changed_after(0);
     Chunk {
         streams: keys
             .iter()
-            .filter_map(|key| copy.state_of(NOW, key))
+            .filter_map(|key| log.state_of(NOW, key))
             .collect(),
-        keyed: copy.keyed_entries(None).collect(),
-        feed: copy.feed_entries(0, None).collect(),
-        ids: copy.first_ids(usize::MAX, |_| true),
-        meta: Some(copy.snapshot_meta()),
+        keyed: log.keyed_entries(None).collect(),
+        feed: log.feed_entries(0, None).collect(),
+        ids: log.first_ids(usize::MAX, |_| true),
+        meta: Some(log.snapshot_meta()),
     }
 }
 
 #[test]
-fn a_data_directory_is_read_as_it_was_written() {
-    let directory = Scratch::new();
-    let expected = write(&directory).copies.all;
+fn round_trips_a_data_directory() {
+    let directory = TempDir::new();
+    let expected = write(&directory).replicas.all;
     let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
     let found = recovery::read(&directory.0, &header(), &mut replay).unwrap();
     assert_eq!((found.damaged, found.files.len()), (Vec::new(), 2));
     assert!(!replay.needs_checkpoints());
-    let read = replay.end();
+    let read = replay.finish();
     assert!(read.keys().eq(expected.keys()));
-    let state = |copy: &PartitionLog| {
-        let kept: Vec<_> = copy.kept_after(0).cloned().collect();
-        (copy.extent.clone(), kept, content(copy))
+    let state = |log: &PartitionLog| {
+        let kept: Vec<_> = log.kept_after(0).cloned().collect();
+        (log.extent.clone(), kept, content(log))
     };
-    for (partition, copies) in &read {
-        let states: Vec<_> = copies.iter().map(state).collect();
+    for (partition, replicas) in &read {
+        let states: Vec<_> = replicas.iter().map(state).collect();
         assert_eq!(states, [state(&expected[partition])], "{partition:?}");
-        let entries = copies[0].streams().flat_map(|(_, stream)| stream.after(0));
+        let entries = replicas[0].streams().flat_map(|(_, stream)| stream.after(0));
         let bodies: Vec<_> = entries.map(|entry| entry.message.body()).collect();
         assert_eq!(bodies, ["\"text 3\"", "\"text 4\""]);
     }

@@ -1,4 +1,5 @@
-//! A node without a router or a task: tests change its copies, and drive its disk step by step.
+//! A test node without a router or writer task. Tests modify its replicas directly and step its
+//! disk by hand.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,30 +23,33 @@ use crate::storage::recovery::{self, LossReason};
 
 pub const INTERVAL: Duration = Duration::from_secs(100);
 
-/// A directory that is deleted at the end of its test.
+/// A temporary directory that is deleted on drop.
 #[derive(Debug)]
-pub struct Scratch(pub PathBuf);
+pub struct TempDir(pub PathBuf);
 
-impl Scratch {
+impl TempDir {
     pub fn new() -> Self {
-        Self::below(&std::env::temp_dir())
+        Self::new_in(&std::env::temp_dir())
     }
 
-    /// Returns a directory in memory if the system has such a place, for a test that syncs
-    /// thousands of times.
-    pub fn quick() -> Self {
-        let memory = Some(Path::new("/dev/shm")).filter(|path| path.is_dir());
-        memory.map_or_else(Self::new, Self::below)
+    /// Creates the directory in `/dev/shm` if available, for tests that sync thousands of times.
+    pub fn in_memory() -> Self {
+        let tmpfs = Path::new("/dev/shm");
+        if tmpfs.is_dir() {
+            Self::new_in(tmpfs)
+        } else {
+            Self::new()
+        }
     }
 
-    fn below(parent: &Path) -> Self {
+    fn new_in(parent: &Path) -> Self {
         let name = format!("ringpost-storage-{:016x}", rand::random::<u64>());
         let path = parent.join(name);
         fs::create_dir(&path).unwrap();
         Self(path)
     }
 
-    /// Returns all files by their names.
+    /// Returns the contents of every file, by name.
     pub fn contents(&self) -> BTreeMap<String, Vec<u8>> {
         let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
         let read = |entry: fs::DirEntry| {
@@ -60,9 +64,9 @@ impl Scratch {
         names.filter(|name| name.starts_with(prefix)).collect()
     }
 
-    pub fn has_text(&self, text: &str) -> bool {
-        let has = |bytes: &Vec<u8>| memchr::memmem::find(bytes, text.as_bytes()).is_some();
-        self.contents().values().any(has)
+    pub fn contains_text(&self, text: &str) -> bool {
+        let contains = |bytes: &Vec<u8>| memchr::memmem::find(bytes, text.as_bytes()).is_some();
+        self.contents().values().any(contains)
     }
 
     pub fn bytes(&self) -> u64 {
@@ -70,7 +74,7 @@ impl Scratch {
         entries.map(|entry| entry.metadata().unwrap().len()).sum()
     }
 
-    /// Returns a copy, as `cp -r` makes it.
+    /// Copies the directory, like `cp -r`.
     pub fn copy(&self) -> Self {
         let copy = Self::new();
         for (name, bytes) in self.contents() {
@@ -79,7 +83,7 @@ impl Scratch {
         copy
     }
 
-    /// Changes a file in its place.
+    /// Modifies a file in place.
     pub fn edit(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = fs::read(self.0.join(name)).unwrap();
         edit(&mut bytes);
@@ -87,21 +91,21 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// The copies of a node, each with one inbox.
+/// A node's replicas, each of which holds a single inbox.
 #[derive(Debug)]
-pub struct Copies {
+pub struct Replicas {
     pub journal: Arc<Journal>,
     pub all: BTreeMap<PartitionId, PartitionLog>,
     pub now: Duration,
 }
 
-impl Source for Copies {
+impl Source for Replicas {
     fn clock(&self) -> u64 {
         0
     }
@@ -111,22 +115,22 @@ impl Source for Copies {
     }
 
     fn checkpoint(&self, partition: PartitionId) -> Vec<JournalRecord> {
-        let copies = self.all.get(&partition).into_iter();
-        self.journal.checkpoint(partition, copies, 1000, 0, 1024)
+        let replicas = self.all.get(&partition).into_iter();
+        self.journal.checkpoint(partition, replicas, 1000, 0, 1024)
     }
 }
 
-/// To drop it is to kill it.
+/// Dropping a node simulates a crash. Use [`Node::stop`] for a clean shutdown.
 #[derive(Debug)]
 pub struct Node {
-    pub copies: Copies,
+    pub replicas: Replicas,
     pub disk: Disk,
     requests: Arc<Compactions>,
     pub loss: Option<LossReason>,
     pub damaged: Vec<String>,
 }
 
-/// Returns the header of these nodes' files. It is the same in all builds.
+/// Returns the file header for test nodes, which is the same in every build.
 pub fn header() -> FileHeader {
     FileHeader {
         format: FORMAT,
@@ -143,19 +147,19 @@ fn inbox() -> StreamKey {
 
 impl Node {
     /// Starts a node with `--sync always`.
-    pub fn start(directory: &Scratch) -> Self {
+    pub fn start(directory: &TempDir) -> Self {
         Self::start_with(directory, true)
     }
 
-    pub fn start_with(directory: &Scratch, is_strict: bool) -> Self {
+    pub fn start_with(directory: &TempDir, is_strict: bool) -> Self {
         let header = header();
         let journal = Arc::new(Journal::new(is_strict));
         let mut replay = Replay::new(&journal, &Arc::default(), 0);
         let found = recovery::read(&directory.0, &header, &mut replay).unwrap();
         let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
-        let all = replay.end().into_iter();
-        let all: BTreeMap<_, _> = all.map(|(id, mut copies)| (id, copies.remove(0))).collect();
+        let all = replay.finish().into_iter();
+        let all: BTreeMap<_, _> = all.map(|(id, mut replicas)| (id, replicas.remove(0))).collect();
         let requests = Arc::<Compactions>::default();
         let settings = Settings {
             directory: directory.0.clone(),
@@ -164,13 +168,13 @@ impl Node {
             journal: Arc::clone(&journal),
             requests: Arc::clone(&requests),
         };
-        let lock = Lock::take(&directory.0).unwrap();
+        let lock = Lock::acquire(&directory.0).unwrap();
         let mut disk = Disk::new(settings, Some(lock), found, has_gaps);
         let now = Duration::ZERO;
-        let copies = Copies { journal, all, now };
-        disk.start(&copies).unwrap();
+        let replicas = Replicas { journal, all, now };
+        disk.start(&replicas).unwrap();
         Self {
-            copies,
+            replicas,
             disk,
             requests,
             loss,
@@ -179,15 +183,15 @@ impl Node {
     }
 
     fn apply(&mut self, partition: u16, operation: impl FnOnce(u64) -> Operation) {
-        let (partition, journal) = (PartitionId(partition), &self.copies.journal);
-        let copy = self.copies.all.entry(partition).or_insert_with(|| {
-            let mut copy = PartitionLog::new(&Arc::default());
-            copy.record(0, journal, partition);
-            copy.open(EpochId::numbered(1), false);
-            copy
+        let (partition, journal) = (PartitionId(partition), &self.replicas.journal);
+        let replica = self.replicas.all.entry(partition).or_insert_with(|| {
+            let mut replica = PartitionLog::new(&Arc::default());
+            replica.record(0, journal, partition);
+            replica.open(EpochId::numbered(1), false);
+            replica
         });
-        let offset = copy.apply(0, &operation(copy.end()));
-        copy.commit(offset);
+        let offset = replica.apply(0, &operation(replica.end()));
+        replica.commit(offset);
     }
 
     pub fn send(&mut self, partition: u16, body: &str) {
@@ -207,39 +211,39 @@ impl Node {
         });
     }
 
-    /// Removes all messages of a partition but the last `kept` ones.
+    /// Removes all but the last `kept` messages from a partition.
     pub fn remove(&mut self, partition: u16, kept: usize) {
-        let copy = &self.copies.all[&PartitionId(partition)];
-        let entries = copy.stream(&inbox()).unwrap().after(0).rev().skip(kept);
+        let replica = &self.replicas.all[&PartitionId(partition)];
+        let entries = replica.stream(&inbox()).unwrap().after(0).rev().skip(kept);
         let mut offsets: Vec<u64> = entries.map(|entry| entry.offset).collect();
         offsets.reverse();
         let stream = inbox();
         self.apply(partition, |_| Operation::Evict { stream, offsets });
     }
 
-    /// Returns the bodies in each partition that has some.
+    /// Returns the message bodies in each nonempty partition.
     pub fn bodies(&self) -> BTreeMap<u16, Vec<String>> {
-        let of = |(id, copy): (&PartitionId, &PartitionLog)| {
-            let entries = copy.stream(&inbox())?.after(0);
+        let partition_bodies = |(id, replica): (&PartitionId, &PartitionLog)| {
+            let entries = replica.stream(&inbox())?.after(0);
             Some((
                 id.0,
                 entries.map(|entry| entry.message.body().into()).collect(),
             ))
         };
-        self.copies.all.iter().filter_map(of).collect()
+        self.replicas.all.iter().filter_map(partition_bodies).collect()
     }
 
-    /// Commits, and does a step of a compaction. Returns true if there is more to do.
+    /// Runs one commit and one compaction step. Returns true if there is more to do.
     pub fn step(&mut self) -> bool {
-        let commit = self.disk.commit(&self.copies).unwrap();
-        self.copies.journal.set_written(commit.written.unwrap_or(0));
-        self.disk.compact(&self.copies).unwrap();
-        commit.has_more || commit.compacts
+        let commit = self.disk.commit(&self.replicas).unwrap();
+        self.replicas.journal.set_written(commit.written.unwrap_or(0));
+        self.disk.compact(&self.replicas).unwrap();
+        commit.has_more || commit.is_compaction_running
     }
 
     pub fn settle(&mut self) {
         while self.step() {}
-        assert_eq!(self.copies.journal.written(), self.copies.journal.count());
+        assert_eq!(self.replicas.journal.written(), self.replicas.journal.count());
     }
 
     pub fn request_compaction(&self) -> u64 {
@@ -249,12 +253,12 @@ impl Node {
     pub fn compact(&mut self) {
         let request = self.request_compaction();
         while self.requests.done.load(Ordering::Acquire) < request {
-            assert!(self.step(), "the request was forgotten");
+            assert!(self.step(), "the compaction request was lost");
         }
     }
 
     pub fn stop(mut self) {
         self.settle();
-        self.disk.close(&self.copies).unwrap();
+        self.disk.close(&self.replicas).unwrap();
     }
 }
