@@ -1,6 +1,9 @@
-//! Asks the operator's backend whether a client may do something (`--access-url`).
+//! Sends callbacks to the backend at `--access-url`: authorization, login and moderation callbacks,
+//! and clients' calls.
 //!
-//! [`ringpost_messaging::auth::access`] builds the questions and remembers answers.
+//! [`ringpost_messaging::auth::access`] builds the callbacks and implements the response cache.
+//! This module adds the HTTP requests and limits their concurrency. Each request needs two permits:
+//! one from a node-wide pool for its kind, and one from its user's (or address's) group.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,283 +29,295 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 use tokio::time::{Instant, timeout};
 
-use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::http::{RESPONSE_BYTES_MAX, Connections, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
 use crate::credentials::Trust;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::session::AccessCache;
 use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
 
-/// Most requests of one kind that a node has at the backend at a time; further ones wait. Questions, calls, checks, renewals and
-/// logins each have this limit. A guess: enough for 6,000 requests a second if each takes 10 ms.
-const UNDER_WAY_MAX: usize = 64;
-/// Users are hashed into this many groups, and each group shares one limit of [`QUESTIONS_OF_USER_MAX`]. So the node needs no
-/// state for each user.
+/// Maximum number of concurrent backend requests of each kind. Further requests wait. The value is
+/// an estimate: it allows 6,000 requests per second at 10 ms each.
+const IN_FLIGHT_MAX: usize = 64;
+/// Users are hashed into this many groups, each with one shared limit of [`QUESTIONS_OF_USER_MAX`],
+/// so that the node needs no per-user state.
 const GROUPS: u64 = 1024;
-/// Most logins of one address at the backend at a time. An eighth of all, so that a few addresses cannot take all permits.
-const LOGINS_OF_ADDRESS_MAX: usize = 8;
-/// Maximum wait of a question before it is sent, in multiples of `--access-timeout`.
+/// Maximum number of concurrent login callbacks per client address. This is an eighth of the total,
+/// so a few addresses cannot take every permit.
+const LOGINS_PER_ADDRESS_MAX: usize = 8;
+/// How long a callback may wait for a permit, as a multiple of `--access-timeout`.
 const WAIT_TIMEOUTS: u32 = 4;
 
-/// The permission for one request to the backend, until all its clones are dropped.
+/// A permit for one backend request. It is released when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Permit {
-    _of_user_and_node: Arc<[OwnedSemaphorePermit; 2]>,
+    _group_and_node: Arc<[OwnedSemaphorePermit; 2]>,
 }
 
-/// Why there is no valid answer of the backend. A question may be repeated; a call only after [`Self::Overloaded`].
+/// The reason the backend did not produce a valid response. A callback is always safe to retry. A
+/// client's call may be retried only after [`Self::Overloaded`].
 #[derive(Debug, thiserror::Error)]
 enum BackendError {
-    /// The request was not sent.
-    #[error("too many requests wait for it")]
+    /// No permit became available in time. The request was not sent.
+    #[error("too many requests are waiting for it")]
     Overloaded,
-    /// The connection has failed or timed out.
+    /// The connection failed or timed out.
     #[error("{0}")]
     Transport(RequestError),
-    #[error("its answer is too long, or did not end in time")]
+    #[error("its response was too large or did not finish in time")]
     Incomplete,
-    #[error("it answered {0}")]
+    #[error("it responded with {0}")]
     Status(StatusCode),
-    #[error("its answer is not valid: {0}")]
-    InvalidAnswer(serde_json::Error),
-    #[error("its answer to a call has no \"result\" and no \"error\"")]
+    #[error("its response is not valid: {0}")]
+    InvalidResponse(serde_json::Error),
+    #[error("its response to a call has neither \"result\" nor \"error\"")]
     InvalidResult,
     #[error(
-        "its answer to a login is not {{\"allow\":true,\"claims\":{{…}}}} or {{\"allow\":false}}"
+        "its login response is not {{\"allow\":true,\"claims\":{{…}}}} or {{\"allow\":false}}"
     )]
     InvalidLogin,
-    #[error("its answer to a check is not valid: {0}")]
-    InvalidCheck(AnswerError),
+    #[error("its moderation response is not valid: {0}")]
+    InvalidModeration(AnswerError),
 }
 
-/// The kinds of requests that are sent in different ways.
+/// Determines a request's retry behavior and response size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestKind {
-    /// May be repeated, and has a short answer.
-    Question,
-    /// May be repeated. Its answer may have a whole message.
-    Check,
-    /// Must not be repeated.
+    /// An authorization or login callback. It is safe to retry, and its response is small.
+    Authorization,
+    /// A moderation callback. It is safe to retry, and its response may contain a whole message.
+    Moderation,
+    /// A client's call, which must not be retried.
     Call,
 }
 
-/// The backend at `--access-url`: its cached answers, the connections to it, and the limits for requests.
+/// The client for the backend at `--access-url`, with its response cache and concurrency limits.
 pub(crate) struct AccessBackend {
-    answers: Mutex<Answers>,
+    cache: Mutex<Answers>,
     counters: Arc<Counters>,
     requester: Arc<Requester>,
-    /// The permits of questions about rights.
+    /// Permits for authorization callbacks.
     permits: Arc<Semaphore>,
-    /// The permits of clients' calls. They may take long, and must not hold up questions.
+    /// Permits for clients' calls, which can be slow and must not delay authorization.
     calls: Arc<Semaphore>,
-    /// The permits of checks of messages, for the same reason.
-    checks: Arc<Semaphore>,
-    /// The permits of checks for anonymous clients. Anybody can cause these, so they must not use up the permits of users.
-    anonymous_checks: Arc<Semaphore>,
-    /// The permits of each group of users, which its questions, calls and checks need in addition.
-    of_groups: Vec<Arc<Semaphore>>,
-    /// The permits of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
+    /// Permits for moderation callbacks, which are separate for the same reason.
+    moderation: Arc<Semaphore>,
+    /// Permits for moderating anonymous clients. Anyone can trigger these callbacks, so they must
+    /// not exhaust the permits of authenticated users.
+    anonymous_moderation: Arc<Semaphore>,
+    /// Per-group permits, which authorization callbacks, moderation callbacks and calls all need in
+    /// addition to the above.
+    groups: Vec<Arc<Semaphore>>,
+    /// Node-wide and per-group permits for scheduled lease renewals (see `for_ms`). They are
+    /// separate so that client requests cannot delay a renewal.
     renewals: Arc<Semaphore>,
-    renewals_of_users: Vec<Arc<Semaphore>>,
-    /// The permits of logins, in all and for each group of addresses. Anybody can cause a login, so they must not use up the permits of users.
+    renewal_groups: Vec<Arc<Semaphore>>,
+    /// Node-wide and per-address-group permits for login callbacks. Anyone can trigger a login, so
+    /// logins must not exhaust the permits of authenticated users.
     logins: Arc<Semaphore>,
-    logins_of_addresses: Vec<Arc<Semaphore>>,
+    login_groups: Vec<Arc<Semaphore>>,
     hasher: RandomState,
     warnings: Mutex<LogThrottle>,
 }
 
 impl AccessBackend {
-    /// Creates the configured backend, or returns `None` without `--access-url`.
+    /// Creates the client, or returns `None` if `--access-url` is not set.
     pub fn new(config: &Config, trust: &Trust, counters: &Arc<Counters>) -> Option<Self> {
         let url = config.access.url.as_ref()?;
         let timeout = config.access.timeout;
         Some(Self {
-            answers: Mutex::default(),
+            cache: Mutex::default(),
             counters: Arc::clone(counters),
             requester: Arc::new(Requester {
-                reusing: SigningClient::new(url, trust, Connections::Reused, timeout),
+                pooled: SigningClient::new(url, trust, Connections::Reused, timeout),
                 single_use: SigningClient::new(url, trust, Connections::SingleUse, timeout),
                 timeout,
                 message_bytes_max: config.limits.message_bytes_max,
             }),
-            permits: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            calls: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            anonymous_checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            of_groups: (0..GROUPS)
+            permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            calls: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            moderation: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            anonymous_moderation: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            groups: (0..GROUPS)
                 .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
                 .collect(),
-            renewals: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            renewals_of_users: (0..GROUPS)
+            renewals: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            renewal_groups: (0..GROUPS)
                 .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
                 .collect(),
-            logins: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            logins_of_addresses: (0..GROUPS)
-                .map(|_| Arc::new(Semaphore::new(LOGINS_OF_ADDRESS_MAX)))
+            logins: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+            login_groups: (0..GROUPS)
+                .map(|_| Arc::new(Semaphore::new(LOGINS_PER_ADDRESS_MAX)))
                 .collect(),
             hasher: RandomState::new(),
             warnings: Mutex::default(),
         })
     }
 
-    /// Waits for a permit to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
+    /// Waits for a permit to renew one of `user`'s leases. There is no timeout, because the lease
+    /// expires on schedule regardless.
     ///
-    /// After a new token or new rules, any number of leases may need a new answer at once. They use the permits of clients'
-    /// questions, so that they cannot delay the regular renewals.
+    /// A new token or new rules can require any number of leases to be reauthorized at the same
+    /// time. These unconfirmed leases use the authorization permits, so that they cannot delay
+    /// scheduled renewals.
     pub async fn renewal_permit(&self, user: &UserId, lease: &Lease) -> Permit {
         if lease.is_confirmed {
-            self.permit(user, &self.renewals_of_users, &self.renewals)
+            self.permit(user, &self.renewal_groups, &self.renewals)
                 .await
         } else {
-            self.permit(user, &self.of_groups, &self.permits).await
+            self.permit(user, &self.groups, &self.permits).await
         }
     }
 
-    /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
-    pub fn fresh(&self, question: &Question) -> Option<Result<Lease, Rejection>> {
+    /// Renews a lease from the cache, unless the cached response is itself due for renewal.
+    pub fn cached_renewal(&self, callback: &Question) -> Option<Result<Lease, Rejection>> {
         let now = Instant::now().into();
         let fresh = self
-            .cached(question, now)
-            .filter(|answered| answered.is_fresh(now));
-        fresh.map(|cached| self.lease(question, Ok(cached)))
+            .cached(callback, now)
+            .filter(|entry| entry.is_fresh(now));
+        fresh.map(|cached| self.lease(callback, Ok(cached)))
     }
 
-    /// Like [`Backend::ask`], but always asks the backend.
-    pub async fn renew(&self, question: &Question, permit: Permit) -> Result<Lease, Rejection> {
-        self.lease(question, self.answer(&permit, question).await)
+    /// Like [`Backend::ask`], but bypasses the cache.
+    pub async fn renew(&self, callback: &Question, permit: Permit) -> Result<Lease, Rejection> {
+        self.lease(callback, self.authorize(&permit, callback).await)
     }
 
-    fn cached(&self, question: &Question, now: std::time::Instant) -> Option<Answered> {
-        locked(&self.answers).get(now, question)
+    fn cached(&self, callback: &Question, now: std::time::Instant) -> Option<Answered> {
+        locked(&self.cache).get(now, callback)
     }
 
     fn lease(
         &self,
-        question: &Question,
-        answered: Result<Answered, BackendError>,
+        callback: &Question,
+        entry: Result<Answered, BackendError>,
     ) -> Result<Lease, Rejection> {
-        let answered = answered.map_err(|reason| {
+        let entry = entry.map_err(|reason| {
             self.report_failure(&reason);
-            question.unanswered()
+            callback.unanswered()
         })?;
-        let lease = answered.lease(Instant::now().into());
-        lease.ok_or_else(|| question.rejected())
+        let lease = entry.lease(Instant::now().into());
+        lease.ok_or_else(|| callback.rejected())
     }
 
     fn report_failure(&self, reason: &BackendError) {
         self.counters.access_unanswered.inc();
         if let Some(times) = locked(&self.warnings).allow() {
-            tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
+            tracing::warn!(%reason, times, "the backend at --access-url gave no valid response");
         }
     }
 
-    /// Asks the backend, and caches its answer.
-    async fn answer(&self, permit: &Permit, question: &Question) -> Result<Answered, BackendError> {
+    /// Sends an authorization callback and caches the response.
+    async fn authorize(&self, permit: &Permit, callback: &Question) -> Result<Answered, BackendError> {
         let asked_at = Instant::now().into();
         let body = self
-            .post(permit, &question.body, RequestKind::Question)
+            .post(permit, &callback.body, RequestKind::Authorization)
             .await?;
-        let answer: Result<Answer, _> = serde_json::from_slice(&body);
-        let answered = Answered {
-            answer: answer.map_err(BackendError::InvalidAnswer)?,
+        let parsed: Result<Answer, _> = serde_json::from_slice(&body);
+        let entry = Answered {
+            response: parsed.map_err(BackendError::InvalidResponse)?,
             asked_at,
             answered_at: Instant::now().into(),
         };
-        locked(&self.answers).keep(question, answered);
-        Ok(answered)
+        locked(&self.cache).insert(callback, entry);
+        Ok(entry)
     }
 
-    /// Waits for one of `permits`, for a limited time because a client waits.
+    /// Acquires one of `permits` with a timeout, because a client is waiting for the result.
     async fn client_permit(
         &self,
         user: &UserId,
         permits: &Arc<Semaphore>,
     ) -> Result<Permit, BackendError> {
-        let permit = self.permit(user, &self.of_groups, permits);
+        let permit = self.permit(user, &self.groups, permits);
         let permit = timeout(self.requester.timeout * WAIT_TIMEOUTS, permit).await;
         permit.map_err(|_| BackendError::Overloaded)
     }
 
     async fn permit(
         &self,
-        user: impl Hash,
-        of_groups: &[Arc<Semaphore>],
+        key: impl Hash,
+        groups: &[Arc<Semaphore>],
         permits: &Arc<Semaphore>,
     ) -> Permit {
-        let group = (self.hasher.hash_one(user) % GROUPS) as usize;
-        // The user's permit comes first, so that a question that waits for it does not block other users.
+        let group = (self.hasher.hash_one(key) % GROUPS) as usize;
+        // Acquire the group permit first, so that a request waiting for it does not hold a
+        // node-wide permit and block other users.
         let acquire = |permits: Arc<Semaphore>| async move {
             permits
                 .acquire_owned()
                 .await
                 .expect("the semaphores are never closed")
         };
-        let of_user = acquire(Arc::clone(&of_groups[group])).await;
-        let of_node = acquire(Arc::clone(permits)).await;
+        let group_permit = acquire(Arc::clone(&groups[group])).await;
+        let node_permit = acquire(Arc::clone(permits)).await;
         Permit {
-            _of_user_and_node: Arc::new([of_user, of_node]),
+            _group_and_node: Arc::new([group_permit, node_permit]),
         }
     }
 
-    /// Returns the body of the backend's answer; see [`Requester::post`]. The request has a task of its own, and keeps its permit
-    /// until it is answered or times out. Otherwise a client could hang up, and get the next permit while the backend works.
+    /// Sends a request with [`Requester::post`] and returns the response body.
+    ///
+    /// The request runs in its own task and holds its permit until it completes or times out.
+    /// Otherwise, a client could disconnect and obtain a new permit while the backend was still
+    /// working on its previous request.
     async fn post(
         &self,
         permit: &Permit,
-        question: &Bytes,
+        callback: &Bytes,
         kind: RequestKind,
     ) -> Result<Bytes, BackendError> {
-        let (requester, permit, question) = (
-            Arc::clone(&self.requester),
-            permit.clone(),
-            question.clone(),
-        );
+        let requester = Arc::clone(&self.requester);
+        let permit = permit.clone();
+        let callback = callback.clone();
         let request = tokio::spawn(async move {
-            let answer = requester.post(&question, kind).await;
+            let response = requester.post(&callback, kind).await;
             drop(permit);
-            answer
+            response
         });
         match request.await.map_err(JoinError::try_into_panic) {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime shuts down.
+            // The runtime is shutting down.
             Err(Err(_)) => Err(BackendError::Incomplete),
         }
     }
 }
 
-/// Sends requests to the backend, with the limits for their time and for the size of their answers.
+/// Sends requests to the backend, enforcing the timeout and the response size limit.
 struct Requester {
-    reusing: SigningClient,
+    pooled: SigningClient,
     single_use: SigningClient,
     timeout: Duration,
     message_bytes_max: usize,
 }
 
 impl Requester {
-    /// Returns the body of the backend's answer. A call gets a new connection, because it cannot be repeated if an idle one fails.
-    async fn post(&self, question: &Bytes, kind: RequestKind) -> Result<Bytes, BackendError> {
+    /// Sends a request and returns the response body. A call always uses a new connection, because
+    /// it could not be retried if an idle connection turned out to be dead.
+    async fn post(&self, callback: &Bytes, kind: RequestKind) -> Result<Bytes, BackendError> {
         let deadline = Instant::now() + self.timeout;
         let bytes_max = match kind {
-            RequestKind::Question | RequestKind::Call => ANSWER_BYTES_MAX,
-            // A backend may escape each character, in up to six bytes. Its answer is valid then, and the body too large.
-            RequestKind::Check => ANSWER_BYTES_MAX + 6 * self.message_bytes_max,
+            RequestKind::Authorization | RequestKind::Call => RESPONSE_BYTES_MAX,
+            // JSON escaping can expand each character to six bytes. Allow for that, so that an
+            // oversized message is reported as too large instead of as an invalid response.
+            RequestKind::Moderation => RESPONSE_BYTES_MAX + 6 * self.message_bytes_max,
         };
         let id = WebhookId::random();
-        let answer = if kind == RequestKind::Call {
-            self.single_use.post(id, question.clone(), deadline).await
+        let response = if kind == RequestKind::Call {
+            self.single_use.post(id, callback.clone(), deadline).await
         } else {
-            match self.reusing.post(id, question.clone(), deadline).await {
-                // The backend may have closed the idle connection.
+            match self.pooled.post(id, callback.clone(), deadline).await {
+                // The backend may have closed the idle connection, so retry once on a new one.
                 Err(RequestError::Request { .. } | RequestError::Connect { .. }) => {
-                    self.single_use.post(id, question.clone(), deadline).await
+                    self.single_use.post(id, callback.clone(), deadline).await
                 }
-                answer => answer,
+                response => response,
             }
         };
-        let answer = answer.map_err(BackendError::Transport)?;
-        let status = answer.status();
-        let body = read_at_most(answer, bytes_max).await;
+        let response = response.map_err(BackendError::Transport)?;
+        let status = response.status();
+        let body = read_at_most(response, bytes_max).await;
         let body = body.ok_or(BackendError::Incomplete)?;
         if status != StatusCode::OK {
             return Err(BackendError::Status(status));
@@ -313,89 +328,91 @@ impl Requester {
 
 #[async_trait::async_trait]
 impl Backend for AccessBackend {
-    /// The maximum time from a question to its answer, including the wait for a permit.
+    /// Returns the longest that a callback can take, including the wait for a permit.
     fn patience(&self) -> Duration {
         self.requester.timeout * (WAIT_TIMEOUTS + 1)
     }
 
-    /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
-    /// or gives no valid answer in time.
-    async fn ask(&self, question: &Question) -> Result<Lease, Rejection> {
-        let answered = async {
-            if let Some(cached) = self.cached(question, Instant::now().into()) {
+    /// Authorizes an action, using a cached response if there is one, and returns its lease. Fails
+    /// if the backend denies the action or does not return a valid response in time.
+    async fn ask(&self, callback: &Question) -> Result<Lease, Rejection> {
+        let result = async {
+            if let Some(cached) = self.cached(callback, Instant::now().into()) {
                 return Ok(cached);
             }
-            let permit = self.client_permit(&question.user, &self.permits).await?;
-            self.answer(&permit, question).await
+            let permit = self.client_permit(&callback.user, &self.permits).await?;
+            self.authorize(&permit, callback).await
         };
-        self.lease(question, answered.await)
+        self.lease(callback, result.await)
     }
 
-    /// Caches nothing, because no two messages are the same.
-    async fn check(&self, question: &Question) -> Result<CheckAnswer, Rejection> {
-        let permits = if question.user.is_anonymous() {
-            &self.anonymous_checks
+    /// Moderation responses are not cached, because every message is different.
+    async fn check(&self, callback: &Question) -> Result<CheckAnswer, Rejection> {
+        let permits = if callback.user.is_anonymous() {
+            &self.anonymous_moderation
         } else {
-            &self.checks
+            &self.moderation
         };
-        let answer = async {
+        let response = async {
             let permit = self
-                .client_permit(&question.user.account(), permits)
+                .client_permit(&callback.user.account(), permits)
                 .await?;
             let body = self
-                .post(&permit, &question.body, RequestKind::Check)
+                .post(&permit, &callback.body, RequestKind::Moderation)
                 .await?;
-            CheckAnswer::parse(&body).map_err(BackendError::InvalidCheck)
+            CheckAnswer::parse(&body).map_err(BackendError::InvalidModeration)
         };
-        answer.await.map_err(|reason| {
+        response.await.map_err(|reason| {
             self.report_failure(&reason);
-            question.unanswered()
+            callback.unanswered()
         })
     }
 
-    /// Passes a client's call on to the backend. Returns the result, a JSON value.
-    async fn call(&self, question: &Question) -> Result<Box<str>, Rejection> {
-        let permit = self.client_permit(&question.user, &self.calls).await;
+    /// Forwards a client's call to the backend, and returns the JSON result.
+    async fn call(&self, callback: &Question) -> Result<Box<str>, Rejection> {
+        let permit = self.client_permit(&callback.user, &self.calls).await;
         let permit = permit.map_err(|reason| {
             self.report_failure(&reason);
-            let message = "too many calls wait for the backend; this one was not sent";
+            let message = "too many calls are waiting for the backend; this one was not sent";
             Rejection::new(ErrorCode::Unreachable, message)
         })?;
-        let answer = self.post(&permit, &question.body, RequestKind::Call).await;
-        let called = answer.and_then(|answer| {
+        let response = self.post(&permit, &callback.body, RequestKind::Call).await;
+        let outcome = response.and_then(|response| {
             let fields: HashMap<String, &RawValue> =
-                serde_json::from_slice(&answer).unwrap_or_default();
+                serde_json::from_slice(&response).unwrap_or_default();
             let error = fields.get("error").map_or("null", |error| error.get());
             let error: Result<Option<String>, _> = serde_json::from_str(error);
-            let called = match (error, fields.get("result")) {
+            let outcome = match (error, fields.get("result")) {
                 (Ok(Some(message)), _) => Some(Err(Rejection::new(ErrorCode::NotAllowed, message))),
                 (Ok(None), Some(result)) => {
                     check_body(result.get()).ok().map(|body| Ok(body.into()))
                 }
                 _ => None,
             };
-            called.ok_or(BackendError::InvalidResult)
+            outcome.ok_or(BackendError::InvalidResult)
         });
-        called.unwrap_or_else(|reason| {
+        outcome.unwrap_or_else(|reason| {
             self.report_failure(&reason);
-            let message = "the backend gave no valid answer; it may have carried out the call";
+            let message = "the backend gave no valid response; it may have executed the call";
             Err(Rejection::new(ErrorCode::Unknown, message))
         })
     }
 
-    /// Waits for a permit for at most one `--access-timeout`, because clients soon give up a connection that does not open.
-    async fn log_in(&self, address: Option<IpAddr>, question: &Bytes) -> Option<LoginAnswer> {
-        let answer = async {
+    /// Waits at most one `--access-timeout` for a permit, because clients quickly abandon a
+    /// connection that does not open.
+    async fn log_in(&self, address: Option<IpAddr>, callback: &Bytes) -> Option<LoginAnswer> {
+        let response = async {
+            // A login without an address goes to a random group.
             let group = address.ok_or_else(rand::random::<u64>);
-            let permit = self.permit(group, &self.logins_of_addresses, &self.logins);
+            let permit = self.permit(group, &self.login_groups, &self.logins);
             let permit = timeout(self.requester.timeout, permit)
                 .await
                 .map_err(|_| BackendError::Overloaded)?;
-            let body = self.post(&permit, question, RequestKind::Question).await?;
-            // The parser's text may quote the answer, and that may quote a header.
+            let body = self.post(&permit, callback, RequestKind::Authorization).await?;
+            // Discard the parse error. It may quote the response, which in turn may echo a header.
             LoginAnswer::parse(&body).map_err(|_| BackendError::InvalidLogin)
         };
-        answer
+        response
             .await
             .map_err(|reason| self.report_failure(&reason))
             .ok()
@@ -404,13 +421,13 @@ impl Backend for AccessBackend {
 
 impl AccessCache for AccessBackend {
     fn forget(&self, user: &UserId) {
-        let mut answers = locked(&self.answers);
-        answers.forget(Instant::now().into(), user);
+        let mut cache = locked(&self.cache);
+        cache.invalidate(Instant::now().into(), user);
     }
 }
 
 impl fmt::Debug for AccessBackend {
-    /// Shows neither the secret nor the answers.
+    /// Omits the secret and the cached responses.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AccessBackend").finish_non_exhaustive()
     }

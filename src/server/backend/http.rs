@@ -1,7 +1,9 @@
-//! The rules for all requests that a node makes outside of its cluster: to backends and to identity providers.
+//! The HTTP client for all requests that leave the cluster, whether to the backend or to an
+//! identity provider.
 //!
-//! Redirects are not followed: a signature is for the operator's URL, and keys are trusted because of it. For the same
-//! reason no proxy is taken from the environment.
+//! Redirects are not followed, because signatures are intended for the configured URL, and keys are
+//! trusted only because they come from it. Proxy environment variables are ignored for the same
+//! reason.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -25,50 +27,52 @@ const ADVICE: Advice = Advice {
     plain: "http://",
 };
 
-/// Maximum size of an answer that has no message.
-pub(super) const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of a response that does not contain a message.
+pub(super) const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// Whether a connection takes more than one request.
+/// Whether connections are kept alive between requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connections {
-    /// Connections stay open for later requests.
+    /// Idle connections are pooled for later requests.
     Reused,
-    /// Each request has a new connection. A server may be closing an idle one, and then nobody knows whether it has read
-    /// the request.
+    /// Every request opens a new connection. This avoids racing with a server that is closing an
+    /// idle connection, which would leave it unknown whether the request was processed.
     SingleUse,
 }
 
-/// Makes requests to one URL.
+/// An HTTP client for a single URL.
 pub(super) struct HttpClient {
     url: String,
     roots: Arc<Reloaded<RootCertificates>>,
     connections: Connections,
-    /// The time that the caller gives a request.
+    /// The caller's request timeout, from which the connect timeout is derived.
     timeout: Duration,
-    /// The client, and the root certificates that it trusts. It is replaced when they change, so that no connection
-    /// outlives the trust in it.
+    /// The current client and the root certificates that it trusts. The client is rebuilt when the
+    /// roots change, so that no connection outlives the trust it was based on.
     current: Mutex<Option<(Client, RootCertificates)>>,
 }
 
-/// Why a request has no answer. `server` is the `host:port` of the URL, whose path and query may have a secret.
+/// A request that produced no response. `server` is only the URL's `host:port`, because the path
+/// and query may contain a secret.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RequestError {
     /// The request was not sent.
-    #[error("no connection to {server} in time")]
+    #[error("timed out connecting to {server}")]
     ConnectTimeout { server: String },
     /// The request was not sent.
     #[error("no connection to {server}: {cause}")]
     Connect { server: String, cause: String },
-    /// The server may or may not have the request.
-    #[error("{server} gave no answer in time")]
+    /// The server may or may not have received the request.
+    #[error("{server} did not respond in time")]
     Timeout { server: String },
-    /// The server may or may not have the request.
+    /// The server may or may not have received the request.
     #[error("the request to {server} failed: {cause}")]
     Request { server: String, cause: String },
 }
 
 impl HttpClient {
-    /// Creates the client for a URL that `config::address` has accepted. `timeout` is the time for one request.
+    /// Creates a client for a URL that `config::address` has validated. `timeout` applies to each
+    /// request.
     pub fn new(
         url: &str,
         roots: &Arc<Reloaded<RootCertificates>>,
@@ -84,20 +88,20 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request to which `complete` adds headers and a body. Returns the answer when its head has arrived. The
-    /// deadline also holds for the body of the answer.
+    /// Sends a request, calling `build` to add its headers and body. Returns as soon as the
+    /// response headers arrive, but `deadline` also applies to reading the body.
     pub async fn send(
         &self,
         method: Method,
         deadline: Instant,
-        complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
+        build: impl FnOnce(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, RequestError> {
         let server = || authority_of(&self.url).to_owned();
         let client = self.client().await.map_err(|error| RequestError::Connect {
             server: server(),
             cause: error.to_string(),
         })?;
-        let request = complete(client.request(method, &self.url));
+        let request = build(client.request(method, &self.url));
         let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
         request.send().await.map_err(|error| {
             let (server, cause) = (server(), cause(&error));
@@ -120,15 +124,15 @@ impl HttpClient {
             return Ok(client.clone());
         }
         let tls = if self.url.starts_with("https:") {
-            // The first call may read the system's certificates from the disk.
+            // The first call may read the system's certificates from disk.
             let roots = roots.clone();
             spawn_blocking(move || roots.config()).await??
         } else {
-            // A machine without root certificates can still call `http://` URLs.
+            // `http://` URLs must work on a machine that has no root certificates.
             tls::trusting(RootCertStore::empty())?
         };
         let idle_max = match self.connections {
-            // The callers limit the requests that are under way, and with them the connections.
+            // Callers limit their concurrent requests, which also bounds the pool.
             Connections::Reused => usize::MAX,
             Connections::SingleUse => 0,
         };
@@ -138,7 +142,8 @@ impl HttpClient {
             .no_proxy()
             .user_agent(concat!("ringpost/", env!("CARGO_PKG_VERSION")))
             .pool_max_idle_per_host(idle_max)
-            // Earlier than the request's own limit, whose error does not say whether the request was sent.
+            // Expire before the request timeout, whose error does not reveal whether the request
+            // was sent.
             .connect_timeout(self.timeout.mul_f64(0.9))
             .build()?;
         *current = Some((client.clone(), roots));
@@ -146,23 +151,23 @@ impl HttpClient {
     }
 }
 
-/// Returns the innermost cause of an error, with advice if it is about TLS. The outer ones only name reqwest's layers, and
-/// quote the URL.
+/// Returns an error's root cause, with advice if it is a TLS error. The outer errors only name
+/// reqwest's layers and quote the URL.
 fn cause(error: &reqwest::Error) -> String {
-    // The `source` of an `io::Error` skips the error that it wraps.
+    // `io::Error::source` skips the error that it wraps, so unwrap that one manually.
     let causes = iter::successors(error.source(), |&cause| {
         match cause.downcast_ref::<io::Error>() {
             Some(wrapper) => wrapper.get_ref().map(|inner| inner as &dyn Error),
             None => cause.source(),
         }
     });
-    let is_of_tls = |cause: &&io::Error| match cause.get_ref() {
+    let is_tls_error = |cause: &&io::Error| match cause.get_ref() {
         Some(inner) if inner.is::<rustls::Error>() => true,
         _ => cause.kind() == io::ErrorKind::UnexpectedEof,
     };
     let causes: Vec<_> = causes.collect();
     let mut io_errors = causes.iter().filter_map(|cause| cause.downcast_ref());
-    match io_errors.find(is_of_tls) {
+    match io_errors.find(is_tls_error) {
         Some(handshake) if error.is_connect() => tls::reason(handshake, &ADVICE),
         _ => causes
             .last()
@@ -170,9 +175,10 @@ fn cause(error: &reqwest::Error) -> String {
     }
 }
 
-/// Reads the body of an answer. `None`: it is incomplete at the deadline of its request, or longer than `bytes_max`.
-pub(super) async fn read_at_most(answer: Response, bytes_max: usize) -> Option<Bytes> {
-    let body = Limited::new(Body::from(answer), bytes_max).collect().await;
+/// Reads a response body. Returns `None` if it exceeds `bytes_max` or is incomplete at the
+/// request's deadline.
+pub(super) async fn read_at_most(response: Response, bytes_max: usize) -> Option<Bytes> {
+    let body = Limited::new(Body::from(response), bytes_max).collect().await;
     Some(body.ok()?.to_bytes())
 }
 
@@ -184,18 +190,18 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
     const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nfour";
 
-    /// A server that writes the same answer whenever it has read something, and closes no connection.
+    /// A server that writes a fixed response after every read, and never closes a connection.
     struct Server {
         address: String,
-        /// What it has read, with the number of the connection.
+        /// The data from each read, with the index of its connection.
         requests: mpsc::UnboundedReceiver<(usize, String)>,
     }
 
     impl Server {
-        async fn answering(answer: &'static str) -> Self {
+        async fn responding_with(response: &'static str) -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let (sender, requests) = mpsc::unbounded_channel();
@@ -208,7 +214,7 @@ mod tests {
                         while let Ok(size @ 1..) = stream.read(&mut buffer).await {
                             let request = String::from_utf8_lossy(&buffer[..size]);
                             let _ = sender.send((connection, request.into_owned()));
-                            let _ = stream.write_all(answer.as_bytes()).await;
+                            let _ = stream.write_all(response.as_bytes()).await;
                         }
                     });
                 }
@@ -228,22 +234,22 @@ mod tests {
         HttpClient::new(url, &roots, connections, timeout)
     }
 
-    async fn get_by(client: &HttpClient) -> Result<Response, RequestError> {
+    async fn get_with(client: &HttpClient) -> Result<Response, RequestError> {
         let deadline = Instant::now() + client.timeout;
         client.send(Method::GET, deadline, |request| request).await
     }
 
     async fn get(url: &str, timeout: Duration) -> Result<Response, RequestError> {
-        get_by(&client(url, Connections::Reused, timeout)).await
+        get_with(&client(url, Connections::Reused, timeout)).await
     }
 
     #[tokio::test]
-    async fn a_request_has_the_host_and_the_target_of_its_url() {
-        let mut server = Server::answering(OK).await;
+    async fn sends_the_host_and_target_from_the_url() {
+        let mut server = Server::responding_with(OK).await;
         let address = server.address.clone();
         for (rest, target) in [("", "/"), ("/a", "/a"), ("?b", "/?b"), ("/a?b=c", "/a?b=c")] {
             let url = format!("http://{address}{rest}");
-            get(&url, PATIENCE).await.unwrap();
+            get(&url, TIMEOUT).await.unwrap();
             let (_, request) = server.requests.recv().await.unwrap();
             assert!(request.starts_with(&format!("GET {target} ")), "{request}");
             assert!(request.contains(&format!("host: {address}\r")), "{request}");
@@ -254,65 +260,65 @@ mod tests {
     #[tokio::test]
     async fn a_redirect_is_not_followed() {
         let redirect = "HTTP/1.1 307 Moved\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
-        let server = Server::answering(redirect).await;
-        let answer = get(&server.url("http"), PATIENCE).await.unwrap();
-        assert_eq!(answer.status(), 307);
+        let server = Server::responding_with(redirect).await;
+        let response = get(&server.url("http"), TIMEOUT).await.unwrap();
+        assert_eq!(response.status(), 307);
         assert_eq!(server.requests.len(), 1);
     }
 
     #[tokio::test]
-    async fn a_connection_takes_a_second_request_only_if_that_is_allowed() {
+    async fn reuses_a_connection_only_if_allowed() {
         for (connections, second) in [(Connections::Reused, 0), (Connections::SingleUse, 1)] {
-            let mut server = Server::answering(OK).await;
-            let client = client(&server.url("http"), connections, PATIENCE);
+            let mut server = Server::responding_with(OK).await;
+            let client = client(&server.url("http"), connections, TIMEOUT);
             for expected in [0, second] {
-                let answer = get_by(&client).await.unwrap();
-                assert_eq!(read_at_most(answer, 4).await.unwrap(), "four");
+                let response = get_with(&client).await.unwrap();
+                assert_eq!(read_at_most(response, 4).await.unwrap(), "four");
                 assert_eq!(server.requests.recv().await.unwrap().0, expected);
             }
         }
     }
 
     #[tokio::test]
-    async fn a_body_that_is_too_long_or_too_late_is_not_returned() {
-        let server = Server::answering(OK).await;
-        let answer = get(&server.url("http"), PATIENCE).await.unwrap();
-        assert_eq!(read_at_most(answer, 3).await, None);
+    async fn discards_an_oversized_or_late_body() {
+        let server = Server::responding_with(OK).await;
+        let response = get(&server.url("http"), TIMEOUT).await.unwrap();
+        assert_eq!(read_at_most(response, 3).await, None);
 
-        let server = Server::answering(OK.trim_end_matches("ur")).await;
-        let answer = get(&server.url("http"), PATIENCE).await.unwrap();
+        let server = Server::responding_with(OK.trim_end_matches("ur")).await;
+        let response = get(&server.url("http"), TIMEOUT).await.unwrap();
         tokio::time::pause();
-        assert_eq!(read_at_most(answer, 4).await, None);
+        assert_eq!(read_at_most(response, 4).await, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_time_out_says_whether_the_request_was_sent() {
-        let server = Server::answering("").await;
-        let error = get(&server.url("https"), PATIENCE).await.unwrap_err();
-        let expected = format!("no connection to {} in time", server.address);
+    async fn a_timeout_reports_whether_the_request_was_sent() {
+        let server = Server::responding_with("").await;
+        let error = get(&server.url("https"), TIMEOUT).await.unwrap_err();
+        let expected = format!("timed out connecting to {}", server.address);
         assert_eq!(error.to_string(), expected);
 
         tokio::time::resume();
-        let mut server = Server::answering("").await;
+        let mut server = Server::responding_with("").await;
         let url = server.url("http");
-        let request = tokio::spawn(async move { get(&url, PATIENCE).await });
+        let request = tokio::spawn(async move { get(&url, TIMEOUT).await });
         server.requests.recv().await.unwrap();
         tokio::time::pause();
         let error = request.await.unwrap().unwrap_err();
-        let expected = format!("{} gave no answer in time", server.address);
+        let expected = format!("{} did not respond in time", server.address);
         assert_eq!(error.to_string(), expected);
     }
 
     #[tokio::test]
     async fn an_error_names_its_cause_and_hides_the_query() {
-        let (plain, garbage) = (Server::answering(OK).await, Server::answering("?").await);
+        let (plain, garbage) = (Server::responding_with(OK).await, Server::responding_with("?").await);
         for (url, words) in [
             ("http://127.0.0.1:1/?key=secret", "1: Connection refused"),
             ("http://1.2.3.999/?key=secret", "999: invalid IPv4 address"),
             (&plain.url("https"), "no TLS on this port; use http://"),
             (&garbage.url("http"), "failed: invalid HTTP version"),
         ] {
-            let error = get(url, PATIENCE).await.unwrap_err().to_string();
+            let error = get(url, TIMEOUT).await.unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
             assert!(!error.contains("secret"), "{error}");
         }

@@ -1,6 +1,8 @@
-//! Fetches the keys that an identity provider publishes: from the URL of a key set, or by way of an `OpenID` issuer.
+//! Fetches an identity provider's public keys, either directly from a key set URL or through
+//! `OpenID` discovery.
 //!
-//! *Invariant:* only an answer with a usable key replaces the keys. After any other, the last ones go on working.
+//! *Invariant:* the current keys are replaced only by a response that contains a usable key. After
+//! any other outcome, they stay in use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,57 +30,58 @@ use crate::credentials::{KeyStore, Provider, Reloaded, Trust};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::supervisor::propagate_panic;
 
-/// Maximum time of a fetch, with all its requests.
+/// Timeout for a whole fetch, which may consist of several requests.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of an answer, in bytes. A key with its certificate has about 2 KiB.
+/// Maximum response size. A key with its certificate takes about 2 KiB.
 const BODY_BYTES_MAX: usize = 256 * 1024;
-/// Time between two attempts to write to a disk that has failed.
+/// Delay before retrying a failed write to disk.
 const SAVE_RETRY: Duration = Duration::from_secs(30);
 
-/// Fetches the keys of one provider.
+/// Fetches the keys of one identity provider.
 pub(crate) struct KeyFetcher {
     provider: Arc<Provider>,
     roots: Arc<Reloaded<RootCertificates>>,
-    /// `--jwt-issuer`.
+    /// The accepted issuers, from `--jwt-issuer`.
     issuers: Vec<String>,
     kind: UrlKind,
 }
 
-/// What the provider's URL is. The first answer that is one of both decides, so that no later one can drop the check of
-/// the issuer.
+/// Whether the provider's URL is a key set or an issuer. The first valid response settles this for
+/// good, so that a later response cannot bypass the issuer check.
 enum UrlKind {
     Unknown,
     KeySet,
     Issuer(Issuer),
 }
 
-/// A key set as the provider has published it. This is also its form in the data directory.
+/// A key set as published by the provider. It is cached in the data directory in this form.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Published {
     issuer: Option<String>,
     keys: String,
-    /// The set comes from loopback, and so does the discovery document that led to it, if any.
+    /// Whether the key set, and the discovery document that led to it if any, came from a loopback
+    /// address.
     #[serde(default)]
     is_local: bool,
 }
 
-/// The result of a fetch.
+/// The result of a successful fetch.
 struct Fetched {
     keys: KeySet,
     published: Published,
     lifetime: Duration,
 }
 
-/// Why a fetch has failed. Each `url` is without its query, and no error quotes a key.
+/// A failed fetch. URLs are stripped of their query string, and no error quotes a key.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("{url} answered {status}{}", if status.is_redirection() { "; redirects are not followed" } else { "" })]
+    #[error("{url} responded with {status}{}", if status.is_redirection() { "; redirects are not followed" } else { "" })]
     Status { url: String, status: StatusCode },
-    #[error("the answer of {url} is incomplete, too slow, or has more than {BODY_BYTES_MAX} bytes")]
+    #[error("the response from {url} is incomplete, too slow, or larger than {BODY_BYTES_MAX} bytes")]
     Body { url: String },
-    #[error("the answer of {url} cannot be used: {error}")]
+    #[error("the response from {url} cannot be used: {error}")]
     Document { url: String, error: DocumentError },
     #[error("{as_key_set}; and as an OpenID issuer: {as_issuer}")]
     Neither {
@@ -88,12 +91,13 @@ enum FetchError {
 }
 
 impl FetchError {
-    fn of_document(url: &str, error: DocumentError) -> Self {
+    fn document(url: &str, error: DocumentError) -> Self {
         let url = without_query(url).to_owned();
         Self::Document { url, error }
     }
 
-    /// Returns whether the provider has answered, and the settings contradict it. Waiting does not help then.
+    /// Returns true if the provider's response conflicts with the configuration, in which case
+    /// retrying will not help.
     fn is_caused_by_settings(&self) -> bool {
         match self {
             Self::Document { error, .. } => matches!(error, DocumentError::IssuerNotAccepted(_)),
@@ -102,7 +106,8 @@ impl FetchError {
         }
     }
 
-    /// Returns whether the server is there, and has something else than a key set at this URL.
+    /// Returns true if the server is reachable but serves something other than a key set at this
+    /// URL.
     fn may_be_an_issuer(&self) -> bool {
         match self {
             Self::Status { status, .. } => *status != StatusCode::TOO_MANY_REQUESTS,
@@ -126,7 +131,8 @@ impl KeyFetcher {
         providers.map(fetcher).collect()
     }
 
-    /// Fetches the keys of each URL once. Returns a sentence for each failure. Fails if `--jwt-issuer` shuts out an issuer.
+    /// Fetches each URL's keys once, and returns a warning for each failure. Fails if
+    /// `--jwt-issuer` excludes a provider's issuer.
     pub async fn check(config: &Config, trust: &Trust) -> Result<Vec<String>, ConfigError> {
         let checks = Self::all(config, trust)
             .into_iter()
@@ -144,8 +150,10 @@ impl KeyFetcher {
         join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// Keeps the provider's keys up to date, for ever. A change of `reloads` starts a fetch at once. The `store` has the
-    /// keys for a node that starts while the provider is away.
+    /// Keeps the provider's keys up to date forever.
+    ///
+    /// A change on `reloads` triggers an immediate fetch. `store` caches the keys, so that a node
+    /// can start while the provider is down.
     pub async fn run(
         self,
         store: Option<Arc<dyn KeyStore>>,
@@ -155,15 +163,15 @@ impl KeyFetcher {
     ) {
         let (provider, in_use) = (Arc::clone(&self.provider), watch::Sender::new(None));
         let changes = in_use.subscribe();
-        // Side by side, so that a slow disk delays no fetch.
+        // Save concurrently, so that a slow disk never delays a fetch.
         let saving = store
             .clone()
-            .map(|store| keep_saving(store, &provider.url, changes));
-        let fetching = self.keep_fetching(store, in_use, &counters, &gauges, reloads);
+            .map(|store| save_loop(store, &provider.url, changes));
+        let fetching = self.fetch_loop(store, in_use, &counters, &gauges, reloads);
         join(fetching, OptionFuture::from(saving)).await;
     }
 
-    async fn keep_fetching(
+    async fn fetch_loop(
         mut self,
         mut unread_store: Option<Arc<dyn KeyStore>>,
         in_use: watch::Sender<Option<Published>>,
@@ -190,10 +198,10 @@ impl KeyFetcher {
                 Err(error) => {
                     counters.key_fetch_errors.inc();
                     if errors.allow().is_some() {
-                        tracing::error!(url, %error, "keys cannot be fetched; the last ones stay in use, if there are any");
+                        tracing::error!(url, %error, "keys cannot be fetched; any previous keys remain in use");
                     }
-                    // Saved keys are used only after a failure, because the provider may have withdrawn them while this node
-                    // was down.
+                    // Use saved keys only after a failed fetch, because the provider may have
+                    // revoked them while this node was down.
                     (load(store, &provider.url).await, None)
                 }
             };
@@ -206,7 +214,9 @@ impl KeyFetcher {
                 if is_new {
                     provider.set_keys(keys);
                     let had_none = in_use.send_replace(Some(published)).is_none();
-                    gauges.key_urls_without_keys.replace(had_none.into(), 0);
+                    if had_none {
+                        gauges.key_urls_without_keys.replace(1, 0);
+                    }
                 }
             }
             gauges
@@ -217,13 +227,13 @@ impl KeyFetcher {
         }
     }
 
-    /// Fetches the keys. For an issuer it first reads the discovery document again, unless the fetch `is_quick` because a
-    /// token waits for it.
-    async fn fetch(&mut self, is_quick: bool) -> Result<Fetched, FetchError> {
+    /// Fetches the keys. For an issuer, this first reloads the discovery document, unless
+    /// `skip_discovery` is set because a token is waiting for the result.
+    async fn fetch(&mut self, skip_discovery: bool) -> Result<Fetched, FetchError> {
         let (url, deadline) = (&self.provider.url, Instant::now() + TIMEOUT);
         let issuer = match &self.kind {
             UrlKind::KeySet => return self.fetch_key_set(url, None, deadline).await,
-            UrlKind::Issuer(issuer) if is_quick => issuer.clone(),
+            UrlKind::Issuer(issuer) if skip_discovery => issuer.clone(),
             UrlKind::Issuer(_) => self.discover(deadline).await?,
             UrlKind::Unknown if discovery_url(url) == *url => self.discover(deadline).await?,
             UrlKind::Unknown => match self.fetch_key_set(url, None, deadline).await {
@@ -250,7 +260,7 @@ impl KeyFetcher {
     async fn discover(&self, deadline: Instant) -> Result<Issuer, FetchError> {
         let url = discovery_url(&self.provider.url);
         let (body, _) = self.get(&url, deadline).await?;
-        Issuer::of(&body, &url, &self.issuers).map_err(|error| FetchError::of_document(&url, error))
+        Issuer::from_discovery(&body, &url, &self.issuers).map_err(|error| FetchError::document(&url, error))
     }
 
     async fn fetch_key_set(
@@ -263,7 +273,7 @@ impl KeyFetcher {
         let is_local = is_local_url(url) && is_local_url(&self.provider.url);
         let keys = key_set(&body, issuer.as_deref(), is_local);
         Ok(Fetched {
-            keys: keys.map_err(|error| FetchError::of_document(url, error))?,
+            keys: keys.map_err(|error| FetchError::document(url, error))?,
             published: Published {
                 issuer,
                 keys: String::from_utf8_lossy(&body).into_owned(),
@@ -273,24 +283,24 @@ impl KeyFetcher {
         })
     }
 
-    /// Returns the body at a URL, and the time after which to ask again.
+    /// Returns the body at `url`, and how long it may be cached.
     async fn get(&self, url: &str, deadline: Instant) -> Result<(Bytes, Duration), FetchError> {
         let client = HttpClient::new(url, &self.roots, Connections::SingleUse, TIMEOUT);
         let accept_json =
             |request: RequestBuilder| request.header(header::ACCEPT, "application/json, */*;q=0.5");
-        let answer = client.send(Method::GET, deadline, accept_json).await?;
-        let (url, status) = (without_query(url).to_owned(), answer.status());
+        let response = client.send(Method::GET, deadline, accept_json).await?;
+        let (url, status) = (without_query(url).to_owned(), response.status());
         if status != StatusCode::OK {
             return Err(FetchError::Status { url, status });
         }
-        let cache_control = answer.headers().get_all(header::CACHE_CONTROL).iter();
+        let cache_control = response.headers().get_all(header::CACHE_CONTROL).iter();
         let lifetime = lifetime(cache_control.filter_map(|value| value.to_str().ok()));
-        let body = read_at_most(answer, BODY_BYTES_MAX).await;
+        let body = read_at_most(response, BODY_BYTES_MAX).await;
         Ok((body.ok_or(FetchError::Body { url })?, lifetime))
     }
 }
 
-/// Returns the keys that an earlier process has saved.
+/// Loads the keys that an earlier process saved.
 async fn load(store: Option<Arc<dyn KeyStore>>, url: &str) -> Option<(KeySet, Published)> {
     let (store, url) = (store?, url.to_owned());
     let content = propagate_panic(spawn_blocking(move || store.load(&url)).await).ok()??;
@@ -303,8 +313,9 @@ async fn load(store: Option<Arc<dyn KeyStore>>, url: &str) -> Option<(KeySet, Pu
     Some((keys.ok()?, published))
 }
 
-/// Saves each new value of `in_use`. Until that has worked, a restart could bring a withdrawn key back.
-async fn keep_saving(
+/// Saves every new value of `in_use`, retrying on failure. Until a save succeeds, a restart could
+/// bring back a revoked key.
+async fn save_loop(
     store: Arc<dyn KeyStore>,
     url: &str,
     mut in_use: watch::Receiver<Option<Published>>,
@@ -320,9 +331,9 @@ async fn keep_saving(
     }
 }
 
-fn log_keys(url: &str, keys: &KeySet, are_saved: bool) {
+fn log_keys(url: &str, keys: &KeySet, is_from_disk: bool) {
     let (ids, issuer) = (keys.ids(), keys.issuer());
-    if are_saved {
+    if is_from_disk {
         tracing::warn!(url, ?ids, issuer, "keys from the data directory are in use");
     } else {
         tracing::info!(url, ?ids, issuer, "fetched keys are in use");
@@ -330,13 +341,13 @@ fn log_keys(url: &str, keys: &KeySet, are_saved: bool) {
     if keys.has_skipped_secret {
         tracing::warn!(
             url,
-            "the key set has a secret (kty oct), which is skipped: anybody who can read this URL could sign tokens"
+            "the key set contains a secret (kty oct), which is skipped: anyone who can read this URL could sign tokens"
         );
     }
     if keys.has_secret() {
         tracing::warn!(
             url,
-            "the key set has a secret (kty oct): anybody who can read this URL can sign tokens"
+            "the key set contains a secret (kty oct): anyone who can read this URL can sign tokens"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The task that ends rights on time, and asks the backend to renew those that rest on its answers.
+//! The task that expires sessions' permissions on time, and renews the leases that the backend has
+//! granted.
 
 use std::sync::Arc;
 
@@ -12,8 +13,10 @@ use crate::router::{Session, TICK};
 use crate::runtime::tasks::Tasks;
 use crate::session::{Permissions, QUESTIONS_OF_USER_MAX};
 
-/// Checks the sessions that are due, until the node stops. It never waits for the backend: renewals have their own
-/// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its permit.
+/// Rechecks each session's permissions as they come due, until the node stops.
+///
+/// This never waits for the backend, because renewals run in their own tasks. A lease has at most
+/// one callback in flight, although a callback whose lease has ended keeps waiting for its permit.
 pub(crate) async fn enforce(
     permissions: Arc<Permissions>,
     backend: Option<Arc<AccessBackend>>,
@@ -23,34 +26,35 @@ pub(crate) async fn enforce(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         permissions.wait_until_due().await;
-        // The checks of many sessions gather, so that not each of them wakes a thread.
+        // Batch the checks by tick, so that not every session wakes a thread.
         ticks.tick().await;
         let now = Instant::now().into_std();
         while let Some(session) = permissions.next_due(now) {
-            let to_ask = permissions.check_permissions(&session);
-            if let Some(backend) = backend.as_ref().filter(|_| !to_ask.is_empty()) {
+            let to_renew = permissions.check_permissions(&session);
+            if let Some(backend) = backend.as_ref().filter(|_| !to_renew.is_empty()) {
                 let (permissions, backend) = (Arc::clone(&permissions), Arc::clone(backend));
-                tasks.spawn(async move { renew(&permissions, &backend, &session, to_ask).await });
+                tasks.spawn(async move { renew(&permissions, &backend, &session, to_renew).await });
             }
             tokio::task::coop::consume_budget().await;
         }
     }
 }
 
-/// Asks about the leases of one session. Those that wait for clients' permits do not hold up the others.
+/// Renews one session's leases. Unconfirmed leases compete with clients for permits, so they are
+/// renewed separately and cannot delay the confirmed ones.
 async fn renew(
     permissions: &Permissions,
     backend: &AccessBackend,
     session: &Arc<Session>,
-    to_ask: Vec<(Leased, Lease)>,
+    to_renew: Vec<(Leased, Lease)>,
 ) {
-    let (confirmed, in_doubt) = to_ask
+    let (confirmed, unconfirmed) = to_renew
         .into_iter()
         .partition(|(_, lease)| lease.is_confirmed);
     let confirmed = renew_all(permissions, backend, session, confirmed);
     join(
         confirmed,
-        renew_all(permissions, backend, session, in_doubt),
+        renew_all(permissions, backend, session, unconfirmed),
     )
     .await;
 }
@@ -77,12 +81,13 @@ async fn renew_one(
     leased: &Leased,
     lease: &Lease,
 ) {
-    // Cached answers need no wait, and a session may have thousands.
+    // A cached response never yields, and a session may have thousands of leases.
     tokio::task::coop::consume_budget().await;
     let mut permit = None;
-    // The question is built again after the wait: the claims may change meanwhile, and a copy of them takes memory.
+    // Rebuild the callback after waiting for a permit. The claims may have changed in the meantime,
+    // and holding a copy of them while waiting would waste memory.
     while let Some(renewal) = permissions.begin_renewal(session, leased) {
-        let answer = match (backend.fresh(&renewal.question), permit) {
+        let result = match (backend.cached_renewal(&renewal.question), permit) {
             (Some(cached), _) => cached,
             (None, Some(permit)) => backend.renew(&renewal.question, permit).await,
             (None, None) => {
@@ -91,6 +96,6 @@ async fn renew_one(
                 continue;
             }
         };
-        return permissions.end_renewal(session, leased, &renewal, answer);
+        return permissions.end_renewal(session, leased, &renewal, result);
     }
 }

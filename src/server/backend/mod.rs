@@ -1,7 +1,13 @@
-//! What a node calls outside of its cluster: the operator's backend (webhooks, and questions about rights), the operator's
-//! database, and identity providers (for their keys).
+//! Clients for the systems outside the cluster that a node calls.
 //!
-//! The other direction, the calls that a backend makes, is in `service` and `admin`.
+//! - `access` sends callbacks to the backend, and `leases` renews the permissions that they grant.
+//! - `webhook` delivers events to the backend.
+//! - `postgres` implements the archive and the outbox.
+//! - `keys` fetches keys from identity providers.
+//! - `http` and `signed` are the shared HTTP clients.
+//!
+//! Requests in the other direction, from the backend to a node, are handled by `service` and
+//! `admin`.
 
 pub(crate) mod access;
 mod http;

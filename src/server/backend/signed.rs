@@ -1,7 +1,7 @@
-//! Signed requests to the operator's backend: webhooks and questions.
+//! Signs the webhooks and callbacks that are sent to the backend.
 //!
-//! The signature is the symmetric one (`v1`) of [Standard Webhooks](https://www.standardwebhooks.com), for which most
-//! languages have a library.
+//! Signatures use the symmetric `v1` scheme of [Standard
+//! Webhooks](https://www.standardwebhooks.com), which has libraries for most languages.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,18 +18,21 @@ use super::http::{Connections, HttpClient, RequestError};
 use crate::credentials::{Reloaded, Trust};
 use crate::runtime::clock::{Clock as _, SystemClock};
 
-/// The header `webhook-id`. A receiver may drop a request whose id it has seen, so only a repeat has the same id.
+/// The `webhook-id` header. Receivers may deduplicate by it, so two requests share an ID only if
+/// one is a retry of the other.
 #[derive(Clone, Copy)]
 pub(super) struct WebhookId([u8; 16]);
 
 impl WebhookId {
-    /// For a list of events. Each event has a unique id, so an equal body is a repeat.
-    pub fn of_events(body: &[u8]) -> Self {
+    /// Derives the ID from a batch of events. Event IDs are unique, so an identical body must be a
+    /// retry.
+    pub fn for_events(body: &[u8]) -> Self {
         let hash = digest::digest(&digest::SHA256, body);
         Self(std::array::from_fn(|index| hash.as_ref()[index]))
     }
 
-    /// For a question. A client may make the same call twice, and both must be carried out.
+    /// Generates the ID for a callback. It cannot be derived from the body, because a client may
+    /// make the same call twice and both must be executed.
     pub fn random() -> Self {
         Self(rand::random())
     }
@@ -41,14 +44,14 @@ impl fmt::Display for WebhookId {
     }
 }
 
-/// Sends signed requests to one URL of the backend.
+/// Sends signed requests to one backend URL.
 pub(super) struct SigningClient {
     client: HttpClient,
     secret: Arc<Reloaded<Vec<u8>>>,
 }
 
 impl SigningClient {
-    /// Like [`HttpClient::new`].
+    /// Creates a client. See [`HttpClient::new`] for the parameters.
     pub fn new(url: &str, trust: &Trust, connections: Connections, timeout: Duration) -> Self {
         Self {
             client: HttpClient::new(url, &trust.roots, connections, timeout),
@@ -56,7 +59,7 @@ impl SigningClient {
         }
     }
 
-    /// Signs a JSON body, and sends it as [`HttpClient::send`] does.
+    /// Signs a JSON body and posts it with [`HttpClient::send`].
     pub async fn post(
         &self,
         id: WebhookId,
@@ -78,7 +81,8 @@ impl SigningClient {
     }
 }
 
-/// Returns the header `webhook-signature`. The time is signed, so that a receiver can refuse a replay.
+/// Computes the `webhook-signature` header. The signature covers the timestamp, so that a receiver
+/// can reject replays.
 fn signature(key: &[u8], id: &str, unix_seconds: u64, body: &[u8]) -> String {
     let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
     mac.update(format!("{id}.{unix_seconds}.").as_bytes());
@@ -91,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_matches_that_of_openssl() {
+    fn signature_matches_openssl() {
         // printf 'msg_1.1732350000.{"events":[]}' | openssl dgst -sha256 -hmac key -binary | base64
         assert_eq!(
             signature(b"key", "msg_1", 1_732_350_000, br#"{"events":[]}"#),
@@ -100,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_repeat_has_the_same_id() {
-        let id = |body| WebhookId::of_events(body).to_string();
+    fn only_a_retry_has_the_same_id() {
+        let id = |body| WebhookId::for_events(body).to_string();
         assert_eq!(id(b"[1]"), id(b"[1]"));
         assert_ne!(id(b"[1]"), id(b"[2]"));
         assert_ne!(WebhookId::random().0, WebhookId::random().0);

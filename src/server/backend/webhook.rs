@@ -1,6 +1,8 @@
-//! Sends events to the operator's webhook, with a task for each queue.
+//! Delivers events to the webhook, using one task per queue.
 //!
-//! [`crate::events`] decides about events, retries and answers.
+//! Events come from two sources: this node's in-memory queues, and the replicated event feed.
+//! [`ringpost_messaging::feed`] implements batching, retries and response handling for both, and
+//! this module performs the I/O.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::http::{RESPONSE_BYTES_MAX, Connections, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
 use crate::credentials::Trust;
 use crate::router::{EventSink, FeedReader, Router};
@@ -31,23 +33,25 @@ use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::wait_until;
 
-/// The feed takes memory while it waits, so its queues find out soon that the receiver is back.
+/// Pending feed events take up memory, so the backoff is kept short to notice quickly when the
+/// receiver recovers.
 const FEED_QUEUE: QueueConfig = QueueConfig {
     pause_max: Duration::from_secs(5),
     ..QueueConfig::DEFAULT
 };
 
-/// The webhook of a node, and the events outside the feed that it has not accepted yet.
+/// A node's webhook client, and the queues of undelivered events that are not part of the feed.
 pub(crate) struct Webhooks {
     receiver: SigningClient,
     config: WebhookConfig,
     node: NodeId,
     next_number: AtomicU64,
     queues: Vec<SharedQueue>,
-    /// Locked after a queue.
+    /// Lock order: a queue's lock is always taken before this one.
     health: Mutex<Health>,
-    /// Separate from `health`. A receiver whose database is down may still accept `connected`. If that counted as a sign of
-    /// health, the events of the feed that it refuses would be taken for invalid, and dropped.
+    /// Tracked separately from `health`, because a receiver whose database is down may still accept
+    /// `connected` events. If that counted as healthy, the feed events that it rejects would be
+    /// considered invalid and dropped.
     feed_health: Mutex<Health>,
     counters: Arc<Counters>,
     gauges: Arc<Gauges>,
@@ -55,15 +59,15 @@ pub(crate) struct Webhooks {
     drop_warnings: Mutex<LogThrottle>,
 }
 
-/// A queue of events, which the router fills and one task sends.
+/// An event queue that the router fills and one task drains.
 struct SharedQueue {
     queue: Mutex<EventQueue<Event>>,
-    /// Notified when an event was queued, or a pause was shortened.
+    /// Notified when an event is queued or a backoff is cut short.
     wake: Notify,
 }
 
 impl Webhooks {
-    /// Creates empty queues for the events of this start of the node, or returns `None` without `--webhook-url`.
+    /// Creates the client with empty queues, or returns `None` if `--webhook-url` is not set.
     pub fn new(
         config: &Config,
         trust: &Trust,
@@ -72,11 +76,11 @@ impl Webhooks {
     ) -> Option<Self> {
         let webhook = &config.webhook;
         let url = webhook.url.as_ref()?;
-        // An event takes at most 1 KiB beside its message.
-        let least = config.limits.message_bytes_max + 1024;
+        // A queue must fit the largest event, which is a message plus at most 1 KiB.
+        let event_bytes_max = config.limits.message_bytes_max + 1024;
         let queue = QueueConfig {
-            // Users are spread evenly over the queues.
-            bytes_max: (webhook.queue_bytes_max / QUEUES).max(least),
+            // Users are spread evenly across the queues.
+            bytes_max: (webhook.queue_bytes_max / QUEUES).max(event_bytes_max),
             retry_for: webhook.retry_for,
             ..QueueConfig::DEFAULT
         };
@@ -99,55 +103,56 @@ impl Webhooks {
         })
     }
 
-    /// Sends the events of one of the [`QUEUES`], one request at a time. Never returns.
+    /// Sends the events in one of the [`QUEUES`] queues, one request at a time. Never returns.
     pub async fn send(self: Arc<Self>, router: Arc<Router>, queue: usize) {
         let shared = &self.queues[queue];
         loop {
             let body = self.next_body(&router, shared).await;
-            let settle = |response, why: &str| self.settle(shared, response, why);
+            let settle = |response, reason: &str| self.settle(shared, response, reason);
             self.post(body, settle).await;
         }
     }
 
-    /// Sends one of [`QUEUES`] parts of the feed, one request at a time. Never returns.
+    /// Sends one of the feed's [`QUEUES`] parts, one request at a time. Never returns.
     pub async fn send_feed(self: Arc<Self>, router: Arc<Router>, part: usize) {
         let dedupe_ms = router.config.streams.ids_ms;
-        let mut reader = FeedReader::new(router, Consumer::Webhook, (part, QUEUES), FEED_QUEUE);
+        let mut reader = FeedReader::new(router, Consumer::Webhook, part, QUEUES, FEED_QUEUE);
         loop {
             let body = feed_body(&self.node, &reader.batch().await, dedupe_ms);
-            let settle = |response, why: &str| {
+            let settle = |response, reason: &str| {
                 let settled =
                     reader.settle(response, &mut locked(&self.feed_health), rand::random());
-                self.count(settled, why);
+                self.count(settled, reason);
             };
             self.post(body.into(), settle).await;
         }
     }
 
-    /// Makes one request, and calls `settle` with the response and a reason for the log.
+    /// Posts `body`, then calls `settle` with the outcome and a reason to log.
     async fn post(&self, body: Bytes, settle: impl FnOnce(Response, &str)) {
         let deadline = tokio::time::Instant::now() + self.config.timeout;
-        let id = WebhookId::of_events(&body);
+        let id = WebhookId::for_events(&body);
         match self.receiver.post(id, body, deadline).await {
-            Ok(answer) => {
-                let retry_after = answer.headers().get(header::RETRY_AFTER);
+            Ok(http_response) => {
+                let retry_after = http_response.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok());
-                let response = Response::of(answer.status().as_u16(), retry_after);
-                settle(response, &format!("it answered {}", answer.status()));
-                // Only the status counts, but a connection with an unread body cannot take another request.
-                read_at_most(answer, ANSWER_BYTES_MAX).await;
+                let response = Response::from_status(http_response.status().as_u16(), retry_after);
+                settle(response, &format!("it responded with {}", http_response.status()));
+                // Only the status matters, but the body must be drained before the connection can
+                // be reused.
+                read_at_most(http_response, RESPONSE_BYTES_MAX).await;
             }
             Err(error @ (RequestError::Connect { .. } | RequestError::ConnectTimeout { .. })) => {
                 settle(Response::Unreachable, &error.to_string());
             }
-            // The receiver may have the request, so one of its events may be the cause.
+            // The receiver may have seen the request, so one of its events could be the cause.
             Err(error @ (RequestError::Request { .. } | RequestError::Timeout { .. })) => {
                 settle(Response::Rejected, &error.to_string());
             }
         }
     }
 
-    /// Waits until the receiver has accepted all events, and drops the rest at `deadline`.
+    /// Waits for the receiver to accept all queued events, and drops any that remain at `deadline`.
     pub async fn flush(&self, deadline: Instant) {
         for shared in &self.queues {
             self.with_queue(shared, EventQueue::hurry);
@@ -168,7 +173,7 @@ impl Webhooks {
         &self.queues[usize::try_from(number).unwrap_or_default()]
     }
 
-    /// Changes a queue under its lock, and keeps the gauge of queued events right.
+    /// Modifies a queue under its lock, and updates the gauge of queued events.
     fn with_queue<R>(
         &self,
         shared: &SharedQueue,
@@ -181,8 +186,8 @@ impl Webhooks {
         result
     }
 
-    /// Waits for events in a queue, and returns the body of the next request. The caller must report the outcome to
-    /// [`Self::settle`] before the next call.
+    /// Waits until a queue has events to send, and returns the request body. The caller must report
+    /// the outcome to [`Self::settle`] before calling this again.
     async fn next_body(&self, router: &Router, shared: &SharedQueue) -> Bytes {
         loop {
             match self.with_queue(shared, |queue| queue.next(Instant::now())) {
@@ -193,8 +198,8 @@ impl Webhooks {
         }
     }
 
-    /// Records the outcome of a queue's current request. `why` is the reason for the log.
-    fn settle(&self, shared: &SharedQueue, response: Response, why: &str) {
+    /// Records the outcome of a queue's in-flight request.
+    fn settle(&self, shared: &SharedQueue, response: Response, reason: &str) {
         let settled = self.with_queue(shared, |queue| {
             queue.settle(
                 Instant::now(),
@@ -210,27 +215,29 @@ impl Webhooks {
             }
         }
         if settled.dropped > 0 {
-            self.count_dropped(settled.dropped, why);
+            self.count_dropped(settled.dropped, reason);
         }
-        self.count(settled, why);
+        self.count(settled, reason);
     }
 
-    /// Counts and logs the outcome of any request.
-    fn count(&self, settled: Settled, why: &str) {
+    /// Counts and logs the outcome of a request from either a queue or the feed.
+    fn count(&self, settled: Settled, reason: &str) {
         self.counters.webhook_sent.inc_by(settled.sent as u64);
-        let retried = u64::from(settled.again);
-        self.counters.webhook_requests_retried.inc_by(retried);
-        if settled.again && locked(&self.failure_warnings).allow().is_some() {
-            tracing::warn!(node = %self.node, reason = why,
-                "the webhook receiver did not accept a request; it is sent again");
+        if !settled.again {
+            return;
+        }
+        self.counters.webhook_requests_retried.inc();
+        if locked(&self.failure_warnings).allow().is_some() {
+            tracing::warn!(node = %self.node, reason,
+                "the webhook receiver did not accept a request; retrying");
         }
     }
 
-    fn count_dropped(&self, count: usize, why: &str) {
+    fn count_dropped(&self, count: usize, reason: &str) {
         self.counters.webhook_dropped.inc_by(count as u64);
         if locked(&self.drop_warnings).allow().is_some() {
             let dropped = self.counters.webhook_dropped.get();
-            tracing::warn!(node = %self.node, reason = why, dropped, "webhook events are dropped");
+            tracing::warn!(node = %self.node, reason, dropped, "dropping webhook events");
         }
     }
 }
@@ -245,7 +252,7 @@ impl EventSink for Webhooks {
         let shared = self.queue_of(user);
         let pushed = self.with_queue(shared, |queue| {
             let event = Event {
-                // Under the queue's lock, so that the numbers in a queue rise.
+                // Assigned under the queue's lock, so that numbers increase within each queue.
                 number: self.next_number.fetch_add(1, Ordering::Relaxed),
                 ts_ms,
                 user: user.clone(),
@@ -266,7 +273,7 @@ impl EventSink for Webhooks {
 }
 
 impl fmt::Debug for Webhooks {
-    /// Shows neither the secret nor the events.
+    /// Omits the secret and the events.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Webhooks").finish_non_exhaustive()
     }

@@ -1,4 +1,5 @@
-//! A connection to the database. Each statement has a time limit, and no transaction leaves settings behind in the session.
+//! Database connections. Every statement has a timeout, and no transaction leaves settings behind
+//! in the session.
 
 use std::error::Error;
 use std::time::Duration;
@@ -15,51 +16,60 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::credentials::PostgresLogin;
 
-/// Maximum time for a connection or a statement. Longer than the server's limits, whose errors say more.
+/// Client-side timeout for connecting and for each statement. It is longer than the server-side
+/// timeouts, which produce more informative errors.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The parameters of a statement. With their types the driver needs no named statement, which would stay in the session.
+/// Statement parameters with explicit types. Supplying the types lets the driver avoid a named
+/// prepared statement, which would outlive the transaction.
 pub(super) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
-/// Returns the statements that begin a transaction, in which the server ends a statement after `statement_time`.
+/// Returns the SQL that begins a transaction and applies its settings:
 ///
-/// The server ends the transaction of a node that stands still or is cut off, which frees its locks. The statistics of a queue
-/// are mostly wrong, so the planner must not choose by them. A policy that would hide rows becomes an error.
-pub(super) fn begin(statement_time: Duration) -> String {
+/// - Each statement times out after `statement_timeout`.
+/// - The server aborts the transaction of a node that is paused or cut off, which releases its
+///   locks.
+/// - Sequential scans are disabled, because the statistics of a queue table are usually wrong and
+///   would mislead the planner.
+/// - A row security policy that would hide rows raises an error instead.
+pub(super) fn begin(statement_timeout: Duration) -> String {
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {};
         SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
         SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL row_security = off",
-        statement_time.as_millis()
+        statement_timeout.as_millis()
     )
 }
 
-/// Returns a text as a constant of SQL, for statements that can have no parameters.
+/// Quotes `text` as an SQL string literal, for statements that cannot take parameters.
 pub(super) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 
-/// Why a statement has failed. It may or may not have been committed. A new connection may succeed.
+/// A failed statement, which may or may not have committed. A retry on a new connection may
+/// succeed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DatabaseError {
     #[error("{}", describe(.0))]
     Driver(#[from] tokio_postgres::Error),
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Timeout,
-    #[error("its encoding is {0}, and messages need UTF8")]
+    #[error("its encoding is {0}, but messages require UTF8")]
     Encoding(String),
-    #[error("a row of the archive is invalid: was it changed by hand?")]
+    #[error("an archive row is invalid; was it edited by hand?")]
     InvalidRow,
     #[error("the server is a standby")]
     Standby,
-    #[error("the search_path names no schema that exists and that this user may use")]
+    #[error("the search_path contains no existing schema that this user can access")]
     NoSchema,
     #[error(
-        "the tables need a migration, but another session has a lock on one of them, as pg_dump does; the migration is tried again every few seconds"
+        "the tables need a migration, but another session (such as pg_dump) holds a lock on \
+         one of them; retrying every few seconds"
     )]
     MigrationBlocked,
     #[error(
-        "the tables in the schema {schema} belong to the cluster {owner:?}, and this node to {own:?}; each cluster needs a schema of its own"
+        "the tables in schema {schema} belong to cluster {owner:?}, but this node belongs to \
+         {own:?}; each cluster needs its own schema"
     )]
     OtherCluster {
         schema: String,
@@ -69,7 +79,7 @@ pub(super) enum DatabaseError {
 }
 
 impl DatabaseError {
-    /// Returns a text that is the same for errors with the same kind of cause.
+    /// Returns a key that is equal for errors with the same kind of cause.
     pub fn kind(&self) -> String {
         match self {
             Self::Driver(error) => error.code().map_or("", SqlState::code).to_owned(),
@@ -77,9 +87,11 @@ impl DatabaseError {
         }
     }
 
-    /// Returns true if the data of the statement may be the cause, so that other data may succeed.
-    pub fn is_about_data(&self) -> bool {
-        // The classes of SQLSTATE for cardinality, data, constraints, size limits, and the errors that triggers raise.
+    /// Returns true if the statement's data may have caused the error, so that other data may
+    /// succeed.
+    pub fn is_data_error(&self) -> bool {
+        // SQLSTATE classes: cardinality violation, data exception, constraint violation, program
+        // limit exceeded, and errors raised by triggers.
         const CLASSES: [&str; 5] = ["21", "22", "23", "54", "P0"];
         let Self::Driver(error) = self else {
             return false;
@@ -88,14 +100,15 @@ impl DatabaseError {
         error.code().is_some_and(is_in_class) && !self.is_missing_partition()
     }
 
-    /// Returns true if the statement has waited for a lock for longer than `lock_timeout`.
+    /// Returns true if the statement exceeded `lock_timeout`.
     pub fn is_lock_timeout(&self) -> bool {
         matches!(self, Self::Driver(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE))
     }
 
     /// Returns true if a partitioned table has no partition for a row.
     pub fn is_missing_partition(&self) -> bool {
-        // It has the SQLSTATE of a violated CHECK, and its message may be in any language.
+        // This error shares its SQLSTATE with a CHECK violation, and its message may be localized.
+        // What sets it apart is that it names a table but no constraint.
         let Self::Driver(error) = self else {
             return false;
         };
@@ -107,7 +120,7 @@ impl DatabaseError {
     }
 }
 
-/// Returns an error with its cause, but without the server's details, which may quote a message.
+/// Formats an error with its cause, omitting the server's detail field, which may quote a message.
 fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(error) = error.as_db_error() {
         return format!("{} (SQLSTATE {})", error.message(), error.code().code());
@@ -117,19 +130,19 @@ fn describe(error: &tokio_postgres::Error) -> String {
     };
     let inner = cause.downcast_ref().and_then(std::io::Error::get_ref);
     match inner.and_then(|wrapped| wrapped.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(why)) => certificate_reason(why, "--postgres-ca"),
+        Some(rustls::Error::InvalidCertificate(reason)) => certificate_reason(reason, "--postgres-ca"),
         _ => format!("{error}: {cause}"),
     }
 }
 
-/// A connection on which the caller begins and ends the transactions. Dropping it closes it.
+/// A raw connection on which the caller manages transactions. It closes on drop.
 pub(super) struct Session {
     client: Client,
     _driver: AbortOnDropHandle<()>,
 }
 
 impl Session {
-    /// Connects and logs in.
+    /// Connects and authenticates.
     pub async fn open(login: &PostgresLogin) -> Result<Self, DatabaseError> {
         let mut config = login.config.clone();
         if config.get_application_name().is_none() {
@@ -145,14 +158,14 @@ impl Session {
         config: &tokio_postgres::Config,
         tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
     ) -> Result<Self, DatabaseError> {
-        let (client, socket) = in_time(config.connect(tls)).await?;
-        // `SQL_ASCII` stores any bytes.
+        let (client, socket) = with_timeout(config.connect(tls)).await?;
+        // `SQL_ASCII` is acceptable because it stores arbitrary bytes.
         if let Some(encoding) = socket.parameter("server_encoding")
             && !matches!(encoding, "UTF8" | "SQL_ASCII")
         {
             return Err(DatabaseError::Encoding(encoding.to_owned()));
         }
-        // After an error the next statement fails.
+        // A connection error is ignored here, because it makes the next statement fail.
         let driver = tokio::spawn(async move { drop(socket.await) });
         Ok(Self {
             client,
@@ -160,39 +173,40 @@ impl Session {
         })
     }
 
-    /// Runs statements without parameters.
+    /// Executes one or more statements without parameters.
     pub async fn execute(&self, statements: &str) -> Result<(), DatabaseError> {
-        in_time(self.client.batch_execute(statements)).await
+        with_timeout(self.client.batch_execute(statements)).await
     }
 
-    /// Runs one statement.
+    /// Executes a single statement and returns its rows.
     pub async fn query(
         &self,
         statement: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Vec<Row>, DatabaseError> {
-        in_time(self.client.query_typed(statement, parameters)).await
+        with_timeout(self.client.query_typed(statement, parameters)).await
     }
 
-    /// Runs a statement whose result is one value.
+    /// Executes a statement that returns a single value.
     pub async fn value<T: FromSqlOwned>(&self, statement: &str) -> Result<T, DatabaseError> {
-        Ok(in_time(self.client.query_typed_one(statement, &[]))
+        Ok(with_timeout(self.client.query_typed_one(statement, &[]))
             .await?
             .try_get(0)?)
     }
 }
 
-/// A connection to the tables of this cluster, for one caller at a time. Dropping it closes it.
+/// A connection to this cluster's tables, for use by one caller at a time. It closes on drop.
 pub(super) struct Connection {
     session: Session,
-    /// Begins a transaction, and fails if the tables are not those of this cluster.
+    /// SQL that begins a transaction, and fails if the tables do not belong to this cluster.
     begin: String,
-    /// A further statement that has to succeed in each transaction, or nothing.
+    /// An extra statement that must succeed at the start of every transaction. Empty if there is
+    /// none.
     pub condition: String,
 }
 
 impl Connection {
-    /// Takes a session that is in no transaction, and the statements that begin each one.
+    /// Wraps a session that has no open transaction. `begin` is the SQL that starts each one.
     pub fn new(session: Session, begin: String) -> Self {
         Self {
             session,
@@ -201,19 +215,20 @@ impl Connection {
         }
     }
 
-    /// Returns true if the connection is known to have ended.
+    /// Returns true if the connection is known to be closed.
     pub fn is_closed(&self) -> bool {
         self.session.client.is_closed()
     }
 
-    /// Runs one statement as a transaction of its own.
+    /// Executes a statement in its own transaction.
     pub async fn query(
         &self,
         statement: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Vec<Row>, DatabaseError> {
-        // The driver sends each request when it is first polled. So all three take one round trip, and a node that stands still
-        // holds no lock. After an error the server skips the statement, and `COMMIT` rolls back.
+        // The driver sends each request when it is first polled, so all three are pipelined into
+        // one round trip and a paused node never holds a lock. If `begin` fails, the server skips
+        // the statement, and `COMMIT` rolls back.
         let (begun, rows, committed) = join3(
             self.session
                 .execute(&format!("{}; {}", self.begin, self.condition)),
@@ -226,13 +241,14 @@ impl Connection {
     }
 }
 
-/// Fails after [`TIMEOUT`], also if the answer is there: a node that has stood still must not act on old rows.
-async fn in_time<T>(
-    answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+/// Awaits a database request, failing after [`TIMEOUT`] even if the response has arrived by then. A
+/// node that was paused must not act on stale rows.
+async fn with_timeout<T>(
+    request: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, DatabaseError> {
     let deadline = Instant::now() + TIMEOUT;
-    match timeout_at(deadline, answer).await {
-        Ok(answer) if Instant::now() < deadline => Ok(answer?),
+    match timeout_at(deadline, request).await {
+        Ok(result) if Instant::now() < deadline => Ok(result?),
         _ => Err(DatabaseError::Timeout),
     }
 }

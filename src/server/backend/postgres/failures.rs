@@ -1,4 +1,4 @@
-//! Counts and logs what goes wrong with the database.
+//! Counts and logs database failures.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -10,15 +10,16 @@ use super::connection::DatabaseError;
 use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 
-/// The failures of one part of a node.
+/// Reports the database failures of one component.
 pub(super) struct FailureReporter {
     router: Arc<Router>,
-    /// One for each kind of failure, of which there are few. A broken connection must not hide the reason why the next one fails.
+    /// One throttle per kind of failure, so that a broken connection does not hide the reason why
+    /// reconnecting fails. There are only a few kinds.
     throttles: Mutex<HashMap<String, LogThrottle>>,
 }
 
 impl FailureReporter {
-    /// Counts in the metrics of this router.
+    /// Creates a reporter that uses the router's counters.
     pub fn new(router: &Arc<Router>) -> Self {
         Self {
             router: Arc::clone(router),
@@ -26,24 +27,24 @@ impl FailureReporter {
         }
     }
 
-    /// Reports an error. `what` says what it means for the operator.
-    pub fn report(&self, what: &str, error: &DatabaseError) {
-        self.count_and_log(error.kind(), what, error);
+    /// Reports an error. `message` explains its impact to the operator.
+    pub fn report(&self, message: &str, error: &DatabaseError) {
+        self.count_and_log(error.kind(), message, error);
     }
 
-    /// Reports a state of a schema with which the node can go on.
-    pub fn warn(&self, what: &'static str, schema: &str) {
+    /// Reports a schema problem that does not stop the node from working.
+    pub fn warn(&self, message: &'static str, schema: &str) {
         self.count_and_log(
-            what.to_owned(),
-            what,
-            &format_args!("see the schema {schema}"),
+            message.to_owned(),
+            message,
+            &format_args!("see schema {schema}"),
         );
     }
 
-    fn count_and_log(&self, kind: String, what: &str, reason: &dyn Display) {
+    fn count_and_log(&self, kind: String, message: &str, reason: &dyn Display) {
         self.router.counters().postgres_errors.inc();
         if let Some(times) = locked(&self.throttles).entry(kind).or_default().allow() {
-            tracing::warn!(node = %self.router.me(), %reason, times, "{what}");
+            tracing::warn!(node = %self.router.me(), %reason, times, "{message}");
         }
     }
 }

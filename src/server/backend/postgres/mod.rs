@@ -1,7 +1,10 @@
-//! The operator's PostgreSQL database; see docs/guides/postgres.md. No message of a client waits for it.
+//! PostgreSQL integration: the archive and the transactional outbox. See `docs/guides/postgres.md`.
+//! Sending a message never waits for the database.
 //!
-//! *Invariant:* nothing outlives a transaction in a session of the server: no setting, lock, listener or named statement. A
-//! pooler gives that session to the operator's application next.
+//! *Invariant:* no session state outlives a transaction, whether a setting, lock, listener or
+//! prepared statement. A connection pooler may hand the same session to the operator's application
+//! next. Instead, every statement runs in a transaction that applies the settings it needs and
+//! verifies that the tables belong to this cluster.
 
 mod archive;
 mod connection;
@@ -15,7 +18,7 @@ pub(crate) use self::outbox::OutboxRelay;
 pub(crate) use self::schema::Database;
 use ringpost_base::id::{Generation, NodeId};
 
-/// Returns the name by which the tables know one run of a node.
+/// Returns the name that identifies one run of a node in the database.
 fn process_name(node: &NodeId, generation: Generation) -> String {
     format!("{node}@{}", generation.0)
 }

@@ -1,4 +1,4 @@
-//! A pool of connections to the database.
+//! A database connection pool.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,22 +9,23 @@ use tokio_postgres::Row;
 use super::connection::{Connection, DatabaseError, Parameters};
 use super::schema::Database;
 
-/// An older connection is not used again. So all connections of a node follow a changed URL, address or role, and none
-/// stays idle until a firewall forgets it.
+/// Connections older than this are not reused. This ensures that a changed URL, address or role
+/// eventually applies to all of them, and that none sits idle long enough for a firewall to drop
+/// it.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// Opens the connections of a pool. Each finds the tables as this node needs them.
-struct Opener {
+/// Opens the pool's connections. Each new connection checks and, if needed, migrates the schema.
+struct ConnectionManager {
     database: Arc<Database>,
-    statement_time: Duration,
+    statement_timeout: Duration,
 }
 
-impl managed::Manager for Opener {
+impl managed::Manager for ConnectionManager {
     type Type = Connection;
     type Error = DatabaseError;
 
     async fn create(&self) -> Result<Connection, DatabaseError> {
-        Box::pin(self.database.connect(self.statement_time)).await
+        Box::pin(self.database.connect(self.statement_timeout)).await
     }
 
     async fn recycle(
@@ -39,21 +40,25 @@ impl managed::Manager for Opener {
     }
 }
 
-/// Connections that are opened when they are needed.
-pub(super) struct Pool(managed::Pool<Opener>);
+/// A pool that opens connections on demand.
+pub(super) struct Pool(managed::Pool<ConnectionManager>);
 
-/// A connection of the pool. It is closed when it is dropped, because it may hang in a statement; see [`Self::release`].
-pub(super) struct PooledConnection(Option<Object<Opener>>);
+/// A connection checked out from the pool.
+///
+/// Dropping it closes it, because it may be stuck in a statement. Call [`Self::release`] to return
+/// it to the pool instead.
+pub(super) struct PooledConnection(Option<Object<ConnectionManager>>);
 
 impl Pool {
-    /// Creates a pool of at most `size` connections. The server ends a statement after `statement_time`.
-    pub fn new(database: Arc<Database>, size: usize, statement_time: Duration) -> Self {
-        let builder = managed::Pool::builder(Opener {
+    /// Creates a pool of up to `size` connections, whose statements time out after
+    /// `statement_timeout`.
+    pub fn new(database: Arc<Database>, size: usize, statement_timeout: Duration) -> Self {
+        let builder = managed::Pool::builder(ConnectionManager {
             database,
-            statement_time,
+            statement_timeout,
         })
         .max_size(size);
-        // Connections that are not needed then get old, and are closed.
+        // LIFO order lets surplus connections age out.
         let builder = builder.queue_mode(managed::QueueMode::Lifo);
         Self(
             builder
@@ -62,12 +67,13 @@ impl Pool {
         )
     }
 
-    /// Waits for a connection.
+    /// Checks out a connection, waiting if all are in use.
     pub async fn get(&self) -> Result<PooledConnection, DatabaseError> {
         self.get_if(String::new()).await
     }
 
-    /// Waits for a connection. Each of its transactions first runs `condition`, a statement that may raise an error.
+    /// Like [`Self::get`], but every transaction on the connection first runs `condition`, a
+    /// statement that may raise an error.
     pub async fn get_if(&self, condition: String) -> Result<PooledConnection, DatabaseError> {
         match self.0.get().await {
             Ok(mut connection) => {
@@ -79,7 +85,7 @@ impl Pool {
         }
     }
 
-    /// Runs one statement as a transaction of its own, on any connection.
+    /// Executes a statement in its own transaction, on any available connection.
     pub async fn query(
         &self,
         statement: &str,
@@ -91,7 +97,8 @@ impl Pool {
         Ok(rows)
     }
 
-    /// Opens a connection if the pool has none. A failure is left for the next caller to find.
+    /// Opens a connection if the pool is empty. Errors are ignored, and left for the next caller to
+    /// encounter.
     pub async fn open_one(&self) {
         if self.0.status().size == 0
             && let Ok(connection) = self.get().await
@@ -100,14 +107,14 @@ impl Pool {
         }
     }
 
-    /// Closes the idle connections that would not be used again.
+    /// Closes idle connections that are too old to be reused.
     pub fn close_old(&self) {
         self.0.retain(|_, metrics| metrics.age() < AGE_MAX);
     }
 }
 
 impl PooledConnection {
-    /// Gives the connection back, after its last statement has ended.
+    /// Returns the connection to the pool. Its last statement must have finished.
     pub fn release(mut self) {
         self.0.take();
     }

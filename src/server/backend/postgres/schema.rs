@@ -1,4 +1,4 @@
-//! Finds the tables of this cluster, and creates and migrates them.
+//! Locates this cluster's tables, and creates or migrates them as needed.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use super::failures::FailureReporter;
 use crate::credentials::{PostgresLogin, Reloaded};
 use crate::router::Router;
 
-/// Each runs once in a schema, in this order. A released one never changes, and a new one must let the nodes of the
-/// release before it go on.
+/// Each migration runs once per schema, in this order. A released migration never changes, and a
+/// new one must stay compatible with nodes running the previous release.
 const MIGRATIONS: [&str; 4] = [
     include_str!("migrations/1_outbox.sql"),
     include_str!("migrations/2_archive.sql"),
@@ -21,20 +21,22 @@ const MIGRATIONS: [&str; 4] = [
     include_str!("migrations/4_reactions.sql"),
 ];
 
-/// The advisory lock under which one node migrates at a time.
-const LOCK: i64 = i64::from_be_bytes(*b"ringpost");
-/// Maximum time for one statement of a migration.
-const MIGRATION_TIME: Duration = Duration::from_secs(10);
-/// Maximum wait of a migration for a lock. The application's statements on that table queue behind it for so long.
-const MIGRATION_LOCK_TIME_MS: u32 = 100;
-/// Time for which no connection of a node tries to migrate after one has not got a lock.
-const MIGRATION_PAUSE: Duration = Duration::from_secs(5);
-/// Maximum wait for a lock on a table or a row. Below the usual `deadlock_timeout`: if an operator's statement on several tables
-/// meets a transaction of ours, ours has to give way.
-const LOCK_TIME_MS: u32 = 750;
+/// The advisory lock that ensures only one node migrates at a time.
+const MIGRATION_LOCK: i64 = i64::from_be_bytes(*b"ringpost");
+/// Timeout for each statement in a migration.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a migration may wait for a table lock. The application's own statements on that table
+/// queue behind it for this long.
+const MIGRATION_LOCK_TIMEOUT_MS: u32 = 100;
+/// After a migration fails to get a lock, none of this node's connections retries it for this long.
+const MIGRATION_BACKOFF: Duration = Duration::from_secs(5);
+/// How long a statement may wait for a table or row lock. This is below the default
+/// `deadlock_timeout`, so that if an operator's multi-table statement deadlocks with one of our
+/// transactions, ours is the one that is aborted.
+const LOCK_TIMEOUT_MS: u32 = 750;
 
-/// The schemas that have tables of some cluster: the one that the node has used so far (`$1`), then those of the `search_path`
-/// in its order, then all others.
+/// Lists the schemas that contain any cluster's tables: first the one this node is already using
+/// (`$1`), then those in `search_path` order, then the rest.
 const SCHEMAS: &str = "
     SELECT quote_ident(nspname), place IS NOT NULL,
         has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AND NOT relrowsecurity
@@ -42,19 +44,20 @@ const SCHEMAS: &str = "
     WHERE relname = 'ringpost_cluster' AND relkind = 'r' AND relpersistence <> 't'
     ORDER BY quote_ident(nspname) = $1 DESC, place";
 
-/// The database as one node uses it. Names of schemas are quoted for SQL.
+/// A node's handle to the database. Schema names are stored as quoted SQL identifiers.
 pub(crate) struct Database {
     login: Arc<Reloaded<PostgresLogin>>,
     router: Arc<Router>,
-    /// The schema that the node has used so far. It stays there while that has tables, whatever becomes of the `search_path`.
+    /// The schema in use. The node sticks with it for as long as it contains the tables, even if
+    /// the `search_path` changes.
     schema: Mutex<Option<String>>,
-    /// When a migration last failed to get a lock.
+    /// When a migration last timed out waiting for a lock.
     migration_blocked_at: Mutex<Option<Instant>>,
     failures: FailureReporter,
 }
 
 impl Database {
-    /// Makes no connection yet.
+    /// Creates the handle without connecting.
     pub fn new(login: Arc<Reloaded<PostgresLogin>>, router: Arc<Router>) -> Self {
         Self {
             login,
@@ -65,29 +68,29 @@ impl Database {
         }
     }
 
-    /// Connects, and makes sure that the tables are there and belong to this cluster. The server ends a statement of the
-    /// connection after `statement_time`.
+    /// Connects, and ensures that the tables exist and belong to this cluster. Statements on the
+    /// connection time out after `statement_timeout`.
     pub(super) async fn connect(
         &self,
-        statement_time: Duration,
+        statement_timeout: Duration,
     ) -> Result<Connection, DatabaseError> {
         let session = Session::open(&self.login.load_full()).await?;
-        session.execute(&begin(MIGRATION_TIME)).await?;
+        session.execute(&begin(MIGRATION_TIMEOUT)).await?;
         if session.value("SELECT pg_is_in_recovery()").await? {
             return Err(DatabaseError::Standby);
         }
         let schema = self.find_schema(&session).await?;
-        // No other schema, or a missing table could be taken for that of another cluster.
-        let enter = format!("SET LOCAL search_path = {schema}");
-        session.execute(&enter).await?;
+        // Search only this schema, or a missing table could resolve to another cluster's table.
+        let set_search_path = format!("SET LOCAL search_path = {schema}");
+        session.execute(&set_search_path).await?;
         self.migrate(&session, &schema).await?;
         session.execute("COMMIT").await?;
         if locked(&self.schema).replace(schema.clone()).as_ref() != Some(&schema) {
-            tracing::info!(node = %self.router.me(), %schema, "this node uses the tables in PostgreSQL");
+            tracing::info!(node = %self.router.me(), %schema, "using the tables in PostgreSQL");
         }
-        let (begin, cluster) = (begin(statement_time), literal(self.cluster()));
+        let (begin, cluster) = (begin(statement_timeout), literal(self.cluster()));
         let begin = format!(
-            "{begin}; {enter}; SET LOCAL lock_timeout = {LOCK_TIME_MS}; SELECT ringpost_check({cluster})"
+            "{begin}; {set_search_path}; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; SELECT ringpost_check({cluster})"
         );
         Ok(Connection::new(session, begin))
     }
@@ -96,21 +99,27 @@ impl Database {
         &self.router.config.node.cluster
     }
 
-    /// Returns the schema that has the tables of this cluster, or else the first one of the `search_path`.
+    /// Returns the schema that contains this cluster's tables, falling back to the first schema in
+    /// the `search_path`.
     async fn find_schema(&self, session: &Session) -> Result<String, DatabaseError> {
         let used = locked(&self.schema).clone();
         let first: Option<String> = session
             .value("SELECT quote_ident(current_schema())")
             .await?;
-        let (mut is_first_taken, mut doubtful) = (false, None);
+        let (mut is_first_taken, mut warning) = (false, None);
         for row in session.query(SCHEMAS, &[(&used, Type::TEXT)]).await? {
             let (schema, is_in_path, is_readable): (String, bool, bool) =
                 (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
             if used.as_ref() == Some(&schema) {
-                // Without the right to use the schema this fails, where an unqualified name would only not be found.
+                // Without permission to use the schema, this qualified query reports the real
+                // cause. An unqualified name would merely not be found.
                 owner(session, &schema).await?;
                 if !is_in_path {
-                    self.failures.warn("in PostgreSQL the schema of the tables is no longer in the search_path; this node goes on there, but one that starts will not find them", &schema);
+                    self.failures.warn(
+                        "the PostgreSQL schema in use is no longer in the search_path; this node \
+                         keeps using it, but a node that starts will not find the tables",
+                        &schema,
+                    );
                 }
                 return Ok(schema);
             }
@@ -121,48 +130,53 @@ impl Database {
                 }
                 is_first_taken = true;
             } else if !is_readable {
-                let what = "in PostgreSQL a schema has tables that this user cannot read; this node makes new ones, which is wrong if those are of its cluster";
-                doubtful.get_or_insert((what, schema));
+                let message = "a PostgreSQL schema has tables that this user cannot read; \
+                    creating new tables, which is wrong if those belong to this cluster";
+                warning.get_or_insert((message, schema));
             } else if owner(session, &schema).await?.as_deref() == Some(self.cluster()) {
                 if is_in_path {
                     return Ok(schema);
                 }
-                // It may be another cluster with the same name, so these tables are neither used nor an error.
-                let what = "in PostgreSQL a schema outside the search_path has tables of a cluster with this name; this node makes new ones, and will not see those rows";
-                doubtful = Some((what, schema));
+                // They may belong to another cluster with the same name, so warn instead of using
+                // them or failing.
+                let message = "a PostgreSQL schema outside the search_path has tables for a \
+                    cluster with this name; creating new tables, so those rows will not be visible";
+                warning = Some((message, schema));
             }
         }
-        if let Some((what, schema)) = doubtful.filter(|_| !is_first_taken) {
-            self.failures.warn(what, &schema);
+        if let Some((message, schema)) = warning.filter(|_| !is_first_taken) {
+            self.failures.warn(message, &schema);
         }
         if let Some(schema) = &used {
             self.failures.warn(
-                "in PostgreSQL the tables are gone from their schema; this node makes new ones",
+                "the tables have disappeared from their PostgreSQL schema; creating new ones",
                 schema,
             );
         }
         first.ok_or(DatabaseError::NoSchema)
     }
 
-    /// Runs the missing migrations, and claims tables that have no cluster. With nothing to do it waits for no other node, and
-    /// needs no right to create a table.
+    /// Runs any pending migrations, and claims the tables if no cluster has yet.
+    ///
+    /// If there is nothing to do, this neither waits for other nodes nor needs permission to create
+    /// tables.
     async fn migrate(&self, session: &Session, schema: &str) -> Result<(), DatabaseError> {
         if self.is_claimed(session, schema).await? && version(session).await? >= MIGRATIONS.len() {
             return Ok(());
         }
-        let lock = format!("SELECT pg_advisory_xact_lock({LOCK})");
+        let lock = format!("SELECT pg_advisory_xact_lock({MIGRATION_LOCK})");
         session.execute(&lock).await?;
-        // Another node may have been first.
+        // Check again, because another node may have taken the lock first.
         let is_claimed = self.is_claimed(session, schema).await?;
         if !exists(session, "ringpost_migrations").await? {
             let create = "CREATE TABLE ringpost_migrations (version integer PRIMARY KEY)";
             session.execute(create).await?;
         }
-        let done = version(session).await?;
-        for (version, migration) in (1..).zip(MIGRATIONS).skip(done) {
-            let note = format!("INSERT INTO ringpost_migrations VALUES ({version})");
+        let applied = version(session).await?;
+        for (version, migration) in (1..).zip(MIGRATIONS).skip(applied) {
+            let record = format!("INSERT INTO ringpost_migrations VALUES ({version})");
             self.run_migration(session, migration).await?;
-            session.execute(&note).await?;
+            session.execute(&record).await?;
         }
         if !is_claimed {
             let claim = "INSERT INTO ringpost_cluster (name) VALUES ($1)";
@@ -173,14 +187,15 @@ impl Database {
         Ok(())
     }
 
-    /// Runs one migration, unless another session holds a lock that it needs, or has just held one.
+    /// Runs one migration, unless another session holds a lock that it needs or recently did.
     async fn run_migration(&self, session: &Session, migration: &str) -> Result<(), DatabaseError> {
-        // Each new connection comes here, so without a pause one of them would always be in the queue for the lock.
+        // Every new connection gets here, so without a backoff one of them would always be queued
+        // for the lock.
         let blocked_at = *locked(&self.migration_blocked_at);
-        if blocked_at.is_some_and(|at| at.elapsed() < MIGRATION_PAUSE) {
+        if blocked_at.is_some_and(|at| at.elapsed() < MIGRATION_BACKOFF) {
             return Err(DatabaseError::MigrationBlocked);
         }
-        let limit = format!("SET LOCAL lock_timeout = {MIGRATION_LOCK_TIME_MS}");
+        let limit = format!("SET LOCAL lock_timeout = {MIGRATION_LOCK_TIMEOUT_MS}");
         session.execute(&limit).await?;
         match session.execute(migration).await {
             Err(error) if error.is_lock_timeout() => {
@@ -191,7 +206,7 @@ impl Database {
         }
     }
 
-    /// Returns whether this cluster has claimed the tables. Fails if another one has.
+    /// Returns whether this cluster has claimed the tables. Fails if another cluster has.
     async fn is_claimed(&self, session: &Session, schema: &str) -> Result<bool, DatabaseError> {
         if !exists(session, "ringpost_cluster").await? {
             return Ok(false);
@@ -207,7 +222,8 @@ impl Database {
     }
 }
 
-/// Asks the catalog and not `to_regclass`, whose cache may not know what another node has just created.
+/// Returns whether `table` exists. This queries the catalog instead of using `to_regclass`, whose
+/// cache may miss a table that another node has just created.
 async fn exists(session: &Session, table: &str) -> Result<bool, DatabaseError> {
     let statement = format!(
         "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = '{table}')"
@@ -215,7 +231,7 @@ async fn exists(session: &Session, table: &str) -> Result<bool, DatabaseError> {
     session.value(&statement).await
 }
 
-/// Returns the number of migrations that have run.
+/// Returns the number of migrations that have been applied.
 async fn version(session: &Session) -> Result<usize, DatabaseError> {
     if !exists(session, "ringpost_migrations").await? {
         return Ok(0);
@@ -225,7 +241,7 @@ async fn version(session: &Session) -> Result<usize, DatabaseError> {
     Ok(version.try_into().unwrap_or_default())
 }
 
-/// Returns the name of the cluster that has claimed the tables of a schema.
+/// Returns the name of the cluster that has claimed a schema's tables.
 async fn owner(session: &Session, schema: &str) -> Result<Option<String>, DatabaseError> {
     let statement = format!("SELECT (SELECT name FROM {schema}.ringpost_cluster)");
     session.value(&statement).await

@@ -16,9 +16,9 @@ use super::rows::GapRow;
 /// Number of writers that are watched: those that have written last.
 pub(super) const WRITERS_MAX: usize = 128;
 /// Time without progress after which a writer that is no live member is given up. A node that starts needs it to meet the others.
-const PATIENCE_GONE: Duration = Duration::from_secs(5);
+const DEAD_WRITER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a live one. Its connection may hang in the old server for a while.
-const PATIENCE_LIVE: Duration = Duration::from_secs(60);
+const LIVE_WRITER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A row of `ringpost_writers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ struct Behind {
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     /// The count of a writer has just fallen.
-    pub has_gone_back: bool,
+    pub has_rolled_back: bool,
     /// What nobody will write again.
     pub gaps: Vec<GapRow>,
 }
@@ -77,7 +77,8 @@ impl CountMonitor {
     /// judged, because it has its own log. `now` is the time since the start of the node.
     pub fn observe(
         &mut self,
-        (now, unix_ms): (Duration, Millis),
+        now: Duration,
+        unix_ms: Millis,
         rows: &[WriterRow],
         own: &str,
         is_live: impl Fn(&str) -> bool,
@@ -92,7 +93,7 @@ impl CountMonitor {
                 continue;
             }
             let known = earlier.behind.get(&writer);
-            observed.has_gone_back |= known.is_none() && writer != own;
+            observed.has_rolled_back |= known.is_none() && writer != own;
             let behind = Behind {
                 events,
                 since: known
@@ -100,12 +101,12 @@ impl CountMonitor {
                     .map_or(now, |old| old.since),
                 noticed_ms: known.map_or(unix_ms, |known| known.noticed_ms),
             };
-            let patience = if is_live(&writer) {
-                PATIENCE_LIVE
+            let timeout = if is_live(&writer) {
+                LIVE_WRITER_TIMEOUT
             } else {
-                PATIENCE_GONE
+                DEAD_WRITER_TIMEOUT
             };
-            if writer == own || now < behind.since + patience {
+            if writer == own || now < behind.since + timeout {
                 self.behind.insert(writer.clone(), behind);
                 self.seen.insert(writer, seen);
                 continue;
@@ -138,14 +139,14 @@ mod tests {
 
     /// Returns whether the database has just gone back, and the counts of the gaps.
     fn observe(monitor: &mut CountMonitor, seconds: u64, rows: &[WriterRow]) -> (bool, Vec<u64>) {
-        let now = (Duration::from_secs(seconds), seconds * 1000);
-        let observed = monitor.observe(now, rows, "own", |writer| writer == "live");
+        let now = Duration::from_secs(seconds);
+        let observed = monitor.observe(now, seconds * 1000, rows, "own", |writer| writer == "live");
         let counts = observed.gaps.iter().map(|gap| gap.count);
-        (observed.has_gone_back, counts.collect())
+        (observed.has_rolled_back, counts.collect())
     }
 
     #[test]
-    fn what_a_dead_writer_has_lost_becomes_one_gap() {
+    fn records_one_gap_for_a_dead_writers_lost_events() {
         let mut monitor =
             CountMonitor::new(vec![row("dead", 30), row("rowless", 4), row("own", 9)]);
         let rows = [row("dead", 10)];
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_live_writer_has_time_to_write_again_as_long_as_it_makes_progress() {
+    fn waits_for_a_live_writer_while_it_makes_progress() {
         let mut monitor = CountMonitor::new(vec![row("live", 30)]);
         for (seconds, events) in [(0, 10), (50, 10), (55, 20), (110, 20), (112, 30), (500, 30)] {
             let observed = observe(&mut monitor, seconds, &[row("live", events)]);

@@ -23,7 +23,7 @@ use ringpost_messaging::limits::work;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use self::permits::{NoPermit, Permits};
+use self::permits::{PermitError, Permits};
 use self::tables::Side;
 use super::connection::DatabaseError;
 use super::failures::FailureReporter;
@@ -38,17 +38,17 @@ const READ_SESSIONS: usize = 4;
 /// Maximum number of requests that are under way, or wait for a session.
 const REQUESTS_MAX: usize = 1024;
 /// Maximum time for a batch, or for a part of a removal.
-const WRITE_TIME: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for which a page or a lookup waits for its permit.
-const PERMIT_TIME: Duration = Duration::from_secs(1);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of events that a lookup searches before it knows that the database is there. A feed is long only while that is away.
 const RECENT_EVENTS: usize = 10_000;
 /// Maximum time for a page or a lookup after it has its permit.
-const READ_TIME: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a node looks for removals that another one has left unfinished.
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);
 /// An expected count that no database reaches, so that all reads fail.
-const NOT_WHOLE: u64 = u64::MAX;
+const INCOMPLETE: u64 = u64::MAX;
 
 /// Why a page or a lookup has no result. A repeat may succeed.
 #[derive(Debug, thiserror::Error)]
@@ -57,10 +57,10 @@ enum ReadError {
     Database(#[from] DatabaseError),
     #[error("this node no longer serves the stream")]
     NotServed(Outcome),
-    #[error("the user has too many requests under way")]
+    #[error("the user has too many requests in flight")]
     TooMany,
-    #[error("the user's earlier requests have taken too long")]
-    BehindOwn,
+    #[error("the user's earlier requests took too long")]
+    UserBacklog,
 }
 
 impl From<Outcome> for ReadError {
@@ -75,7 +75,7 @@ pub(crate) struct Archive {
     /// The name of this process in `ringpost_writers`.
     name: String,
     /// The count of this process's events below which the archive is not read: a page would lack messages, or show deleted
-    /// ones. [`NOT_WHOLE`] while the node writes events again.
+    /// ones. [`INCOMPLETE`] while the node writes events again.
     expected_count: AtomicU64,
     /// One session for the feed and one for removals, which readers cannot take.
     writers: Pool,
@@ -96,8 +96,8 @@ impl Archive {
             expected_count: AtomicU64::new(0),
             failures: FailureReporter::new(&router),
             router,
-            writers: Pool::new(Arc::clone(&database), 2, WRITE_TIME),
-            readers: Pool::new(database, READ_SESSIONS, READ_TIME),
+            writers: Pool::new(Arc::clone(&database), 2, WRITE_TIMEOUT),
+            readers: Pool::new(database, READ_SESSIONS, READ_TIMEOUT),
             read_permits: Permits::new(READ_SESSIONS),
             removed: Notify::new(),
         }
@@ -111,20 +111,22 @@ impl Archive {
     ) {
         tokio::join!(
             writer::run(&self, saved),
-            self.keep_purging(),
-            self.answer_all(requests)
+            self.purge_loop(),
+            self.serve_requests(requests)
         );
     }
 
     fn report(&self, reason: &DatabaseError) {
-        let what = if reason.is_missing_partition() {
-            "ringpost_messages has no partition for a message; it waits for one, unless it is older than all partitions"
-        } else if reason.is_about_data() {
-            "PostgreSQL refuses a row of the archive; a message is given up if that goes on"
+        let message = if reason.is_missing_partition() {
+            "ringpost_messages has no partition for a message; waiting for one, unless the \
+             message is older than all partitions"
+        } else if reason.is_data_error() {
+            "PostgreSQL rejected an archive row; the message will be dropped if this persists"
         } else {
-            "PostgreSQL cannot be used for the archive; messages go on, and are written later"
+            "PostgreSQL cannot be used for the archive; messages are still delivered, and will be \
+             archived later"
         };
-        self.failures.report(what, reason);
+        self.failures.report(message, reason);
     }
 
     /// Waits for a connection that reads only an archive which has all that this node has written.
@@ -136,7 +138,7 @@ impl Archive {
     }
 
     /// Each round also shows whether the database can be written.
-    async fn keep_purging(&self) {
+    async fn purge_loop(&self) {
         loop {
             // A login may take longer than a page has, and would then be broken off each time.
             self.readers.close_old();
@@ -152,24 +154,24 @@ impl Archive {
     async fn purge(&self) -> Result<(), DatabaseError> {
         let database = self.writers.get().await?;
         while tables::purge(&database).await? {}
-        tables::forget_marks(&database, self.router.sent_marks_ms()).await?;
-        tables::forget_writers(&database).await?;
+        tables::delete_old_tombstones(&database, self.router.sent_marks_ms()).await?;
+        tables::delete_old_writers(&database).await?;
         database.release();
         Ok(())
     }
 
-    async fn answer_all(&self, mut requests: mpsc::Receiver<ArchiveRequest>) {
-        let mut under_way = FuturesUnordered::new();
+    async fn serve_requests(&self, mut requests: mpsc::Receiver<ArchiveRequest>) {
+        let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(request) = requests.recv(), if under_way.len() < REQUESTS_MAX => under_way.push(self.answer(request)),
-                Some(()) = under_way.next() => {}
+                Some(request) = requests.recv(), if in_flight.len() < REQUESTS_MAX => in_flight.push(self.handle_request(request)),
+                Some(()) = in_flight.next() => {}
                 else => return,
             }
         }
     }
 
-    async fn answer(&self, request: ArchiveRequest) {
+    async fn handle_request(&self, request: ArchiveRequest) {
         match request {
             ArchiveRequest::Page {
                 mut page,
@@ -182,23 +184,23 @@ impl Archive {
                 account.add(Duration::from_micros(work::ARCHIVE_US.into()));
                 let read = {
                     let read =
-                        std::pin::pin!(self.in_time(user.as_ref(), self.complete(&mut page)));
+                        std::pin::pin!(self.with_limits(user.as_ref(), self.complete(&mut page)));
                     self.router.clock().charge_polls(&account, read).await
                 };
-                let answer = match read {
+                let response = match read {
                     Ok(()) => archive_answer(&page, Coverage::Whole),
-                    Err(ReadError::Database(_) | ReadError::TooMany | ReadError::BehindOwn) => {
+                    Err(ReadError::Database(_) | ReadError::TooMany | ReadError::UserBacklog) => {
                         without_archive
                     }
                     Err(ReadError::NotServed(outcome)) => Err(outcome),
                 };
-                self.router.resume(reply_to, answer.into());
+                self.router.resume(reply_to, response.into());
             }
             ArchiveRequest::Lookup(lookup) => {
                 let found = self.find(&lookup.stream, &lookup.target);
-                let target = match self.in_time(lookup.user.as_ref(), found).await {
+                let target = match self.with_limits(lookup.user.as_ref(), found).await {
                     Ok(found) => found.ok_or(Outcome::NotFound),
-                    Err(ReadError::Database(_) | ReadError::BehindOwn) => Err(Outcome::Unreachable),
+                    Err(ReadError::Database(_) | ReadError::UserBacklog) => Err(Outcome::Unreachable),
                     Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
                 };
                 self.router
@@ -208,20 +210,20 @@ impl Archive {
     }
 
     /// Runs a read with a permit of its user and within its limits of time, and reports a failure of the database.
-    async fn in_time<T>(
+    async fn with_limits<T>(
         &self,
         user: Option<&UserId>,
         read: impl Future<Output = Result<T, ReadError>>,
     ) -> Result<T, ReadError> {
-        let late = || Err(DatabaseError::Timeout.into());
-        let result = match self.read_permits.take(user, PERMIT_TIME).await {
-            Ok(_permit) => timeout(READ_TIME, read).await.unwrap_or_else(|_| late()),
-            Err(NoPermit::Late) => late(),
-            Err(NoPermit::TooMany) => Err(ReadError::TooMany),
-            Err(NoPermit::BehindOwn) => Err(ReadError::BehindOwn),
+        let timed_out = || Err(DatabaseError::Timeout.into());
+        let result = match self.read_permits.acquire(user, PERMIT_TIMEOUT).await {
+            Ok(_permit) => timeout(READ_TIMEOUT, read).await.unwrap_or_else(|_| timed_out()),
+            Err(PermitError::TimedOut) => timed_out(),
+            Err(PermitError::TooMany) => Err(ReadError::TooMany),
+            Err(PermitError::UserBacklog) => Err(ReadError::UserBacklog),
         };
         // A user who sends too many requests must not be able to raise the alert about the database.
-        if let Err(ReadError::TooMany | ReadError::BehindOwn) = &result {
+        if let Err(ReadError::TooMany | ReadError::UserBacklog) = &result {
             self.router.counters().archive_over_share.inc();
         }
         if let Err(ReadError::Database(error)) = &result {
@@ -247,8 +249,8 @@ impl Archive {
         // Nearly always the position is that of a message.
         for reach in [0, Offset::MAX] {
             if let Some(first) = page.sought() {
-                let range = (first, first.saturating_add(reach));
-                for (at, record) in tables::near(&database, &stream, range).await? {
+                let last = first.saturating_add(reach);
+                for (at, record) in tables::near(&database, &stream, first, last).await? {
                     page.offer(at, &record);
                 }
             }
@@ -286,7 +288,7 @@ impl Archive {
         let in_feed = |events_max| {
             self.router.read_served(stream, |served, _| {
                 // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
-                let mut records = served.copy.unarchived(stream, Offset::MAX).take(events_max);
+                let mut records = served.replica.unarchived(stream, Offset::MAX).take(events_max);
                 records
                     .find(|record| target.is_of(&record.message))
                     .cloned()

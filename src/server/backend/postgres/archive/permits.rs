@@ -14,20 +14,20 @@ const USER_REQUESTS_MAX: usize = 128;
 
 /// Why a request has got no permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoPermit {
+pub(super) enum PermitError {
     /// Its user has [`USER_REQUESTS_MAX`] others. It has not waited.
     TooMany,
     /// Its user's earlier requests have taken all its time.
-    BehindOwn,
+    UserBacklog,
     /// The database is too slow for the requests of all.
-    Late,
+    TimedOut,
 }
 
 /// The right to use one session, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Permit<'a> {
-    _of_all: SemaphorePermit<'a>,
-    _of_user: Option<OwnedSemaphorePermit>,
+    _shared: SemaphorePermit<'a>,
+    _per_user: Option<OwnedSemaphorePermit>,
 }
 
 /// The permits for some sessions, of which one user has at most half.
@@ -50,32 +50,32 @@ impl Permits {
     }
 
     /// Waits for a permit, for at most `time`. Only a request without a `user` may have any of the sessions.
-    pub async fn take(
+    pub async fn acquire(
         &self,
         user: Option<&UserId>,
         time: Duration,
-    ) -> Result<Permit<'_>, NoPermit> {
-        let (deadline, mut of_user) = (Instant::now() + time, None);
-        if let Some(own) = user.map(|user| self.of(user.account())) {
+    ) -> Result<Permit<'_>, PermitError> {
+        let (deadline, mut user_permit) = (Instant::now() + time, None);
+        if let Some(own) = user.map(|user| self.user_semaphore(user.account())) {
             if Arc::strong_count(&own) > USER_REQUESTS_MAX {
-                return Err(NoPermit::TooMany);
+                return Err(PermitError::TooMany);
             }
             let permit = timeout_at(deadline, own.acquire_owned()).await;
-            of_user = Some(
+            user_permit = Some(
                 permit
                     .ok()
                     .and_then(Result::ok)
-                    .ok_or(NoPermit::BehindOwn)?,
+                    .ok_or(PermitError::UserBacklog)?,
             );
         }
         let permit = timeout_at(deadline, self.all.acquire()).await;
         Ok(Permit {
-            _of_all: permit.ok().and_then(Result::ok).ok_or(NoPermit::Late)?,
-            _of_user: of_user,
+            _shared: permit.ok().and_then(Result::ok).ok_or(PermitError::TimedOut)?,
+            _per_user: user_permit,
         })
     }
 
-    fn of(&self, user: UserId) -> Arc<Semaphore> {
+    fn user_semaphore(&self, user: UserId) -> Arc<Semaphore> {
         let mut by_user = locked(&self.by_user);
         by_user
             .get(&user)
@@ -96,18 +96,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_user_with_many_requests_holds_up_only_its_own() {
+    async fn a_user_with_many_requests_does_not_delay_others() {
         let permits = Permits::new(4);
         let [eve, ann] = ["eve", "ann"].map(|name| UserId::new(name).unwrap());
-        let take = |user| Box::pin(permits.take(Some(user), Duration::from_secs(60)));
-        let mut flood: Vec<_> = (0..USER_REQUESTS_MAX).map(|_| take(&eve)).collect();
-        let begun = flood.iter_mut().filter_map(FutureExt::now_or_never);
-        let begun: Vec<_> = begun.map(Result::unwrap).collect();
-        assert_eq!(begun.len(), 2);
-        assert_eq!(take(&eve).await.unwrap_err(), NoPermit::TooMany);
-        assert!(take(&ann).await.is_ok());
+        let acquire = |user| Box::pin(permits.acquire(Some(user), Duration::from_secs(60)));
+        let mut flood: Vec<_> = (0..USER_REQUESTS_MAX).map(|_| acquire(&eve)).collect();
+        let granted = flood.iter_mut().filter_map(FutureExt::now_or_never);
+        let granted: Vec<_> = granted.map(Result::unwrap).collect();
+        assert_eq!(granted.len(), 2);
+        assert_eq!(acquire(&eve).await.unwrap_err(), PermitError::TooMany);
+        assert!(acquire(&ann).await.is_ok());
         flood.pop();
-        let late = permits.take(Some(&eve), Duration::ZERO).await;
-        assert_eq!(late.unwrap_err(), NoPermit::BehindOwn);
+        let late = permits.acquire(Some(&eve), Duration::ZERO).await;
+        assert_eq!(late.unwrap_err(), PermitError::UserBacklog);
     }
 }

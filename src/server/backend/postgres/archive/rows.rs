@@ -117,7 +117,7 @@ fn reactors(reactions: &Reactions) -> BTreeMap<&str, u64> {
 }
 
 fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("rows have a JSON form")
+    serde_json::to_string(value).expect("rows serialize to JSON")
 }
 
 /// Returns the column `key`, as the text of a `uuid`.
@@ -186,7 +186,7 @@ impl Batch {
     ) -> Self {
         let (mut removals, mut gaps, mut too_old) = (Vec::new(), gaps.to_vec(), 0);
         let mut records = Vec::<(&StreamKey, MessageKey, MessageRecord)>::new();
-        let mut places = HashMap::<MessageKey, Vec<usize>>::new();
+        let mut indexes = HashMap::<MessageKey, Vec<usize>>::new();
         for event in events {
             let stream = || event.only_stream().map(StreamKey::full_name);
             match &event.kind {
@@ -198,16 +198,16 @@ impl Batch {
                 }
                 EventKind::Message(record) | EventKind::Changed(record) => {
                     let key = record.message.key(&event.stream);
-                    let places = places.entry(key).or_default();
-                    let same = places
+                    let indexes = indexes.entry(key).or_default();
+                    let same = indexes
                         .iter()
-                        .find(|place| records[**place].2.is_same(record, dedupe_ms));
-                    if let Some(&place) = same {
-                        let known = &mut records[place].2;
+                        .find(|index| records[**index].2.is_same(record, dedupe_ms));
+                    if let Some(&index) = same {
+                        let known = &mut records[index].2;
                         let earlier = std::mem::replace(known, record.clone());
                         known.update(&earlier);
                     } else {
-                        places.push(records.len());
+                        indexes.push(records.len());
                         records.push((&event.stream, key, record.clone()));
                     }
                 }
@@ -334,7 +334,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_id_survives_its_column(id in "[\\x00\\x0101a]{1,8}") {
+        fn id_escaping_round_trips(id in "[\\x00\\x0101a]{1,8}") {
             prop_assert!(!escaped(&id).contains('\0'));
             prop_assert_eq!(unescaped(&escaped(&id)), id);
         }

@@ -22,7 +22,7 @@ const PURGE_ROWS: i64 = 2000;
 /// Number of rows that lose a user's reactions in one statement. A row may have thousands of reactions, and is written anew.
 const UNREACT_ROWS: i64 = 100;
 /// Number of marks that a node takes at once.
-const PURGE_MARKS: i64 = 100;
+const PURGE_TOMBSTONES: i64 = 100;
 /// Number of rows among which the one after a position is sought. Most have another history only after losses of all data.
 const NEAR_ROWS: i64 = 100;
 /// Number of rows that `ringpost_writers` keeps. Far more than a node watches, so that it misses none of those.
@@ -136,13 +136,13 @@ pub(super) async fn oldest_partition(
 pub(super) async fn purge(database: &Connection) -> Result<bool, DatabaseError> {
     // In a random order, so that a mark which fails does not hold up the same others each time.
     let open = format!(
-        "SELECT stream, sender, version FROM ringpost_removals WHERE done_at IS NULL ORDER BY random() LIMIT {PURGE_MARKS}"
+        "SELECT stream, sender, version FROM ringpost_removals WHERE done_at IS NULL ORDER BY random() LIMIT {PURGE_TOMBSTONES}"
     );
-    let marks = database.query(&open, &[]).await?;
-    let mut has_worked = false;
-    for mark in &marks {
-        let (stream, sender): (&str, &str) = (mark.try_get(0)?, mark.try_get(1)?);
-        let version: i64 = mark.try_get(2)?;
+    let tombstones = database.query(&open, &[]).await?;
+    let mut made_progress = false;
+    for tombstone in &tombstones {
+        let (stream, sender): (&str, &str) = (tombstone.try_get(0)?, tombstone.try_get(1)?);
+        let version: i64 = tombstone.try_get(2)?;
         // The server plans with the values, so it picks the index. Rows that others have locked are left for the next time.
         let covered = "FROM ringpost_messages WHERE ($1 = '' OR stream = $1) AND ($2 = '' OR sender = $2) AND version <= $3";
         // A reaction is never older than its message, so a mark for all senders leaves none of those that it covers.
@@ -169,14 +169,14 @@ pub(super) async fn purge(database: &Connection) -> Result<bool, DatabaseError> 
             (&version, Type::INT8),
         ];
         // The messages go first, so that they do not wait for a slow search of reactions.
-        has_worked |= !database.query(&delete, &parameters).await?.is_empty()
+        made_progress |= !database.query(&delete, &parameters).await?.is_empty()
             || !database.query(&unreact, &parameters).await?.is_empty();
     }
-    Ok(has_worked)
+    Ok(made_progress)
 }
 
 /// Deletes the marks whose rows have been gone for this long.
-pub(super) async fn forget_marks(
+pub(super) async fn delete_old_tombstones(
     database: &Connection,
     age_ms: Millis,
 ) -> Result<(), DatabaseError> {
@@ -188,7 +188,7 @@ pub(super) async fn forget_marks(
 }
 
 /// Deletes the rows of the writers that have been silent for longest, if there are too many.
-pub(super) async fn forget_writers(database: &Connection) -> Result<(), DatabaseError> {
+pub(super) async fn delete_old_writers(database: &Connection) -> Result<(), DatabaseError> {
     let statement = format!(
         "DELETE FROM ringpost_writers WHERE writer IN (SELECT writer FROM ringpost_writers ORDER BY written_at DESC OFFSET {WRITER_ROWS})"
     );
@@ -199,7 +199,8 @@ pub(super) async fn forget_writers(database: &Connection) -> Result<(), Database
 pub(super) async fn near(
     database: &Connection,
     stream: &StreamKey,
-    (first, last): (Offset, Offset),
+    first: Offset,
+    last: Offset,
 ) -> Result<Vec<(Position, MessageRecord)>, DatabaseError> {
     let by = |epoch: &str, offset: &str| {
         format!(
@@ -246,9 +247,9 @@ pub(super) async fn page(
     query: &PageQuery,
     side: Side,
 ) -> Result<(Vec<MessageRecord>, bool), DatabaseError> {
-    let (place, count, beyond, order) = match side {
-        Side::Before(place) => (place, query.count, "<", "version DESC, last_offset DESC"),
-        Side::After(place) => (Some(place), query.count / 2, ">", "version, last_offset"),
+    let (key, count, beyond, order) = match side {
+        Side::Before(key) => (key, query.count, "<", "version DESC, last_offset DESC"),
+        Side::After(key) => (Some(key), query.count / 2, ">", "version, last_offset"),
     };
     // The mark of the whole stream bounds the range, so the rows of a large room that wait to be deleted are not read.
     // Reactions count with all their users, because the node has to read those.
@@ -262,8 +263,8 @@ pub(super) async fn page(
                 ORDER BY {order} LIMIT $5) AS nearest
         ) AS sized WHERE bytes_through - bytes < $6 ORDER BY {order}"#
     );
-    let (version, offset) = place.map_or((i64::MAX, 0), |place| {
-        (bigint(place.version.0), bigint(place.offset))
+    let (version, offset) = key.map_or((i64::MAX, 0), |key| {
+        (bigint(key.version.0), bigint(key.offset))
     });
     let parameters: [(&(dyn ToSql + Sync), _); 6] = [
         (&query.stream.full_name(), Type::TEXT),

@@ -72,9 +72,9 @@ struct Recent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Missing {
     /// Number of events that will be written again.
-    pub recorded: usize,
+    pub requeued: usize,
     /// Number of events that the log no longer has.
-    pub forgotten: u64,
+    pub evicted: u64,
 }
 
 /// The log of one writer, and what it has to write again.
@@ -88,13 +88,13 @@ pub(super) struct WriteLog {
     fork_count: Option<u64>,
     recent: [Recent; Class::ALL.len()],
     /// No event that the log has forgotten has a higher count.
-    forgotten_count: u64,
+    evicted_count: u64,
     /// When the newest forgotten event happened.
-    forgotten_ms: Millis,
+    evicted_ms: Millis,
     /// When the newest forgotten delete or removal happened. No message up to then is written again when the database goes back.
-    forgotten_removal_at: Version,
+    evicted_removal_at: Version,
     /// Events that have to be written again. They come from `recent`, and the feed waits until they are back there.
-    again: VecDeque<Arc<FeedEvent>>,
+    to_rewrite: VecDeque<Arc<FeedEvent>>,
     /// Gaps that have to be written after them.
     gaps: Vec<GapRow>,
 }
@@ -115,13 +115,13 @@ impl WriteLog {
     }
 
     /// Returns when the newest event happened that the log no longer has, or 0.
-    pub fn forgotten_ms(&self) -> Millis {
-        self.forgotten_ms
+    pub fn evicted_ms(&self) -> Millis {
+        self.evicted_ms
     }
 
     /// Returns true while events wait to be written again.
     pub fn is_repairing(&self) -> bool {
-        !self.again.is_empty()
+        !self.to_rewrite.is_empty()
     }
 
     /// Notes a batch that the database has committed, and its count after that.
@@ -136,22 +136,22 @@ impl WriteLog {
                 at_ms: now_ms,
             });
         }
-        self.forget_old(now_ms);
+        self.evict_old(now_ms);
     }
 
     /// Forgets what is beyond the bounds. Call it only when the database has just shown that it has everything: a failover may
     /// take longer than the log lasts.
-    pub fn forget_old(&mut self, now_ms: Millis) {
+    pub fn evict_old(&mut self, now_ms: Millis) {
         for (class, recent) in Class::ALL.into_iter().zip(&mut self.recent) {
             while let Some(oldest) = recent.events.front()
                 && (recent.bytes > class.bytes_max() || oldest.at_ms + class.age_max_ms() < now_ms)
             {
                 if class != Class::Message {
-                    self.forgotten_removal_at = self.forgotten_removal_at.max(oldest.event.at);
+                    self.evicted_removal_at = self.evicted_removal_at.max(oldest.event.at);
                 }
                 recent.bytes -= oldest.event.size();
-                self.forgotten_count = self.forgotten_count.max(oldest.count);
-                self.forgotten_ms = self.forgotten_ms.max(oldest.event.at.unix_ms());
+                self.evicted_count = self.evicted_count.max(oldest.count);
+                self.evicted_ms = self.evicted_ms.max(oldest.event.at.unix_ms());
                 recent.events.pop_front();
             }
             // A burst leaves a large buffer behind.
@@ -163,54 +163,54 @@ impl WriteLog {
 
     /// Forgets the messages that a forgotten delete or removal may be about, or a repair would bring back their text. Returns
     /// how many of them were waiting to be written again.
-    fn forget_removed_messages(&mut self) -> u64 {
+    fn evict_removed_messages(&mut self) -> u64 {
         // This compares times and not counts, because a repair writes a delete before its message, and so gives it the lower count.
-        let removal_at = self.forgotten_removal_at;
+        let removal_at = self.evicted_removal_at;
         let is_kept =
             |event: &FeedEvent| Class::of(event) != Class::Message || event.at > removal_at;
         let Recent { events, bytes } = &mut self.recent[Class::Message as usize];
         for written in events.iter().filter(|written| !is_kept(&written.event)) {
             *bytes -= written.event.size();
-            self.forgotten_count = self.forgotten_count.max(written.count);
+            self.evicted_count = self.evicted_count.max(written.count);
         }
         events.retain(|written| is_kept(&written.event));
-        let waiting = self.again.len();
-        self.again.retain(|event| is_kept(event));
-        (waiting - self.again.len()) as u64
+        let waiting = self.to_rewrite.len();
+        self.to_rewrite.retain(|event| is_kept(event));
+        (waiting - self.to_rewrite.len()) as u64
     }
 
     /// Takes a count of the database that is lower than [`Self::count`], and queues the events after it.
-    pub fn go_back(&mut self, count: u64) -> Missing {
-        let mut forgotten = self.forget_removed_messages();
+    pub fn roll_back(&mut self, count: u64) -> Missing {
+        let mut evicted = self.evict_removed_messages();
         let all = self.recent.iter().flat_map(|recent| &recent.events);
         let known = all.filter(|written| written.count > count).count();
         // A restore may lead into the history before an earlier failover. Writing too much does no harm.
         let fork_count = self.fork_count.map_or(count, |fork| fork.min(count));
         self.fork_count = Some(fork_count);
-        let recorded = self.write_again_after(fork_count);
-        if self.forgotten_count > count {
-            forgotten += (self.count - count).saturating_sub(known as u64).max(1);
-            self.forgotten_count = count;
+        let requeued = self.requeue_after(fork_count);
+        if self.evicted_count > count {
+            evicted += (self.count - count).saturating_sub(known as u64).max(1);
+            self.evicted_count = count;
         }
         self.highest_count = self.highest_count.max(self.count);
         self.count = count;
         Missing {
-            recorded,
-            forgotten,
+            requeued,
+            evicted,
         }
     }
 
     /// Queues all events, for a copy of the table that may lack the last rows.
-    pub fn write_all_again(&mut self) -> Missing {
-        let forgotten = self.forget_removed_messages();
+    pub fn requeue_all(&mut self) -> Missing {
+        let evicted = self.evict_removed_messages();
         Missing {
-            recorded: self.write_again_after(0),
-            forgotten,
+            requeued: self.requeue_after(0),
+            evicted,
         }
     }
 
     /// Queues the events that were written after this count. Returns their number.
-    fn write_again_after(&mut self, count: u64) -> usize {
+    fn requeue_after(&mut self, count: u64) -> usize {
         let mut events = Vec::new();
         for recent in &mut self.recent {
             let kept = recent
@@ -222,15 +222,15 @@ impl WriteLog {
             }
         }
         let number = events.len();
-        self.write_again(events);
+        self.requeue(events);
         number
     }
 
     /// Queues events, before those of their class that wait already.
-    pub fn write_again(&mut self, mut events: Vec<Arc<FeedEvent>>) {
-        events.extend(self.again.drain(..));
+    pub fn requeue(&mut self, mut events: Vec<Arc<FeedEvent>>) {
+        events.extend(self.to_rewrite.drain(..));
         events.sort_by_key(|event| Class::of(event));
-        self.again = events.into();
+        self.to_rewrite = events.into();
     }
 
     /// Queues a gap.
@@ -241,7 +241,7 @@ impl WriteLog {
     /// Returns the next transaction that the archive needs, within these limits. A single event may exceed `bytes_max`.
     pub fn next_repair(&self, events_max: usize, bytes_max: usize) -> Option<Repair> {
         let (mut events, mut bytes) = (Vec::new(), 0);
-        for event in self.again.iter().take(events_max) {
+        for event in self.to_rewrite.iter().take(events_max) {
             if bytes < bytes_max {
                 bytes += event.size();
                 events.push(Arc::clone(event));
@@ -265,18 +265,18 @@ impl WriteLog {
 
     /// Notes that the database has committed the last result of [`Self::next_repair`], and its count after that.
     pub fn repaired(&mut self, now_ms: Millis, repair: &Repair, count: u64) {
-        self.again.drain(..repair.events.len());
+        self.to_rewrite.drain(..repair.events.len());
         // Gaps count like forgotten events. So if the database loses their rows, too, there is a new one.
         for gap in self.gaps.drain(..repair.gaps.len()) {
-            self.forgotten_count = count;
-            self.forgotten_ms = self.forgotten_ms.max(gap.last_ts);
+            self.evicted_count = count;
+            self.evicted_ms = self.evicted_ms.max(gap.last_ts);
         }
         self.add(now_ms, &repair.events, count);
     }
 
     /// Gives up the first event that waits to be written again, and queues this gap in its place.
-    pub fn give_up_first(&mut self, gap: GapRow) {
-        self.again.pop_front();
+    pub fn drop_first(&mut self, gap: GapRow) {
+        self.to_rewrite.pop_front();
         self.add_gap(gap);
     }
 }
@@ -334,11 +334,11 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_database_lacks_is_written_again_and_removals_first() {
+    fn rewrites_only_missing_events_starting_with_removals() {
         use Class::{Delete, Message, Removal};
         let mut log = written(&[Removal, Message, Message, Delete, Message, Removal], 1);
-        let missing = log.go_back(2);
-        assert_eq!((missing.recorded, missing.forgotten), (4, 0));
+        let missing = log.roll_back(2);
+        assert_eq!((missing.requeued, missing.evicted), (4, 0));
         assert_eq!(repair(&mut log, 10), [6, 4, 3, 5]);
         assert_eq!(log.count(), 6);
     }
@@ -346,70 +346,70 @@ mod tests {
     #[test]
     fn a_second_failover_during_the_repair_loses_nothing() {
         let mut log = written(&[Class::Message; 5], 1);
-        log.go_back(1);
+        log.roll_back(1);
         assert_eq!(repair(&mut log, 2), [2, 3]);
-        assert_eq!(log.go_back(2).forgotten, 0);
+        assert_eq!(log.roll_back(2).evicted, 0);
         assert_eq!(repair(&mut log, 10), [2, 3, 4, 5]);
     }
 
     #[test]
-    fn a_restore_into_the_history_before_a_failover_loses_no_delete() {
+    fn a_restore_to_before_a_failover_loses_no_delete() {
         use Class::{Delete, Message};
         let mut log = written(&[Message, Message, Message, Delete], 1);
-        log.go_back(1);
+        log.roll_back(1);
         assert_eq!(repair(&mut log, 10), [4, 2, 3]);
-        log.go_back(3);
+        log.roll_back(3);
         assert!(repair(&mut log, 10).contains(&4));
     }
 
     #[test]
-    fn a_message_is_not_kept_longer_than_a_delete_that_may_be_about_it() {
+    fn a_message_does_not_outlive_a_delete_that_may_target_it() {
         let classes = [[Class::Message].as_slice(), &vec![Class::Delete; 20_000]].concat();
         let mut log = written(&classes, 1);
-        assert!(log.go_back(0).forgotten > 0);
+        assert!(log.roll_back(0).evicted > 0);
         let all = log.next_repair(usize::MAX, usize::MAX).unwrap().events;
         assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
     }
 
     #[test]
-    fn a_message_goes_with_its_delete_also_if_a_repair_has_put_the_delete_first() {
+    fn evicts_a_message_with_its_delete_after_a_repair_reorders_them() {
         // After one step the message still waits to be written again.
         for steps in [1, 2] {
             let mut log = written(&[Class::Message, Class::Delete], 1);
-            log.go_back(0);
+            log.roll_back(0);
             assert_eq!(repair(&mut log, steps), [2, 1][..steps]);
             for number in 3..20_000 {
                 log.add(0, &[event(Class::Delete, number, 1)], log.count() + 1);
             }
-            let missing = log.go_back(0);
-            assert_eq!(missing.recorded as u64 + missing.forgotten, 19_999);
+            let missing = log.roll_back(0);
+            assert_eq!(missing.requeued as u64 + missing.evicted, 19_999);
             let all = log.next_repair(usize::MAX, usize::MAX).unwrap().events;
             assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
         }
     }
 
     #[test]
-    fn a_flood_of_messages_pushes_out_no_delete_and_is_counted_as_forgotten() {
+    fn a_flood_of_messages_evicts_no_delete() {
         let classes = [[Class::Delete].as_slice(), &[Class::Message; 40]].concat();
         let mut log = written(&classes, MIB);
-        let missing = log.go_back(0);
-        assert_eq!((missing.recorded, missing.forgotten), (32, 9));
+        let missing = log.roll_back(0);
+        assert_eq!((missing.requeued, missing.evicted), (32, 9));
         assert_eq!(repair(&mut log, 2), [1, 11]);
     }
 
     #[test]
-    fn old_messages_are_a_loss_only_if_the_database_goes_back_before_them() {
-        for (count, forgotten) in [(2, 0), (1, 1), (0, 2)] {
+    fn evicted_messages_are_lost_only_if_the_rollback_reaches_them() {
+        for (count, evicted) in [(2, 0), (1, 1), (0, 2)] {
             let mut log = written(&[Class::Message, Class::Message, Class::Removal], 1);
-            log.forget_old(16 * MINUTE_MS);
-            assert_eq!(log.go_back(count).forgotten, forgotten);
+            log.evict_old(16 * MINUTE_MS);
+            assert_eq!(log.roll_back(count).evicted, evicted);
             assert_eq!(repair(&mut log, 10), [3]);
-            assert_eq!(log.count(), 3, "other nodes see that it is mended");
+            assert_eq!(log.count(), 3, "other nodes should see the count restored");
         }
     }
 
     #[test]
-    fn a_gap_that_the_database_loses_is_noted_again() {
+    fn records_a_gap_again_if_the_database_loses_it() {
         let mut log = WriteLog::default();
         log.add_gap(GapRow {
             id: "g".to_owned(),
@@ -420,6 +420,6 @@ mod tests {
         });
         repair(&mut log, 1);
         assert!(log.next_repair(1, MIB).is_none());
-        assert_eq!(log.go_back(0).forgotten, 7);
+        assert_eq!(log.roll_back(0).evicted, 7);
     }
 }

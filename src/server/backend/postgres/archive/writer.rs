@@ -17,7 +17,7 @@ use super::count_monitor::{CountMonitor, WriterRow};
 use super::rows::{Batch, GapRow};
 use super::tables::{self, Survey};
 use super::write_log::{Missing, WriteLog};
-use super::{Archive, NOT_WHOLE};
+use super::{Archive, INCOMPLETE};
 use crate::backend::postgres::connection::DatabaseError;
 use crate::backend::postgres::process_name;
 use crate::router::{FeedReader, TICK};
@@ -32,7 +32,7 @@ const QUEUE: QueueConfig = QueueConfig {
     ..QueueConfig::DEFAULT
 };
 /// Time that an event which must not be given up waits after the database has refused it.
-const REJECTED_PAUSE: Duration = Duration::from_millis(100);
+const REJECTED_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval at which a node compares the counts of the writers with those that it has seen.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -80,7 +80,7 @@ struct Writer<'a> {
 impl Writer<'_> {
     async fn write_feed(mut self) {
         let router = &self.archive.router;
-        let mut reader = FeedReader::new(Arc::clone(router), Consumer::Archive, (0, 1), QUEUE);
+        let mut reader = FeedReader::new(Arc::clone(router), Consumer::Archive, 0, 1, QUEUE);
         let (mut health, mut next_survey) = (Health::default(), Instant::now());
         // Only a write ends an outage, because a read-only database still answers surveys. A refused row is no outage, because
         // other rows are still written.
@@ -104,7 +104,7 @@ impl Writer<'_> {
                     self.log.add(router.unix_ms(), &events, count);
                     self.publish_count();
                     if std::mem::take(&mut is_in_outage) {
-                        tracing::info!(node = %router.me(), "the archive is written again");
+                        tracing::info!(node = %router.me(), "archive writes have resumed");
                     }
                     Response::Taken
                 }
@@ -129,7 +129,7 @@ impl Writer<'_> {
     /// Tells the readers what the archive has to have.
     fn publish_count(&self) {
         let count = if self.log.is_repairing() {
-            NOT_WHOLE
+            INCOMPLETE
         } else {
             self.log.count()
         };
@@ -203,24 +203,25 @@ impl Writer<'_> {
                     && process_name(&member.id, member.generation) == writer
             })
         };
-        let now = (router.clock().since_start(), router.unix_ms());
+        let (now, unix_ms) = (router.clock().since_start(), router.unix_ms());
         let observed = self
             .monitor
-            .observe(now, &survey.writers, &archive.name, is_live);
-        if own.is_some() || observed.has_gone_back {
-            let events = own.map_or(0, |missing| missing.recorded);
+            .observe(now, unix_ms, &survey.writers, &archive.name, is_live);
+        if own.is_some() || observed.has_rolled_back {
+            let events = own.map_or(0, |missing| missing.requeued);
             router.counters().archive_setbacks.inc();
             router.counters().postgres_errors.inc();
             tracing::warn!(node = %router.me(), events,
-                "PostgreSQL has gone back, or the archive's table was replaced; this node writes again what it has archived lately");
-            self.log.write_again(self.erasures());
+                "PostgreSQL was rolled back or the archive table was replaced; rewriting recently \
+                 archived events");
+            self.log.requeue(self.erasures());
         }
         for gap in observed.gaps {
-            self.note_gap(gap);
+            self.record_gap(gap);
         }
         self.publish_count();
         self.repair().await?;
-        self.log.forget_old(router.unix_ms());
+        self.log.evict_old(router.unix_ms());
         // Only now, because a restart forgets the gaps that are not written yet.
         let rows: Vec<_> = self.monitor.rows().cloned().collect();
         if rows != *self.seen.borrow() {
@@ -233,32 +234,32 @@ impl Writer<'_> {
     async fn compare_own(&mut self, survey: &Survey) -> Result<Option<Missing>, DatabaseError> {
         let Archive { writers, name, .. } = self.archive;
         let mut row = survey.writers.iter().find(|row| row.writer == *name);
-        let (written, forgotten_ms) = (self.log.count(), self.log.forgotten_ms());
-        let is_whole = row.map_or(0, |row| row.events) >= written;
+        let (written, evicted_ms) = (self.log.count(), self.log.evicted_ms());
+        let is_complete = row.map_or(0, |row| row.events) >= written;
         let is_replaced = self.table.is_some_and(|table| table != survey.table);
         // A new table is mostly a copy, which may lack the last rows. Otherwise it has none of them.
         let is_copy =
-            is_whole && is_replaced && tables::has_rows_until(writers, forgotten_ms).await?;
+            is_complete && is_replaced && tables::has_rows_until(writers, evicted_ms).await?;
         self.table = Some(survey.table);
-        if is_whole && !is_replaced {
+        if is_complete && !is_replaced {
             return Ok(None);
-        } else if is_whole && !is_copy {
+        } else if is_complete && !is_copy {
             row = None;
         }
         let count = row.map_or(0, |row| row.events);
         let missing = if is_copy {
-            self.log.write_all_again()
+            self.log.requeue_all()
         } else {
-            self.log.go_back(count)
+            self.log.roll_back(count)
         };
-        if missing.forgotten > 0 {
+        if missing.evicted > 0 {
             let first_ms = row.map(|row| row.last_ms).or(self.first_ms);
-            self.note_gap(GapRow {
+            self.record_gap(GapRow {
                 id: format!("{name}:{count}-{written}"),
                 stream: None,
-                count: missing.forgotten,
-                first_ts: first_ms.unwrap_or_default().min(forgotten_ms),
-                last_ts: forgotten_ms,
+                count: missing.evicted,
+                first_ts: first_ms.unwrap_or_default().min(evicted_ms),
+                last_ts: evicted_ms,
             });
         }
         Ok(Some(missing))
@@ -268,22 +269,22 @@ impl Writer<'_> {
     /// and this node must not bring that user's messages back.
     fn erasures(&self) -> Vec<Arc<FeedEvent>> {
         let marks = self.archive.router.removals.marks().into_iter();
-        let events = marks.map(|mark| FeedEvent {
-            stream: StreamKey::Inbox(mark.sender),
-            at: mark.version,
+        let events = marks.map(|tombstone| FeedEvent {
+            stream: StreamKey::Inbox(tombstone.sender),
+            at: tombstone.version,
             kind: EventKind::Removed {
                 key: Key::Sent,
-                version: mark.version,
+                version: tombstone.version,
             },
         });
         events.map(Arc::new).collect()
     }
 
-    fn note_gap(&mut self, gap: GapRow) {
+    fn record_gap(&mut self, gap: GapRow) {
         let router = &self.archive.router;
         router.counters().feed_dropped.inc_by(gap.count);
         tracing::error!(node = %router.me(), id = %gap.id, events = gap.count,
-            "the archive has lost events that no node can write again; ringpost_gaps has their times");
+            "the archive lost events that no node can rewrite; see ringpost_gaps for their times");
         self.log.add_gap(gap);
     }
 
@@ -300,15 +301,15 @@ impl Writer<'_> {
                 }
                 // The table may have a constraint that it did not have the first time. A refused delete or removal has to
                 // wait, or the messages behind it would bring back the text.
-                (Err(error), [event]) if error.is_about_data() && event.is_expendable() => {
+                (Err(error), [event]) if error.is_data_error() && event.is_expendable() => {
                     self.archive.report(&error);
                     router.counters().feed_dropped.inc();
                     let gap = GapRow::in_place_of(event, router.config.streams.ids_ms);
-                    self.log.give_up_first(gap);
+                    self.log.drop_first(gap);
                 }
                 // The removals at the front must not wait for the partition of a message behind them.
                 (Err(error), [_, _, ..])
-                    if error.is_about_data() || error.is_missing_partition() =>
+                    if error.is_data_error() || error.is_missing_partition() =>
                 {
                     events_max = repair.events.len() / 2;
                 }
@@ -324,12 +325,12 @@ impl Writer<'_> {
 fn response_to(error: &DatabaseError, events: &[Arc<FeedEvent>]) -> Response {
     if error.is_missing_partition() {
         // Only the streams with such rows wait, so removals go on.
-        Response::Again(REJECTED_PAUSE)
-    } else if !error.is_about_data() {
+        Response::Again(REJECTED_BACKOFF)
+    } else if !error.is_data_error() {
         Response::Unreachable
     } else if events.iter().all(|event| event.is_expendable()) {
         Response::Rejected
     } else {
-        Response::Again(REJECTED_PAUSE)
+        Response::Again(REJECTED_BACKOFF)
     }
 }

@@ -1,6 +1,7 @@
-//! The lease that makes one process the relay: the one row of `ringpost_relay`.
+//! The lease that elects one process as the relay, stored as the single row of `ringpost_relay`.
 //!
-//! A lock of the server would have to outlive a transaction, which a pooler does not allow.
+//! A database lock cannot be used instead, because it would have to outlive a transaction, which
+//! connection poolers do not allow.
 
 use std::time::Duration;
 
@@ -9,20 +10,21 @@ use tokio_postgres::types::Type;
 use crate::backend::postgres::connection::DatabaseError;
 use crate::backend::postgres::pool::Pool;
 
-/// Interval at which the relay renews the lease, and at which the other nodes try to take it.
-pub(super) const RENEWAL: Duration = Duration::from_millis(400);
+/// How often the relay renews the lease, and other nodes try to acquire it.
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The condition that the process `$1` may take the row `lease`: it has it already, or nobody has renewed it for 2 s, which
-/// is five renewals. Only the server's clock counts; `abs` covers a clock that was set back.
+/// SQL condition: process `$1` may take the `lease` row, because it already holds it or it has not
+/// been renewed for 2 s (five renewal intervals). Only the server's clock is used, and `abs`
+/// handles that clock being set back.
 const IS_FREE: &str =
     "(lease.holder = $1 OR abs(extract(epoch FROM clock_timestamp() - lease.renewed_at)) > 2)";
 
-/// The condition that the process `$1` has the lease.
+/// SQL condition: process `$1` holds the lease.
 pub(super) const IS_HELD: &str = "EXISTS (SELECT FROM ringpost_relay WHERE holder = $1)";
 
-/// Takes or renews the lease. Returns false if another process has it.
-pub(super) async fn take(database: &Pool, holder: &str) -> Result<bool, DatabaseError> {
-    // The first condition spares the nodes that wait a write each. Only the second one is checked under the row's lock.
+/// Acquires or renews the lease. Returns false if another process holds it.
+pub(super) async fn acquire(database: &Pool, holder: &str) -> Result<bool, DatabaseError> {
+    // The first check saves each waiting node a write. Only the second runs under the row lock.
     let statement = format!(
         "INSERT INTO ringpost_relay AS lease (holder, renewed_at)
         SELECT $1, clock_timestamp() WHERE NOT EXISTS (SELECT FROM ringpost_relay lease WHERE NOT {IS_FREE})
@@ -32,7 +34,7 @@ pub(super) async fn take(database: &Pool, holder: &str) -> Result<bool, Database
     Ok(!taken.is_empty())
 }
 
-/// Gives the lease up, if this process has it.
+/// Releases the lease if this process holds it.
 pub(super) async fn release(database: &Pool, holder: &str) -> Result<(), DatabaseError> {
     let statement = "DELETE FROM ringpost_relay WHERE holder = $1";
     let released = database.query(statement, &[(&holder, Type::TEXT)]).await;

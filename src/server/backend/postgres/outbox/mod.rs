@@ -1,13 +1,18 @@
-//! The transactional outbox: sends the messages that backends have committed to the table `ringpost_outbox`.
+//! The transactional outbox, which sends the messages that backends commit to `ringpost_outbox`.
+//! All of its state is in the database, and it sends through the same service as `/v1/send`.
 //!
-//! The node that holds a lease is the *relay*. It works in *rounds*: it reads some rows, sends their messages, and
-//! settles the rows by one statement. After a crash the next relay repeats the round, and the owners recognise the repeats.
+//! The node that holds the [`lease`] is the *relay*. It works in *rounds*: it reads a batch of
+//! rows, sends their messages, and then *settles* the rows by deleting or moving them in a single
+//! statement. After a crash, the next relay redoes the round, and the owners deduplicate the
+//! messages.
 //!
-//! A message that cannot be sent at once moves to `ringpost_outbox_waiting`, which has rounds of its own; see [`Queue`]. So
-//! a full inbox or a dead owner does not stop other streams, and the backlog takes no memory of the node.
+//! A message that cannot be sent immediately moves to `ringpost_outbox_waiting`, which is processed
+//! in separate rounds (see [`Queue`]). A full inbox or a dead owner therefore does not block other
+//! streams, and the backlog uses no memory on the node.
 //!
-//! *Invariant:* a message is sent only when all before it in its stream have a final receipt. New messages of a stream that
-//! has waiting ones join these. That also holds while a relay that has lost the lease finishes its last round beside the next one.
+//! *Invariant:* a message is sent only after every earlier message in its stream has a final
+//! receipt. If a stream has waiting messages, its new messages queue behind them. This holds even
+//! while a relay that has lost the lease finishes its last round alongside its successor.
 
 mod lease;
 mod round;
@@ -37,55 +42,57 @@ use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::service::{BackendService, Readiness};
 
-/// Pause after a failure, and between two looks at the waiting messages.
-const POLL: Duration = Duration::from_secs(1);
-/// The pause between two looks at an empty outbox doubles from the first to the second of these. `LISTEN` would need a session
-/// of the server for itself, and `NOTIFY` makes the transactions of the application commit one after the other.
+/// Delay after a failure, and between polls of the waiting messages.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay between polls of an empty outbox doubles from this minimum to the maximum below.
+///
+/// Polling is used because `LISTEN` would need a dedicated server session, and `NOTIFY` would
+/// serialize the application's commits.
 const IDLE_PAUSE_MIN: Duration = Duration::from_millis(2);
 const IDLE_PAUSE_MAX: Duration = Duration::from_millis(20);
-/// Maximum time for a statement.
-const STATEMENT_TIME: Duration = Duration::from_secs(10);
-/// Time after which a round sends no further message.
-const SEND_TIME: Duration = Duration::from_millis(250);
-/// Time for which a round then waits for the last receipts, unless it is one of retries.
-const RECEIPT_TIME: Duration = Duration::from_millis(250);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A round stops sending new messages after this long.
+const SEND_WINDOW: Duration = Duration::from_millis(250);
+/// How much longer a round then waits for outstanding receipts. Retry rounds wait longer.
+const RECEIPT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Sends the outbox while this node is ready and has the lease.
+/// Sends the outbox's messages while this node is ready and holds the lease.
 pub(crate) struct OutboxRelay {
-    /// One connection, for which all statements take turns.
+    /// A single connection, which all statements share.
     database: Pool,
-    /// The name of this process in the lease.
+    /// Identifies this process as the lease holder.
     name: String,
     router: Arc<Router>,
     service: Arc<BackendService>,
     readiness: Arc<Readiness>,
     gauges: Arc<Gauges>,
-    /// Limits the log lines about messages that are set aside.
+    /// Throttles the warning about permanently failed messages.
     failure_warnings: Mutex<LogThrottle>,
 }
 
-/// The time in which a node is the relay.
+/// A period during which this node is the relay.
 #[derive(Default)]
 struct Term {
-    /// Rounds that have begun still finish. Otherwise a database that is too slow to renew the lease would never settle one.
+    /// Ends the term. Rounds in progress still finish, or a database that is too slow to renew the
+    /// lease would never get to settle one.
     ended: CancellationToken,
-    /// Notified when a backlog may have work.
+    /// Notified when the backlog may have new work.
     deferred: Notify,
 }
 
 impl Term {
-    fn goes_on(&self) -> bool {
+    fn is_active(&self) -> bool {
         !self.ended.is_cancelled()
     }
 
-    /// Waits for `pause`, or for the end of the term.
+    /// Awaits `pause`, returning early if the term ends.
     async fn pause(&self, pause: impl Future) {
         self.ended.run_until_cancelled(pause).await;
     }
 }
 
 impl OutboxRelay {
-    /// Creates the relay without a connection.
+    /// Creates the relay without connecting.
     pub fn new(
         database: Arc<Database>,
         router: Arc<Router>,
@@ -94,7 +101,7 @@ impl OutboxRelay {
         gauges: Arc<Gauges>,
     ) -> Self {
         Self {
-            database: Pool::new(database, 1, STATEMENT_TIME),
+            database: Pool::new(database, 1, STATEMENT_TIMEOUT),
             name: process_name(router.me(), router.generation()),
             router,
             service,
@@ -104,7 +111,7 @@ impl OutboxRelay {
         }
     }
 
-    /// Takes the lease whenever it is free, and sends the outbox while it has the lease. Never returns.
+    /// Acquires the lease whenever it is free, and relays messages while holding it. Never returns.
     pub async fn run(self) {
         let failures = FailureReporter::new(&self.router);
         loop {
@@ -112,31 +119,32 @@ impl OutboxRelay {
             self.gauges.postgres_outbox_relay.set(0);
             self.gauges.postgres_outbox_lag_seconds.set(0);
             if let Err(reason) = &ended {
-                let what =
-                    "PostgreSQL cannot be used for the outbox; the node tries again each second";
-                failures.report(what, reason);
+                let message =
+                    "PostgreSQL cannot be used for the outbox; retrying every second";
+                failures.report(message, reason);
             }
-            // Another node may do better. If this fails, the lease runs out.
-            let next_try = Instant::now() + POLL;
+            // Let another node try. If the release fails, the lease expires on its own.
+            let next_try = Instant::now() + POLL_INTERVAL;
             _ = timeout_at(next_try, lease::release(&self.database, &self.name)).await;
             sleep_until(next_try).await;
         }
     }
 
-    /// Waits for the lease, and sends until the node has lost it or is no longer ready.
+    /// Waits for the lease, then relays messages until the node loses it or is no longer ready.
     async fn run_term(&self) -> Result<(), DatabaseError> {
-        // A node that cannot settle a round must not become the relay. This also creates the tables, even if it is not ready.
+        // Settle an empty round first, because a node that cannot settle must not become the relay.
+        // This also creates the tables, even if the node is not ready.
         for queue in [Queue::New, Queue::Backlog] {
             queue.settle(&self.database, &Round::default()).await?;
         }
-        while !self.take_lease().await? {
-            sleep(lease::RENEWAL).await;
+        while !self.acquire_lease().await? {
+            sleep(lease::RENEWAL_INTERVAL).await;
         }
-        tracing::info!(node = %self.router.me(), "this node sends the outbox");
+        tracing::info!(node = %self.router.me(), "this node is now the outbox relay");
         self.gauges.postgres_outbox_relay.set(1);
         let term = Term::default();
         tokio::try_join!(
-            self.keep_lease(&term),
+            self.renew_lease(&term),
             self.send_new(&term),
             self.send_backlog(&term),
             self.retry(&term),
@@ -145,21 +153,22 @@ impl OutboxRelay {
         .map(drop)
     }
 
-    async fn take_lease(&self) -> Result<bool, DatabaseError> {
-        Ok(self.is_ready() && lease::take(&self.database, &self.name).await?)
+    async fn acquire_lease(&self) -> Result<bool, DatabaseError> {
+        Ok(self.is_ready() && lease::acquire(&self.database, &self.name).await?)
     }
 
-    async fn keep_lease(&self, term: &Term) -> Result<(), DatabaseError> {
-        while term.goes_on() && self.take_lease().await? {
-            term.pause(sleep(lease::RENEWAL)).await;
+    async fn renew_lease(&self, term: &Term) -> Result<(), DatabaseError> {
+        while term.is_active() && self.acquire_lease().await? {
+            term.pause(sleep(lease::RENEWAL_INTERVAL)).await;
         }
-        tracing::info!(node = %self.router.me(), "this node no longer sends the outbox");
+        tracing::info!(node = %self.router.me(), "this node is no longer the outbox relay");
         self.gauges.postgres_outbox_relay.set(0);
         term.ended.cancel();
         Ok(())
     }
 
-    /// A node that has just woken would refuse each message, so it leaves the outbox to another.
+    /// A node that has just resumed from a pause would reject every message, so it leaves the
+    /// outbox to another node.
     fn is_ready(&self) -> bool {
         self.readiness.why_not_ready().is_none() && !self.router.pause_detector.has_just_woken()
     }
@@ -168,10 +177,10 @@ impl OutboxRelay {
         self.router.config.node.limits.message_bytes_max
     }
 
-    /// Sends new rows.
+    /// Polls `ringpost_outbox` and sends its rows until the term ends.
     async fn send_new(&self, term: &Term) -> Result<(), DatabaseError> {
         let mut pause = IDLE_PAUSE_MIN;
-        while term.goes_on() && self.is_ready() {
+        while term.is_active() && self.is_ready() {
             let read_at = self.router.since_start();
             let mut round = self.next_round(Queue::New).await?;
             if round.rows.is_empty() {
@@ -187,9 +196,9 @@ impl OutboxRelay {
             self.send_streams(streams.into_values(), Queue::New, read_at)
                 .await;
             self.settle(Queue::New, &round).await?;
-            let waits =
+            let is_waiting =
                 |message: &RowMessage| matches!(message.status, Status::Untried | Status::Retry(_));
-            if round.messages.iter().any(waits) {
+            if round.messages.iter().any(is_waiting) {
                 term.deferred.notify_one();
             }
         }
@@ -197,34 +206,35 @@ impl OutboxRelay {
         Ok(())
     }
 
-    /// Sends the backlog.
+    /// Sends waiting messages that have not been tried yet, until the term ends.
     async fn send_backlog(&self, term: &Term) -> Result<(), DatabaseError> {
-        while term.goes_on() {
+        while term.is_active() {
             if !self.send_waiting(Queue::Backlog).await? {
-                term.pause(timeout(POLL, term.deferred.notified())).await;
+                term.pause(timeout(POLL_INTERVAL, term.deferred.notified())).await;
             }
         }
         Ok(())
     }
 
-    /// Repeats failed messages. Their backlog may be free then.
+    /// Retries failed messages until the term ends. A successful retry may unblock a stream's
+    /// backlog.
     async fn retry(&self, term: &Term) -> Result<(), DatabaseError> {
-        while term.goes_on() {
+        while term.is_active() {
             if self.send_waiting(Queue::Retries).await? {
                 term.deferred.notify_one();
             } else {
-                term.pause(sleep(POLL)).await;
+                term.pause(sleep(POLL_INTERVAL)).await;
             }
         }
         Ok(())
     }
 
-    /// Runs one round of waiting messages. Returns false if none was due.
+    /// Runs one round of waiting messages. Returns false if none were due.
     async fn send_waiting(&self, queue: Queue) -> Result<bool, DatabaseError> {
-        let (began, read_at) = (Instant::now(), self.router.since_start());
+        let (started_at, read_at) = (Instant::now(), self.router.since_start());
         let mut round = self.next_round(queue).await?;
-        // The search visits every waiting stream. It gets a quarter of the connection's time at most.
-        let next_search = began + 4 * began.elapsed();
+        // The query visits every waiting stream, so limit it to a quarter of the connection's time.
+        let next_search = started_at + 4 * started_at.elapsed();
         let has_rows = !round.rows.is_empty();
         if has_rows {
             self.send_streams(round.by_stream().into_values(), queue, read_at)
@@ -236,10 +246,10 @@ impl OutboxRelay {
     }
 
     async fn measure_lag(&self, term: &Term) -> Result<(), DatabaseError> {
-        while term.goes_on() {
+        while term.is_active() {
             let lag = tables::lag(&self.database).await?;
             self.gauges.postgres_outbox_lag_seconds.set(lag);
-            term.pause(sleep(POLL)).await;
+            term.pause(sleep(POLL_INTERVAL)).await;
         }
         Ok(())
     }
@@ -248,26 +258,30 @@ impl OutboxRelay {
         let bytes_max = self.message_bytes_max();
         let rows = queue.next_rows(&self.database, &self.name, body_bytes_max(bytes_max));
         let round = Round::new(rows.await?, bytes_max);
-        // A relay that lacks a right or a table to settle a round would send the same rows again and again.
+        // Check that settling works before sending. A relay that is missing a privilege or table
+        // would otherwise send the same rows over and over.
         if !round.rows.is_empty() {
             queue.settle(&self.database, &Round::default()).await?;
         }
         Ok(round)
     }
 
-    /// Sends to all streams at once, and to each one message at a time. Notes the status of each message.
+    /// Sends to all streams concurrently, one message at a time per stream, and records each
+    /// message's status.
     ///
-    /// After a standstill since `read_at` it sends nothing: another relay may have sent these rows, and later ones.
+    /// Sending stops if the process has paused since `read_at`, because another relay may have sent
+    /// these rows and later ones in the meantime.
     async fn send_streams(
         &self,
         streams: impl Iterator<Item = Vec<&mut RowMessage>>,
         queue: Queue,
         read_at: Duration,
     ) {
-        let end = Instant::now() + SEND_TIME;
+        let end = Instant::now() + SEND_WINDOW;
         let deadline = match queue {
-            Queue::New | Queue::Backlog => end + RECEIPT_TIME,
-            // A retry waits for the whole request time-out, or a slow cluster would never confirm the message.
+            Queue::New | Queue::Backlog => end + RECEIPT_TIMEOUT,
+            // A retry waits for the full request timeout, or a slow cluster would never get to
+            // confirm the message.
             Queue::Retries => end + self.router.config.node.limits.request_timeout,
         };
         let mut sending = Vec::new();
@@ -292,15 +306,15 @@ impl OutboxRelay {
             Ok(item) => item,
             Err(fault) => return Status::Failed(fault),
         };
-        let answer = timeout_at(deadline, self.service.send(&from, &send, None)).await;
-        let receipt = match answer {
-            Ok(Ok(answer)) => answer.receipt,
+        let result = timeout_at(deadline, self.service.send(&from, &send, None)).await;
+        let receipt = match result {
+            Ok(Ok(response)) => response.receipt,
             _ => ErrorCode::Unknown.into(),
         };
-        Status::of(receipt, send.qos)
+        Status::from_receipt(receipt, send.qos)
     }
 
-    /// Writes the result of a round to the database, and then counts it.
+    /// Writes a round's results to the database, then updates the metrics.
     async fn settle(&self, queue: Queue, round: &Round) -> Result<(), DatabaseError> {
         queue.settle(&self.database, round).await?;
         let counters = self.router.counters();
@@ -313,7 +327,7 @@ impl OutboxRelay {
                     counters.postgres_outbox_failed.inc();
                     if let Some(times) = locked(&self.failure_warnings).allow() {
                         tracing::warn!(node = %self.router.me(), code = %fault.code, times,
-                            "a message of the outbox can never be sent; the table ringpost_outbox_failed has the reason");
+                            "an outbox message can never be sent; see ringpost_outbox_failed");
                     }
                 }
             }

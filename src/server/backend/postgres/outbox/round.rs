@@ -1,4 +1,5 @@
-//! The messages of some rows, and what has become of each. No database and no clock.
+//! A round of the outbox: the messages parsed from a batch of rows, and the status of each. This
+//! module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,59 +8,61 @@ use ringpost_protocol::api::order::{Item, parse, split};
 use ringpost_protocol::api::{Fault, bad, body_bytes_max};
 use ringpost_protocol::client::{Qos, Receipt, Recipient};
 
-/// A round takes no further row once it has so many messages.
+/// A round stops adding rows once it has this many messages.
 pub(super) const MESSAGES_MAX: usize = 1000;
-/// A round takes no further row once its messages have so many bytes.
+/// A round stops adding rows once its messages total this many bytes.
 pub(super) const BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// A row of `ringpost_outbox` or of `ringpost_outbox_waiting`.
+/// A row from `ringpost_outbox` or `ringpost_outbox_waiting`.
 #[derive(Debug)]
 pub(super) struct OutboxRow {
     pub id: i64,
-    /// A hash of its message. After a failover another row may have the id.
+    /// A hash of the row's message. After a database failover, a different row may have the same
+    /// ID.
     pub fingerprint: i32,
-    /// A body of `POST /v1/send`. `None` if it is too large to be read.
+    /// A `POST /v1/send` body, or `None` if it was too large to read.
     pub body: Option<Vec<u8>>,
 }
 
-/// One message for one recipient.
+/// A single message to a single recipient.
 #[derive(Debug)]
 pub(super) struct RowMessage {
     pub row: i64,
-    /// A body with only this message. `None` if its whole row is invalid.
+    /// A request body that contains only this message, or `None` if the whole row is invalid.
     pub body: Option<String>,
     /// `room:NAME`, `inbox:USER` or `everyone`. `None` if the message is invalid.
     pub stream: Option<String>,
     pub status: Status,
 }
 
-/// What has become of a message in a round.
+/// The outcome of a message in a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Status {
-    /// The round has not tried to send it.
+    /// The round did not attempt to send it.
     Untried,
     Sent,
-    /// It has to be sent again, before the later messages of its stream.
+    /// It must be retried before any later message in its stream is sent.
     Retry(Fault),
     /// It can never be sent.
     Failed(Fault),
 }
 
 impl Status {
-    /// Returns what a receipt means for its message.
-    pub fn of(receipt: Receipt, qos: Qos) -> Self {
+    /// Derives a message's status from its receipt.
+    pub fn from_receipt(receipt: Receipt, qos: Qos) -> Self {
         let Receipt::Failed { code, message, .. } = receipt else {
             return Self::Sent;
         };
         match code {
-            // A transient message waits for no user, and nobody would recognise its repeat.
+            // A transient message is not held for offline users, and a retry could not be
+            // deduplicated.
             ErrorCode::Offline | ErrorCode::Unknown if qos == Qos::AtMostOnce => Self::Sent,
             _ if code.retry() => Self::Retry(Fault::new(code, message)),
             _ => Self::Failed(Fault::new(code, message)),
         }
     }
 
-    /// Returns why the message was not sent, if it was tried or is invalid.
+    /// Returns the error if the message is invalid or an attempt to send it failed.
     pub fn fault(&self) -> Option<&Fault> {
         match self {
             Self::Untried | Self::Sent => None,
@@ -104,19 +107,20 @@ fn stream_name(to: &Recipient) -> String {
     }
 }
 
-/// Rows whose messages are sent together, and settled by one statement.
+/// A batch of rows whose messages are sent together and settled by a single statement.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    /// The ids of the rows.
+    /// The row IDs.
     pub rows: Vec<i64>,
-    /// The [`OutboxRow::fingerprint`] of each.
+    /// The [`OutboxRow::fingerprint`] of each row.
     pub fingerprints: Vec<i32>,
-    /// All their messages, in order.
+    /// The messages from all rows, in order.
     pub messages: Vec<RowMessage>,
 }
 
 impl Round {
-    /// Takes whole rows from the start, until [`MESSAGES_MAX`] or [`BYTES_MAX`] is reached.
+    /// Builds a round from a prefix of `rows`, stopping once [`MESSAGES_MAX`] or [`BYTES_MAX`] is
+    /// reached. A row is never split across rounds.
     pub fn new(rows: Vec<OutboxRow>, message_bytes_max: usize) -> Self {
         let (mut round, mut bytes) = (Self::default(), 0);
         for OutboxRow {
@@ -131,7 +135,7 @@ impl Round {
             round.rows.push(id);
             round.fingerprints.push(fingerprint);
             let body = body.ok_or_else(|| {
-                let reason = format!("a row may have {} bytes", body_bytes_max(message_bytes_max));
+                let reason = format!("a row must not exceed {} bytes", body_bytes_max(message_bytes_max));
                 Fault::new(ErrorCode::TooLarge, reason)
             });
             match body.and_then(|body| split(&body, message_bytes_max)) {
@@ -151,7 +155,7 @@ impl Round {
         round
     }
 
-    /// Returns the valid messages of each stream, in order.
+    /// Groups the valid messages by stream, preserving their order.
     pub fn by_stream(&mut self) -> BTreeMap<String, Vec<&mut RowMessage>> {
         let mut streams = BTreeMap::<_, Vec<_>>::new();
         for message in &mut self.messages {
@@ -168,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_for_many_users_end_a_round_by_their_messages_and_not_by_their_own_size() {
+    fn limits_a_round_by_expanded_messages_not_row_size() {
         for (users, text_bytes, taken) in [(1, 1, 10), (400, 1, 3), (50, 50_000, 2)] {
             let to = serde_json::json!({"users": vec!["bob"; users]});
             let body = serde_json::json!({"from": "a", "id": "1", "to": to, "body": "x".repeat(text_bytes)});
@@ -186,8 +190,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stored_message_is_repeated_after_an_unknown_outcome() {
-        let status = |code: ErrorCode, qos| Status::of(code.into(), qos);
+    fn retries_only_stored_messages_after_an_unknown_outcome() {
+        let status = |code: ErrorCode, qos| Status::from_receipt(code.into(), qos);
         let retry = Status::Retry(ErrorCode::Unknown.into());
         assert_eq!(status(ErrorCode::Unknown, Qos::AtLeastOnce), retry);
         assert_eq!(status(ErrorCode::Unknown, Qos::AtMostOnce), Status::Sent);

@@ -1,4 +1,4 @@
-//! The statements on the tables of the outbox. Each is a transaction of its own.
+//! SQL for the outbox tables. Each statement runs in its own transaction.
 
 use tokio_postgres::types::Type;
 
@@ -7,21 +7,24 @@ use super::round::{BYTES_MAX, MESSAGES_MAX, OutboxRow, Round, RowMessage, Status
 use crate::backend::postgres::connection::DatabaseError;
 use crate::backend::postgres::pool::Pool;
 
-/// Messages that have rounds of their own, so that the slower ones do not hold up the others.
+/// A class of messages that is processed in its own rounds, so that slow messages do not delay the
+/// rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Queue {
-    /// The rows of `ringpost_outbox`.
+    /// The rows in `ringpost_outbox`.
     New,
-    /// The streams in `ringpost_outbox_waiting` whose first message has not been tried there.
+    /// The streams in `ringpost_outbox_waiting` whose first message has not been attempted since it
+    /// moved there.
     Backlog,
-    /// The first messages of all other streams there.
+    /// The first message of every other stream in `ringpost_outbox_waiting`.
     Retries,
 }
 
-/// No cursor: a transaction that commits late has lower ids than rows that are sent already.
+/// This cannot use a cursor, because a transaction that commits late has lower IDs than rows that
+/// were already sent.
 const NEXT_NEW: &str = "SELECT id, message, id AS turn FROM ringpost_outbox ORDER BY id";
 
-/// The first waiting message of each stream. It skips through the index from one to the next.
+/// Finds the first waiting message of each stream, using a loose index scan.
 const HEADS: &str = "
     WITH RECURSIVE heads AS (
         (SELECT stream, id, retries, retry_at FROM ringpost_outbox_waiting ORDER BY stream, id LIMIT 1)
@@ -30,7 +33,8 @@ const HEADS: &str = "
             SELECT stream, id, retries, retry_at FROM ringpost_outbox_waiting
             WHERE stream > heads.stream ORDER BY stream, id LIMIT 1) next)";
 
-/// Streams get equal parts of a round, so that a long backlog does not starve a short one.
+/// Gives every stream an equal share of the round, so that a long backlog does not starve a short
+/// one.
 const NEXT_BACKLOG: &str = "
     SELECT id, message, row_number() OVER (PARTITION BY stream ORDER BY id) AS turn
     FROM (SELECT stream, count(*) OVER () AS streams FROM heads WHERE retries = 0 ORDER BY random() LIMIT 250) due, LATERAL (
@@ -42,15 +46,16 @@ const NEXT_RETRIES: &str = "
     SELECT id, (SELECT message FROM ringpost_outbox_waiting WHERE id = heads.id), retry_at AS turn
     FROM heads WHERE retries > 0 AND retry_at <= now() ORDER BY turn, id";
 
-/// See [`OutboxRow::fingerprint`]. Only the beginning of a message counts, because a row may have a gigabyte.
+/// Computes [`OutboxRow::fingerprint`]. Only a prefix is hashed, because a row can be up to a
+/// gigabyte.
 const FINGERPRINT: &str = "hashtext(substr(message, 1, 65536))";
 
-/// The messages of a round that are not sent. `$1` has the ids of all its rows.
+/// A round's unsent messages. `$1` holds the IDs of all rows in the round.
 const UNSENT: &str = "
     SELECT * FROM unnest($2, $3, $4, $5, $6, $7) WITH ORDINALITY unsent (id, stream, body, code, reason, has_failed, place)";
 
-/// `{is_same}` stands for the condition that a row is one that the round has read. A row that is too large is cut,
-/// because its copy might never finish in time.
+/// `{is_same}` is replaced by a condition that matches the rows the round has read. An oversized
+/// row is truncated, because copying it might never finish in time.
 const SETTLE_NEW: &str = "
     taken AS (DELETE FROM ringpost_outbox WHERE {is_same} RETURNING *),
     failed AS (
@@ -61,7 +66,7 @@ const SETTLE_NEW: &str = "
     SELECT id, stream, body, created_at, code, reason FROM unsent JOIN taken USING (id)
     WHERE NOT has_failed ORDER BY place";
 
-/// The pause before a retry doubles from 0.1 s to 12.8 s.
+/// The retry backoff doubles from 0.1 s to 12.8 s.
 const SETTLE_WAITING: &str = "
     taken AS (
         DELETE FROM ringpost_outbox_waiting
@@ -76,8 +81,8 @@ const SETTLE_WAITING: &str = "
     FROM unsent WHERE waiting.id = unsent.id AND NOT has_failed AND unsent.code IS NOT NULL";
 
 impl Queue {
-    /// Reads the rows for the next round. Those of a stream begin with its first one, and are in order. There are none
-    /// unless `holder` has the lease.
+    /// Reads the rows for the next round. Each stream's rows are in order, starting with its first.
+    /// Returns nothing unless `holder` holds the lease.
     pub async fn next_rows(
         self,
         database: &Pool,
@@ -89,7 +94,8 @@ impl Queue {
             Self::Backlog => format!("{HEADS} {NEXT_BACKLOG}"),
             Self::Retries => format!("{HEADS} {NEXT_RETRIES}"),
         };
-        // As bytes, because in a database without an encoding one invalid text would fail the statement.
+        // Fetch the message as bytes. In a `SQL_ASCII` database, a single invalid string would
+        // otherwise fail the whole statement.
         let statement = format!(
             "SELECT id, CASE WHEN bytes <= {row_bytes_max} THEN convert_to(message, getdatabaseencoding()) END, {FINGERPRINT}
              FROM (SELECT *, octet_length(message) AS bytes, sum(octet_length(message)) OVER (ORDER BY turn, id) AS total
@@ -107,14 +113,15 @@ impl Queue {
         rows.iter().map(row).collect()
     }
 
-    /// Deletes what a round has sent, sets aside what has failed, and leaves the rest in `ringpost_outbox_waiting`.
+    /// Deletes a round's sent messages, moves permanent failures to `ringpost_outbox_failed`, and
+    /// leaves the rest in `ringpost_outbox_waiting`.
     pub async fn settle(self, database: &Pool, round: &Round) -> Result<(), DatabaseError> {
-        fn column<'a, T>(round: &'a Round, of: impl Fn(&'a RowMessage) -> T) -> Vec<T> {
+        fn column<'a, T>(round: &'a Round, value: impl Fn(&'a RowMessage) -> T) -> Vec<T> {
             let unsent = round
                 .messages
                 .iter()
                 .filter(|message| message.status != Status::Sent);
-            unsent.map(of).collect()
+            unsent.map(value).collect()
         }
         let settle = match self {
             Self::New => SETTLE_NEW,
@@ -126,7 +133,7 @@ impl Queue {
             message.body.as_ref().filter(|_| self == Self::New)
         });
         let codes = column(round, |message| Some(message.status.fault()?.code.as_str()));
-        // A reason may quote the name of a field, and PostgreSQL stores no NUL.
+        // A reason may quote a field name from the row, and PostgreSQL cannot store NUL.
         let reasons = column(round, |message| {
             Some(message.status.fault()?.message.replace('\0', ""))
         });
@@ -148,7 +155,7 @@ impl Queue {
     }
 }
 
-/// Returns those of these streams that have waiting messages.
+/// Returns the subset of `streams` that have waiting messages.
 pub(super) async fn waiting_streams(
     database: &Pool,
     streams: Vec<&String>,
@@ -160,7 +167,7 @@ pub(super) async fn waiting_streams(
     rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 
-/// Returns the age of the first message that is still to be sent, in seconds.
+/// Returns the age of the first unsent message, in seconds.
 pub(super) async fn lag(database: &Pool) -> Result<usize, DatabaseError> {
     let statement = "
         SELECT extract(epoch FROM now() - greatest('epoch', least(now(),
