@@ -1,10 +1,10 @@
-//! *Amendments:* edits and deletes of, and reactions to, messages that have left their stream and are only in the
-//! archive.
+//! Amendments: edits, deletes and reactions whose target exists only in the archive.
 //!
-//! There is no stored message to change, so an amendment exists only as an event of the feed. (A
-//! delete also leaves a mark.) The event goes to the archive and to the webhook, and stays for a
-//! while for the readers of its stream. While it stays, it counts in its sender's share of the
-//! memory.
+//! The owner responds to such a change with `Busy` until it has looked up the target. With no
+//! stored message to modify, the amendment then exists only as a feed event, plus a tombstone in
+//! the case of a delete. The event goes to the archive and the webhook, and is also kept for a
+//! while for the stream's readers, which act as a third consumer. During that time it counts toward
+//! its sender's memory quota.
 
 use indexmap::IndexMap;
 use ringpost_base::error::Outcome;
@@ -14,13 +14,13 @@ use super::feed::Lane;
 use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Versioned};
-use super::limits::{USER_MESSAGES_MIN, share};
+use super::limits::{USER_MESSAGES_MIN, percent_of};
 use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
 use super::meta::{ChangeKind, MessageState};
 use super::operation::{Operation, Reported};
 use super::read::Served;
-use super::sent::SentMarks;
+use super::sender_tombstones::SenderTombstones;
 use super::stream::Entry;
 use super::version::Version;
 
@@ -28,19 +28,19 @@ use super::version::Version;
 /// delivery, which reads all amendments of the stream.
 const AMENDMENTS_MAX: usize = 256;
 /// Number of the oldest amendments that are dropped when a stream has the maximum.
-const DROPPED_AT_ONCE: usize = AMENDMENTS_MAX / 4;
+const DROP_BATCH: usize = AMENDMENTS_MAX / 4;
 
 impl PartitionLog {
-    /// Returns the name of the message that an edit, a delete or a reaction is about, if the stream does not
-    /// have that message. The caller then has to look for it in the archive.
+    /// Returns the name of the message that an edit, a delete or a reaction is about, if the stream
+    /// does not have that message. The caller then has to look for it in the archive.
     pub fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
-        let is_here = || {
+        let is_stored = || {
             self.stream(key)
                 .is_some_and(|stream| stream.named(from, id).next().is_some())
         };
         ((matches!(kind, ChangeKind::Edit | ChangeKind::Delete) || kind.is_reaction())
-            && !is_here())
+            && !is_stored())
         .then(|| MessageName::new(from, id))
     }
 
@@ -65,10 +65,10 @@ impl PartitionLog {
         stream: &StreamKey,
         target: &mut MessageRecord,
         since: Offset,
-        sent: &SentMarks,
+        sent: &SenderTombstones,
     ) -> Result<(), Outcome> {
         if let Some(lane) = self.amendments(stream) {
-            if lane.len() > AMENDMENTS_MAX - DROPPED_AT_ONCE && lane.keys().next() > Some(&since) {
+            if lane.len() > AMENDMENTS_MAX - DROP_BATCH && lane.keys().next() > Some(&since) {
                 return Err(Outcome::Busy);
             }
             for later in lane.values().filter_map(|event| event.record()) {
@@ -78,21 +78,22 @@ impl PartitionLog {
             }
         }
         let is_erased = |user: &str, version| sent.covers_from(user, version);
-        target.reactions = self.unerased(stream, &target.reactions, is_erased);
+        target.reactions = self.visible_reactions(stream, &target.reactions, is_erased);
         Ok(())
     }
 
-    /// Checks whether an archived message may get an edit, a delete or a reaction. The result may have
-    /// `bytes_max` bytes.
+    /// Checks whether an archived message may get an edit, a delete or a reaction. The result may
+    /// have `bytes_max` bytes.
     ///
     /// # Errors
     /// [`Outcome::NotFound`] if the message is deleted or removed, [`Outcome::TooLarge`], and the
-    /// errors of a full node or a full share.
+    /// errors of a full node or a full quota.
     pub fn admit_amendment(
         &self,
         stream: &StreamKey,
-        (target, change): (&MessageRecord, &Message),
-        sent: &SentMarks,
+        target: &MessageRecord,
+        change: &Message,
+        sent: &SenderTombstones,
         bytes_max: usize,
     ) -> Result<(), Outcome> {
         if target.message.is_deleted()
@@ -101,7 +102,7 @@ impl PartitionLog {
         {
             Err(Outcome::NotFound)
         } else if change.deletes() {
-            self.admit_mark(stream, &target.message, change)
+            self.admit_tombstone(stream, &target.message, change)
         } else if change.is_reaction() {
             self.admit_reaction(stream, change, target.version)?;
             // The amendment has the whole message, and the user pays for it.
@@ -116,26 +117,26 @@ impl PartitionLog {
         }
     }
 
-    /// Checks whether a user's edit or reaction stays within `user_percent` of the amendments that a stream
-    /// keeps. A user can edit a message any number of times, and would push out the amendments of
-    /// all other users. Deletes are not limited: a message can be deleted only once, and a delete
-    /// must not have to wait until older amendments expire.
+    /// Checks whether a user's edit or reaction stays within `user_percent` of the amendments that
+    /// a stream keeps. A user can edit a message any number of times, and would push out the
+    /// amendments of all other users. Deletes are not limited: a message can be deleted only once,
+    /// and a delete must not have to wait until older amendments expire.
     ///
     /// # Errors
     /// [`Outcome::RateLimited`] until the user's earlier amendments have gone.
-    pub fn admit_among_amendments(
+    pub fn check_amendment_quota(
         &self,
         stream: &StreamKey,
         change: &Message,
         user_percent: u8,
     ) -> Result<(), Outcome> {
-        let own_max = share(AMENDMENTS_MAX, user_percent).max(USER_MESSAGES_MIN);
-        if change.deletes() || change.is_of_backend() || own_max >= AMENDMENTS_MAX {
+        let own_max = percent_of(AMENDMENTS_MAX, user_percent).max(USER_MESSAGES_MIN);
+        if change.deletes() || change.is_from_backend() || own_max >= AMENDMENTS_MAX {
             return Ok(());
         }
         let events = self.amendments(stream).into_iter().flat_map(Lane::values);
         let records = events.filter_map(|event| event.record());
-        let own = records.filter(|record| record.paid_by().author == change.author);
+        let own = records.filter(|record| record.charged_message().author == change.author);
         if own.count() < own_max {
             Ok(())
         } else {
@@ -143,16 +144,18 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that apply a change with this key to an archived message. There are none
-    /// for a reaction that changes nothing. They must be the next operations of the copy.
+    /// Returns the operations that apply a change with this key to an archived message. There are
+    /// none for a reaction that changes nothing. They must be the next operations of the replica.
     ///
     /// # Errors
     /// [`Outcome::TooManyReactions`].
     pub fn amend_operations(
         &self,
         stream: &StreamKey,
-        (target, change): (&MessageRecord, &Message),
-        (key, version): (MessageKey, Version),
+        target: &MessageRecord,
+        change: &Message,
+        key: MessageKey,
+        version: Version,
         filter: FeedFilter,
     ) -> Result<Vec<Operation>, Outcome> {
         // The amendment must win over every earlier state of the message, even if this node's clock
@@ -166,7 +169,7 @@ impl PartitionLog {
         };
         if change.is_reaction() {
             record.cause =
-                change.counted(&target.reactions, (target.position.offset, target.version))?;
+                change.counted(&target.reactions, target.position.offset, target.version)?;
             if record.cause.is_none() {
                 return Ok(Vec::new());
             }
@@ -226,16 +229,16 @@ impl PartitionLog {
         Some(Operation::Settle {
             consumer: Consumer::Readers,
             stream: key.clone(),
-            offsets: lane.keys().copied().take(DROPPED_AT_ONCE).collect(),
+            offsets: lane.keys().copied().take(DROP_BATCH).collect(),
         })
     }
 
-    /// Removes the amendments of the messages that a mark removes. Readers no longer get these
-    /// amendments, so they should not fill the shares of their senders.
-    pub(super) fn remove_covered_amendments(&mut self, mark: &KeyedEntry) {
-        let key = &mark.stream;
+    /// Removes the amendments of the messages that a tombstone removes. Readers no longer get these
+    /// amendments, so they should not fill the quotas of their senders.
+    pub(super) fn remove_covered_amendments(&mut self, tombstone: &KeyedEntry) {
+        let key = &tombstone.stream;
         let is_covered = |record: &MessageRecord| {
-            mark.key.is_about(&record.message) && record.version <= mark.state.version
+            tombstone.key.applies_to(&record.message) && record.version <= tombstone.state.version
         };
         let all = self.amendments(key).into_iter().flatten();
         let covered = all.filter(|(_, event)| event.record().is_some_and(is_covered));
@@ -256,8 +259,8 @@ impl PartitionLog {
 
 impl Served<'_> {
     /// Returns what a reader gets for the committed amendments after an offset, in their order: the
-    /// offset, the target and the change. A live reader gets each reaction by itself. Otherwise there is
-    /// one change for each message, with its latest state.
+    /// offset, the target and the change. A live reader gets each reaction by itself. Otherwise
+    /// there is one change for each message, with its latest state.
     pub(super) fn amended(&self, after: Offset, is_live: bool) -> Vec<(Offset, Entry, Message)> {
         let Some((lane, (_, first))) = self
             .amendments
@@ -265,13 +268,13 @@ impl Served<'_> {
         else {
             return Vec::new();
         };
-        let (copy, key, through) = (self.copy, &first.stream, self.committed);
+        let (replica, key, through) = (self.replica, &first.stream, self.committed);
         let all = lane
             .range(..=through)
             .filter_map(|(at, event)| Some((*at, event.record()?)));
         let (reactions, others): (Vec<_>, Vec<_>) =
             all.partition(|(_, record)| is_live && record.cause.is_some());
-        let mut all = last_states(&others);
+        let mut all = latest_states(&others);
         all.extend(
             reactions
                 .into_iter()
@@ -280,12 +283,12 @@ impl Served<'_> {
         // A reader gets a restored message from its stream, and a removed one not at all.
         all.retain(|(offset, record)| {
             *offset > after
-                && copy.stored(key, record).is_none()
-                && !copy.keyed.removes(key, &record.message, record.version)
+                && replica.stored(key, record).is_none()
+                && !replica.keyed.removes(key, &record.message, record.version)
         });
         all.sort_unstable_by_key(|(offset, _)| *offset);
         let for_reader = |(offset, mut record): (_, MessageRecord)| {
-            if copy.erased_at(key, &record).is_some_and(|at| at <= through) {
+            if replica.erased_at(key, &record).is_some_and(|at| at <= through) {
                 record.delete();
             }
             let reaction = record.cause.take().filter(|_| is_live);
@@ -293,7 +296,7 @@ impl Served<'_> {
             let (at, message) = (record.position.offset, record.message.without_body());
             let entry = Entry::new(at, 0, message, record.version, false);
             let change = reaction.unwrap_or_else(|| {
-                record.reactions = copy.unerased(key, &record.reactions, |_, _| false);
+                record.reactions = replica.visible_reactions(key, &record.reactions, |_, _| false);
                 entry.replacement("", &record.shown(self.viewer.user))
             });
             (offset, entry, change)
@@ -302,8 +305,9 @@ impl Served<'_> {
     }
 }
 
-/// Returns the latest state of each message among these amendments, with the offset of its last one.
-fn last_states(all: &[(Offset, &MessageRecord)]) -> Vec<(Offset, MessageRecord)> {
+/// Returns the latest state of each message among these amendments, with the offset of its last
+/// one.
+fn latest_states(all: &[(Offset, &MessageRecord)]) -> Vec<(Offset, MessageRecord)> {
     let mut states = IndexMap::new();
     for &(offset, record) in all.iter().rev() {
         let state = states.entry((record.message.from(), record.message.id()));

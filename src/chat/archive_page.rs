@@ -1,11 +1,11 @@
-//! Builds a page of history from the three places that a message passes: its stream, the feed, and
-//! the archive.
+//! Builds a history page by merging the three places where a message can be: its stream, the event
+//! feed and the archive.
 //!
-//! All three are read in the order of [`SortKey`], so a page is the same wherever its messages
-//! happen to be stored.
+//! All three are read in [`SortKey`] order, so a page looks the same wherever its messages are
+//! stored.
 //!
-//! *Invariant:* the copy is read before the archive. A message leaves the feed only when the
-//! archive has it, so a message that moves between the two reads is not missed.
+//! *Invariant:* the replica is read before the archive. A message leaves the feed only after it has
+//! been archived, so one that moves between the two reads is not missed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use super::keyed::MessageName;
 use super::limits::Millis;
 use super::log::PartitionLog;
 use super::read::{Served, later_half};
-use super::sent::SentMarks;
+use super::sender_tombstones::SenderTombstones;
 use super::stream::Entry;
 use super::version::Version;
 
@@ -29,7 +29,8 @@ pub struct PageQuery {
     pub stream: StreamKey,
     /// The page ends before this position. `None` selects the newest messages.
     pub before: Option<Position>,
-    /// The page has the last message with this name, and about half of it is later. Excludes `before`.
+    /// The page has the last message with this name, and about half of it is later. Excludes
+    /// `before`.
     pub around: Option<MessageName>,
     /// Maximum number of messages, at least 1.
     pub count: usize,
@@ -63,12 +64,12 @@ struct Search {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coverage {
     /// The stream has the whole page, and can tell whether there are older messages.
-    Whole,
+    Complete,
     /// No message is known to be missing, but only the archive can tell whether there are older
     /// ones.
     Usable,
     /// The page needs the archive.
-    Lacking,
+    Incomplete,
 }
 
 /// A page that is being built.
@@ -87,9 +88,11 @@ pub struct ArchivePage {
     read_to: Option<SortKey>,
     /// The key of the message in [`PageQuery::around`], once that is found. `records` ends with it.
     target: Option<SortKey>,
-    /// The oldest messages after `target` that were found so far. There is at most one more than the page takes.
+    /// The oldest messages after `target` that were found so far. There is at most one more than
+    /// the page takes.
     later: BTreeMap<SortKey, MessageRecord>,
-    /// The newest row after `target` that was read from the archive, if the archive may have later ones.
+    /// The newest row after `target` that was read from the archive, if the archive may have later
+    /// ones.
     later_read_to: Option<SortKey>,
     /// See [`Served::top`].
     pub top: Position,
@@ -122,7 +125,7 @@ impl ArchivePage {
         // lower than those that the archive has from before.
         let is_end = |at: &Position| served.is_ahead(*at) && served.stream.is_some();
         if let Some(at) = page.query.before.filter(|at| !is_end(at)) {
-            page.locate(served.copy, served.copy.with_epoch(at));
+            page.locate(served.replica, served.replica.with_epoch(at));
             page.is_known |= served.is_ahead(at);
         }
         page
@@ -130,27 +133,27 @@ impl ArchivePage {
 
     /// Finds the message before which the page ends. If the stream alone cannot tell, this begins a
     /// [`Search`] in the feed and the archive.
-    fn locate(&mut self, copy: &PartitionLog, at: Position) {
-        let (history, key) = (copy.history(), &self.query.stream);
+    fn locate(&mut self, replica: &PartitionLog, at: Position) {
+        let (history, key) = (replica.history(), &self.query.stream);
         let mut search = Search {
             offset: at.offset,
             epochs: vec![at.epoch],
             others_through: at.offset,
             best: None,
         };
-        self.is_known = history.knows(at);
+        self.is_known = history.contains(at);
         if self.is_known {
-            let mut later = copy
+            let mut later = replica
                 .stream(key)
                 .into_iter()
                 .flat_map(|stream| stream.after(at.offset.saturating_sub(1)));
             // A message that a restore has appended may be older than some before the position.
             let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
-            self.end = next.map(|entry| copy.record_of(entry, 0));
+            self.end = next.map(|entry| replica.record_of(entry, 0));
             // An offset before all that the stream has may be one of an earlier cluster, whatever
             // its epoch says.
             let is_inside =
-                at.offset > copy.low_watermark(key) && copy.last_message(key, at.offset).is_some();
+                at.offset > replica.low_watermark(key) && replica.last_message(key, at.offset).is_some();
             if is_inside || next.is_some_and(|entry| entry.offset == at.offset) {
                 return;
             }
@@ -166,7 +169,7 @@ impl ArchivePage {
     /// Returns the offset of `before`, as long as no message at that offset has been found. The
     /// caller then has to search the feed ([`Self::search_feed`]), and offer the archive's rows
     /// from this offset on ([`Self::offer`]).
-    pub fn sought(&self) -> Option<Offset> {
+    pub fn search_offset(&self) -> Option<Offset> {
         let search = self.search.as_ref()?;
         search
             .best
@@ -176,7 +179,7 @@ impl ArchivePage {
 
     /// Offers the messages that are on their way to the archive.
     pub fn search_feed(&mut self, served: &Served<'_>) {
-        for record in served.copy.unarchived(&self.query.stream, served.committed) {
+        for record in served.replica.unarchived(&self.query.stream, served.committed) {
             self.offer(record.position, record);
         }
     }
@@ -199,9 +202,9 @@ impl ArchivePage {
         }
     }
 
-    /// Returns the name in [`PageQuery::around`], as long as that message has not been found. The caller then has to
-    /// search the feed and the archive, and call [`Self::set_target`].
-    pub fn sought_target(&self) -> Option<&MessageName> {
+    /// Returns the name in [`PageQuery::around`], as long as that message has not been found. The
+    /// caller then has to search the feed and the archive, and call [`Self::set_target`].
+    pub fn unresolved_target(&self) -> Option<&MessageName> {
         self.query.around.as_ref().filter(|_| self.target.is_none())
     }
 
@@ -211,12 +214,12 @@ impl ArchivePage {
     }
 
     /// Returns true if the page should be around a message that is unknown, removed or hidden.
-    pub fn lacks_target(&self) -> bool {
+    pub fn is_target_missing(&self) -> bool {
         let last = self.records.values().next_back();
         self.query
             .around
             .as_ref()
-            .is_some_and(|name| !last.is_some_and(|record| name.is_of(&record.message)))
+            .is_some_and(|name| !last.is_some_and(|record| name.matches(&record.message)))
     }
 
     fn is_later(&self, key: SortKey) -> bool {
@@ -244,8 +247,8 @@ impl ArchivePage {
             && (self.records.len() <= self.query.count || oldest <= Some(&key))
     }
 
-    /// Adds a message, or updates the page's record of it. Drops the farthest record if there are too
-    /// many.
+    /// Adds a message, or updates the page's record of it. Drops the farthest record if there are
+    /// too many.
     fn insert(&mut self, record: MessageRecord) {
         let entry = self.side(record.sort_key()).entry(record.sort_key());
         entry
@@ -265,22 +268,23 @@ impl ArchivePage {
         self.records.clear();
         self.later.clear();
         self.top = served.position(served.top());
-        let Some(stream) = served.stream.filter(|_| self.sought_target().is_none()) else {
-            return Coverage::Lacking;
+        let Some(stream) = served.stream.filter(|_| self.unresolved_target().is_none()) else {
+            return Coverage::Incomplete;
         };
         // A *recent* message is newer than all messages that the stream has dropped, so a page that
         // begins with one has no hole. A restored message may be older than its offset suggests.
-        let is_recent = |entry: &Entry| entry.offset > stream.whole_after && !entry.is_restored();
+        let is_recent = |entry: &Entry| entry.offset > stream.complete_after && !entry.is_restored();
         // After a loss or a restore, the archive may have messages that the stream never had. A
         // message is *sure* if it came after the last such event, so that none of those follows it.
-        let history = served.copy.history();
+        let history = served.replica.history();
         let after_loss = history.first_after_loss();
-        let began = Version(history.root().unwrap_or_default().began_us);
-        let is_sure = |entry: &Entry| {
-            is_recent(entry) && entry.offset >= after_loss && entry.version >= began
+        let started_at = Version(history.root().unwrap_or_default().began_us);
+        let is_after_last_loss = |entry: &Entry| {
+            is_recent(entry) && entry.offset >= after_loss && entry.version >= started_at
         };
         let mut is_rest_hidden = false;
-        // Each side is read away from the target, so that no record is made only to be dropped again.
+        // Each side is read away from the target, so that no record is made only to be dropped
+        // again.
         let split = self
             .target
             .map_or(served.committed, |key| key.offset.min(served.committed));
@@ -289,11 +293,11 @@ impl ArchivePage {
             .take_while(|entry| entry.offset <= served.committed);
         for entry in stream.through(split).rev().chain(later) {
             let (version, offset) = (entry.version, entry.offset);
-            is_rest_hidden |= version < self.query.visible_from && is_sure(entry);
+            is_rest_hidden |= version < self.query.visible_from && is_after_last_loss(entry);
             if self.belongs(SortKey { version, offset }) {
                 self.insert(MessageRecord {
                     position: served.position(offset),
-                    ..served.copy.record_of(entry, served.committed)
+                    ..served.replica.record_of(entry, served.committed)
                 });
             }
         }
@@ -301,24 +305,24 @@ impl ArchivePage {
         let first = shown
             .first()
             .and_then(|record| stream.entry(record.position.offset));
-        let has_no_hole = first.is_some_and(is_recent);
+        let is_contiguous = first.is_some_and(is_recent);
         // Without the end of the page, the selected messages may be the wrong ones.
         if self.search.is_some() {
-            Coverage::Lacking
-        } else if is_rest_hidden || first.is_some_and(is_sure) && more {
-            Coverage::Whole
-        } else if has_no_hole && (more || shown.len() == self.query.count)
+            Coverage::Incomplete
+        } else if is_rest_hidden || first.is_some_and(is_after_last_loss) && more {
+            Coverage::Complete
+        } else if is_contiguous && (more || shown.len() == self.query.count)
             || first.is_some() && !stream.has_dropped
         {
             Coverage::Usable
         } else {
-            Coverage::Lacking
+            Coverage::Incomplete
         }
     }
 
     /// Takes the messages that are on their way to the archive.
-    pub fn read_feed(&mut self, served: &Served<'_>, sent: &SentMarks) {
-        for record in served.copy.unarchived(&self.query.stream, served.committed) {
+    pub fn read_feed(&mut self, served: &Served<'_>, sent: &SenderTombstones) {
+        for record in served.replica.unarchived(&self.query.stream, served.committed) {
             self.add(served, sent, record);
         }
     }
@@ -339,7 +343,7 @@ impl ArchivePage {
     pub fn read_rows(
         &mut self,
         served: &Served<'_>,
-        sent: &SentMarks,
+        sent: &SenderTombstones,
         rows: &[MessageRecord],
         may_have_more: bool,
     ) -> bool {
@@ -356,7 +360,8 @@ impl ArchivePage {
         self.read_to.is_none() || self.records.keys().next_back() >= self.read_to.as_ref()
     }
 
-    /// Returns the key after which the next rows of the archive are to be read for a page around a message.
+    /// Returns the key after which the next rows of the archive are to be read for a page around a
+    /// message.
     pub fn rows_after(&self) -> Option<SortKey> {
         self.later_read_to.or(self.target)
     }
@@ -365,7 +370,7 @@ impl ArchivePage {
     pub fn read_later_rows(
         &mut self,
         served: &Served<'_>,
-        sent: &SentMarks,
+        sent: &SenderTombstones,
         rows: &[MessageRecord],
         may_have_more: bool,
     ) -> bool {
@@ -379,7 +384,8 @@ impl ArchivePage {
         self.later_read_to.is_none() || self.later_records().next().is_some()
     }
 
-    /// Returns the records after the target, up to the first place where unread rows could leave a hole.
+    /// Returns the records after the target, up to the first place where unread rows could leave a
+    /// hole.
     fn later_records(&self) -> impl Iterator<Item = &MessageRecord> {
         let end = self.later_read_to.map_or(Bound::Unbounded, Bound::Included);
         self.later
@@ -398,20 +404,20 @@ impl ArchivePage {
         self.later_read_to.is_some() || self.later.len() > self.later_half().0
     }
 
-    /// Adds a message from the feed or the archive. The stream and its marks take precedence,
+    /// Adds a message from the feed or the archive. The stream and its tombstones take precedence,
     /// because they may have a later edit or a removal.
-    fn add(&mut self, served: &Served<'_>, sent: &SentMarks, record: &MessageRecord) {
+    fn add(&mut self, served: &Served<'_>, sent: &SenderTombstones, record: &MessageRecord) {
         if !self.belongs(record.sort_key()) {
             return;
         }
         let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);
         let is_erased = |user: &str, version| sent.covers_from(user, version);
         let record = &MessageRecord {
-            reactions: served.copy.unerased(key, &record.reactions, is_erased),
+            reactions: served.replica.visible_reactions(key, &record.reactions, is_erased),
             ..record.clone()
         };
         let (message, version) = (&record.message, record.version);
-        let mut namesakes = served
+        let mut same_id = served
             .stream
             .iter()
             .flat_map(|stream| stream.named(message.from(), message.id()));
@@ -420,7 +426,7 @@ impl ArchivePage {
         // back an old one.
         if let Some(&Entry {
             version, offset, ..
-        }) = namesakes.find(|entry| entry.version.is_within(dedupe_ms, version))
+        }) = same_id.find(|entry| entry.version.is_within(dedupe_ms, version))
         {
             let key = SortKey { version, offset };
             self.side(key)
@@ -429,14 +435,14 @@ impl ArchivePage {
             return;
         }
         if self.end.iter().any(|end| end.is_same(record, dedupe_ms))
-            || served.copy.keyed.removes(key, message, version)
+            || served.replica.keyed.removes(key, message, version)
             || sent.covers(message, version)
         {
             return;
         }
         let mut record = record.clone();
         if served
-            .copy
+            .replica
             .unless_deleted(key, message.clone(), version)
             .is_deleted()
         {

@@ -1,8 +1,8 @@
-//! Reads a copy in bounded parts for a backup, and turns such parts into the operations that
-//! restore them.
+//! Backup and restore: reads a replica in bounded parts, and converts such parts back into
+//! operations.
 //!
-//! A backup has no offsets and no readings of a node's monotonic clock, so it can be restored into
-//! any cluster.
+//! Saved data contains neither offsets nor monotonic timestamps, so it can be restored into any
+//! cluster.
 
 mod members;
 
@@ -21,7 +21,7 @@ use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
 use super::operation::Operation;
 use super::reactions::Reactions;
-use super::sent::SentMarks;
+use super::sender_tombstones::SenderTombstones;
 use super::stream::{Entry, Stream};
 use super::tally::{Count, Number, Sender};
 use super::version::Version;
@@ -69,7 +69,7 @@ impl SavedStream {
     }
 
     /// Returns a part that has only this keyed entry.
-    pub fn of_entry(stream: StreamKey, key: Key, state: Versioned) -> Self {
+    pub fn from_entry(stream: StreamKey, key: Key, state: Versioned) -> Self {
         Self {
             stream,
             messages: Vec::new(),
@@ -92,10 +92,10 @@ impl SavedStream {
     }
 }
 
-/// The place in a partition at which a backup goes on. Any owner can continue there.
+/// The place in a partition at which a backup continues. Any owner can continue there.
 ///
-/// Keyed entries come last. So if messages are removed while the backup runs, it has their mark
-/// after them, and a restore removes them again.
+/// Keyed entries come last. So if messages are removed while the backup runs, it has their
+/// tombstone after them, and a restore removes them again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bookmark {
     Start,
@@ -105,7 +105,7 @@ pub enum Bookmark {
     Keyed(Option<(StreamKey, Key)>),
 }
 
-/// The place in a cluster at which a backup goes on.
+/// The place in a cluster at which a backup continues.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor {
     /// Random, and the same for all parts of one backup.
@@ -114,7 +114,7 @@ pub struct Cursor {
     pub place: Bookmark,
 }
 
-/// An owner's answer to a [`Cursor`].
+/// An owner's response to a [`Cursor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     pub streams: Vec<SavedStream>,
@@ -124,7 +124,7 @@ pub struct Part {
     pub may_lack: bool,
 }
 
-/// The streams of a partition that a backup has not reached yet. A copy stores its streams
+/// The streams of a partition that a backup has not reached yet. A replica stores its streams
 /// unsorted, so without this cache each part would have to look at all of them.
 #[derive(Debug, Default)]
 pub struct Listing {
@@ -137,7 +137,7 @@ pub struct Listing {
 /// The same instant on the node's monotonic clock and on its wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct ClockReading {
-    pub own_ms: Millis,
+    pub monotonic_ms: Millis,
     pub unix_ms: u64,
 }
 
@@ -146,7 +146,7 @@ pub struct ClockReading {
 pub struct Skipped {
     /// They are older than their stream keeps messages.
     pub expired: u64,
-    /// A mark of removal covers them.
+    /// A tombstone covers them.
     pub removed: u64,
     /// They are acknowledged, but the inbox has got an unread message meanwhile. An inbox has only
     /// one read position, so an acknowledged message cannot follow an unread one.
@@ -197,10 +197,10 @@ impl PartitionLog {
                 if listing.at.as_ref() != Some(&key) {
                     listing.later = self.streams_after(Some(&key));
                 }
-                // If this copy does not know the position, the offset is from another history, and
-                // the stream is saved again from its start. A restore recognises messages that were
-                // saved twice.
-                let is_known = self.history().knows(position);
+                // If this replica does not know the position, the offset is from another history,
+                // and the stream is saved again from its start. A restore recognizes messages that
+                // were saved twice.
+                let is_known = self.history().contains(position);
                 Some((key, if is_known { position.offset } else { 0 }))
             }
             Bookmark::Keyed(after) => {
@@ -216,7 +216,7 @@ impl PartitionLog {
                     .after(after)
                     .take_while(|entry| entry.offset <= committed)
                 {
-                    let age_ms = now.own_ms.saturating_sub(entry.at_ms);
+                    let age_ms = now.monotonic_ms.saturating_sub(entry.at_ms);
                     messages.push(SavedMessage {
                         message: entry.as_of(committed),
                         version: entry.version,
@@ -259,18 +259,18 @@ impl PartitionLog {
         *listing = Listing::default();
         let closing_tally = |(room, _): (StreamKey, Key)| {
             let state = self.closing_tally(&room)?;
-            Some(SavedStream::of_entry(room, Key::Tally, state))
+            Some(SavedStream::from_entry(room, Key::Tally, state))
         };
         let entries = self.keyed_entries(last_entry.as_ref());
         for entry in entries.filter_map(|entry| self.saved(entry)) {
-            // The copy no longer has the state before an uncommitted change, so the backup has to
-            // wait for the commit.
+            // The replica no longer has the state before an uncommitted change, so the backup has
+            // to wait for the commit.
             if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
                 return (streams, Some(Bookmark::Keyed(last_entry)));
             }
             let before = last_entry.replace((entry.stream.clone(), entry.key.clone()));
             let ended = before.filter(|(stream, _)| *stream != entry.stream);
-            let saved = SavedStream::of_entry(entry.stream, entry.key, entry.state);
+            let saved = SavedStream::from_entry(entry.stream, entry.key, entry.state);
             for saved in ended.and_then(closing_tally).into_iter().chain([saved]) {
                 bytes += saved.size();
                 streams.push(saved);
@@ -289,23 +289,23 @@ impl PartitionLog {
     }
 
     /// Returns the operations that restore a part of a stream, and the messages that they leave
-    /// out. They must be the next operations of this copy. Messages that the stream has already are
-    /// not added again.
+    /// out. They must be the next operations of this replica. Messages that the stream has already
+    /// are not added again.
     ///
-    /// The limits of streams and the shares of users do not apply, because these messages were
+    /// The limits of streams and the quotas of users do not apply, because these messages were
     /// accepted before.
     ///
     /// # Errors
-    /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history
-    /// is evicted.
+    /// [`Outcome::NodeFull`] if pinned data leaves no space, and [`Outcome::Busy`] until history is
+    /// evicted.
     pub fn restore_operations(
         &self,
         saved: SavedStream,
         unix_ms: u64,
         age_max_ms: Millis,
-        sent: &SentMarks,
+        sent: &SenderTombstones,
     ) -> Result<(Vec<Operation>, Skipped), Outcome> {
-        let (mut promised_bytes, has_tally) = (saved.keyed_bytes(), saved.has_tally());
+        let (mut pinned_bytes, has_tally) = (saved.keyed_bytes(), saved.has_tally());
         let SavedStream {
             stream,
             messages,
@@ -316,14 +316,14 @@ impl PartitionLog {
             .map(|saved| saved.message.key(&stream))
             .collect();
         let offsets = self.find(&stream, &messages, &keys);
-        let there = self.stream(&stream);
-        let other = there.map_or(OtherUnread::Acked, |stream| {
+        let existing = self.stream(&stream);
+        let other = existing.map_or(OtherUnread::Acked, |stream| {
             other_unread(stream, &messages, &offsets)
         });
         // If the stream has a later message of this part, the part was restored before. The earlier
         // messages that it lacks were evicted since, and must not be appended again.
-        let last_there = offsets.iter().rposition(Option::is_some);
-        let read = there.map_or(0, |stream| stream.read);
+        let last_existing = offsets.iter().rposition(Option::is_some);
+        let read = existing.map_or(0, |stream| stream.read);
         let (mut skipped, mut acked) = (Skipped::default(), read);
         let (tally, keyed): (Vec<_>, Vec<_>) =
             keyed.into_iter().partition(|entry| entry.key == Key::Tally);
@@ -334,8 +334,8 @@ impl PartitionLog {
         let (first, mut number) = (operations.len(), self.last_number(&stream));
         // A conversation keeps its last message however old that is. This part's last message may
         // not be the room's last one, but then the next sweep drops it.
-        let kept = messages.len().checked_sub(1).filter(|_| has_tally);
-        let shown = kept.and(
+        let pinned_index = messages.len().checked_sub(1).filter(|_| has_tally);
+        let shown = pinned_index.and(
             messages
                 .iter()
                 .rposition(|saved| !saved.message.is_silent()),
@@ -347,13 +347,13 @@ impl PartitionLog {
             let (mut offset, age_ms) = (offsets[index], unix_ms.saturating_sub(saved.accepted_ms));
             let is_history = saved.is_acked || stream.is_room();
             let is_evicted = || {
-                Some(index) < last_there
-                    || there.is_some_and(|stream| self.has_evicted(stream, &key, version))
+                Some(index) < last_existing
+                    || existing.is_some_and(|stream| self.has_evicted(stream, &key, version))
             };
             if offset.is_some() || (is_history && is_evicted()) {
                 // The message was restored before. Its acknowledgement may still be missing; see
                 // below.
-            } else if age_ms >= age_max_ms && ![kept, shown].contains(&Some(index)) {
+            } else if age_ms >= age_max_ms && ![pinned_index, shown].contains(&Some(index)) {
                 skipped.expired += 1;
             } else if self.keyed.removes(&stream, &message, version)
                 || sent.covers(&message, version)
@@ -362,9 +362,9 @@ impl PartitionLog {
             } else if saved.is_acked && other == OtherUnread::Newer {
                 skipped.overtaken += 1;
             } else {
-                promised_bytes += ID_BYTES;
-                if !is_history || other == OtherUnread::Unsure || Some(index) == kept {
-                    promised_bytes += ENTRY_BYTES + message.size();
+                pinned_bytes += ID_BYTES;
+                if !is_history || other == OtherUnread::Unsure || Some(index) == pinned_index {
+                    pinned_bytes += ENTRY_BYTES + message.size();
                 }
                 // The first message of each part is enough for `Entry::is_restored`.
                 let is_restored = operations.len() == first;
@@ -374,7 +374,7 @@ impl PartitionLog {
                 }
                 let message = self.unless_deleted(&stream, message, version);
                 let is_erased = |user: &str, at| message.is_deleted() || sent.covers_from(user, at);
-                let reactions = self.unerased(&stream, &saved.reactions, is_erased);
+                let reactions = self.visible_reactions(&stream, &saved.reactions, is_erased);
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
@@ -401,31 +401,32 @@ impl PartitionLog {
         self.restore_keyed(&stream, keyed, &mut operations);
         if !operations.is_empty() {
             self.budget
-                .check_fits((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
+                .check_fits((Author::BACKEND, STREAM_BYTES + pinned_bytes))?;
         }
         Ok((operations, skipped))
     }
 
-    /// Adds the operations that restore keyed entries to those that restore the messages of their part.
+    /// Adds the operations that restore keyed entries to those that restore the messages of their
+    /// part.
     fn restore_keyed(
         &self,
         stream: &StreamKey,
         keyed: Vec<SavedEntry>,
         operations: &mut Vec<Operation>,
     ) {
-        // The marks must also cover the messages that the earlier operations append.
+        // The tombstones must also cover the messages that the earlier operations append.
         let end = self.end() + operations.len() as Offset;
         for SavedEntry { key, state } in keyed {
             if let Key::Member(_) = key {
                 operations.extend(self.restore_member_operations(stream, key, &state));
                 continue;
             }
-            // A room that was erased before it had data has no mark for that.
+            // A room that was erased before it had data has no tombstone for that.
             if key == Key::Data && Some(state.version) <= self.erased(stream) {
                 continue;
             }
             // The message may have been saved before it was deleted.
-            operations.extend(self.delete_marked_operations(stream, &key, state.version));
+            operations.extend(self.delete_tombstoned_operations(stream, &key, state.version));
             let mut put = self.put_if_newer_operation(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;
@@ -437,9 +438,9 @@ impl PartitionLog {
     /// Returns true if a message that the stream lacks was probably restored before and then
     /// evicted: it is older than all that the stream has left. A restore breaks the order of
     /// versions, so it is also enough that the stream has a newer message and remembers this one's
-    /// id.
+    /// ID.
     fn has_evicted(&self, stream: &Stream, key: &MessageKey, version: Version) -> bool {
-        // An answer may have outlasted the messages that followed it.
+        // A streaming response may have outlasted the messages that followed it.
         let is_plain = |entry: &&Entry| !entry.is_open() && entry.ending().is_none();
         let first = stream.entries.iter().find(is_plain);
         let (first, last) = (first.or(stream.entries.front()), stream.entries.back());
@@ -450,7 +451,7 @@ impl PartitionLog {
     }
 
     /// Returns the offset that each of these messages has in the stream, if it is there. `keys` are
-    /// the keys of the messages. A sender may use an id again after the dedupe window, so the
+    /// the keys of the messages. A sender may use an ID again after the dedupe window, so the
     /// versions are compared, too.
     fn find(
         &self,
@@ -462,8 +463,8 @@ impl PartitionLog {
         let Some(stream) = self.stream(key).filter(|_| !messages.is_empty()) else {
             return offsets;
         };
-        // Ids are forgotten in the order of their messages. So if the copy remembers the id of the
-        // stream's first message, it remembers all, and unknown ids prove that the part is new.
+        // IDs are expired in the order of their messages. So if the replica remembers the ID of the
+        // stream's first message, it remembers all, and unknown IDs prove that the part is new.
         // This saves a scan of a long stream for each of its parts.
         let has_all_ids = stream
             .entries

@@ -1,13 +1,12 @@
-//! The memory that all partitions of a node take, and the part of it that each user's messages
-//! take.
+//! Memory accounting for a node and for each user's quota on it.
 //!
-//! Memory is either *history* or *promised*. History is what readers have already received: the
-//! acknowledged messages of inboxes, and the messages of rooms. A node evicts it when memory runs
-//! short; see [`super::eviction`]. Everything else is promised, which means that the node may not
-//! evict it. Only promised data can make a node refuse a message.
+//! Memory is either *history* or *pinned*. History is data that readers have already received:
+//! acknowledged inbox messages, and room messages. A node evicts it when memory runs low (see
+//! [`super::eviction`]). Everything else is pinned and cannot be evicted. Only pinned data can
+//! cause a message to be rejected.
 //!
-//! The last message of a conversation is promised, too, and counts in the share of its sender until
-//! another one follows.
+//! The last message of a conversation is also pinned, and counts toward its sender's quota until
+//! the next message replaces it.
 
 use std::collections::BTreeSet;
 use std::ops::Add;
@@ -17,29 +16,29 @@ use std::sync::{Mutex, MutexGuard};
 use ringpost_base::error::Outcome;
 use ringpost_base::util::lock::locked;
 
-use super::limits::{Author, ByAuthor, ID_BYTES, share, shrink};
+use super::limits::{Author, ByAuthor, ID_BYTES, percent_of, shrink};
 
-/// Percentage of a node's memory that promised data may fill before the messages of users are
-/// refused. The rest is reserved for backends.
+/// Percentage of a node's memory that pinned data may fill before the messages of users are
+/// rejected. The rest is reserved for backends.
 const USERS_PERCENT: u8 = 90;
-/// Percentage of a node's memory that the promised data of all anonymous clients may fill, if one
-/// user's share is no larger.
+/// Percentage of a node's memory that the pinned data of all anonymous clients may fill, if one
+/// user's quota is no larger.
 const ANONYMOUS_PERCENT: u8 = 25;
 /// A message is an *exchange* if it is no larger than the last message of its conversation, which
 /// it turns into history. The sizes are compared after rounding up to a multiple of this many
 /// bytes. If a margin were allowed instead, a sender could make the last message a little larger
 /// each time.
 const EXCHANGE_BYTES: usize = 2048;
-/// Exchanges may exceed the node's limit for promised data by 1/32 of its memory, because each adds
-/// little more than its id. So conversations continue in a full node. The exchanges of users still
+/// Exchanges may exceed the node's limit for pinned data by 1/32 of its memory, because each adds
+/// little more than its ID. So conversations continue in a full node. The exchanges of users still
 /// leave most of the reserve for backends free.
 const EXCHANGE_RESERVE: usize = 32;
-/// Marks of deletes may exceed a user's share by 1/4, so that a user whose messages fill the share
-/// can still delete them.
-const MARKS_RESERVE: usize = 4;
+/// Tombstones of deletes may exceed a user's quota by 1/4, so that a user whose messages fill the
+/// quota can still delete them.
+const TOMBSTONE_RESERVE: usize = 4;
 /// Number of locks for the accounts of users. A guess: more than most machines have processors.
 const LOCKS: usize = 16;
-/// Eviction begins when less than 1/16 of a limit is free, and goes on until 2/16 are free. A
+/// Eviction begins when less than 1/16 of a limit is free, and continues until 2/16 are free. A
 /// larger step wastes more memory. A smaller one costs more time, because each step reads all
 /// history once.
 const STEPS: usize = 16;
@@ -49,9 +48,9 @@ pub(super) const WORTHWHILE: usize = 64;
 /// Memory with a limit of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
-    /// Everything that the node stores, copies included.
+    /// Everything that the node stores, replicas included.
     Node,
-    /// The messages of one user on this node, and their ids.
+    /// The messages of one user on this node, and their IDs.
     User(Author),
 }
 
@@ -59,34 +58,34 @@ pub enum Account {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Data that stays until it is read, expires or is removed.
-    pub promised: usize,
+    pub pinned: usize,
     /// Messages that may be evicted.
     pub history: usize,
 }
 
 impl Usage {
     /// No memory.
-    pub(super) const NONE: Self = Self::promised(0);
+    pub(super) const NONE: Self = Self::pinned(0);
 
-    /// Returns so many bytes of promised data.
-    pub(super) const fn promised(bytes: usize) -> Self {
+    /// Returns a usage of `bytes` bytes of pinned data.
+    pub(super) const fn pinned(bytes: usize) -> Self {
         Self {
-            promised: bytes,
+            pinned: bytes,
             history: 0,
         }
     }
 
-    /// Returns so many bytes of history.
+    /// Returns a usage of `bytes` bytes of history.
     pub(super) const fn history(bytes: usize) -> Self {
         Self {
-            promised: 0,
+            pinned: 0,
             history: bytes,
         }
     }
 
-    /// Returns the sum of promised data and history.
+    /// Returns the sum of pinned data and history.
     pub const fn total(self) -> usize {
-        self.promised + self.history
+        self.pinned + self.history
     }
 
     /// Returns true if so little of `limit` is free that history has to be evicted.
@@ -94,9 +93,9 @@ impl Usage {
         self.history > 0 && self.total() > limit - limit / STEPS
     }
 
-    /// Like [`Self::is_short`], for a user's share. A little history beyond the share is tolerated.
-    /// Otherwise a user with a full share could cause a survey of all copies with each message.
-    const fn is_short_share(self, limit: usize) -> bool {
+    /// Like [`Self::is_short`], for a user's quota. A little history beyond the quota is tolerated.
+    /// Otherwise a user with a full quota could cause a survey of all replicas with each message.
+    const fn is_short_quota(self, limit: usize) -> bool {
         self.is_short(limit) && self.history >= limit / WORTHWHILE
     }
 }
@@ -106,13 +105,13 @@ impl Add for Usage {
 
     fn add(self, other: Self) -> Self {
         Self {
-            promised: self.promised + other.promised,
+            pinned: self.pinned + other.pinned,
             history: self.history + other.history,
         }
     }
 }
 
-/// Memory of events that wait in the feed. It is promised.
+/// Memory of events that wait in the feed. It is pinned.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FeedUsage {
     pub bytes: usize,
@@ -143,11 +142,11 @@ struct Users {
 pub struct Budget {
     bytes_max: usize,
     user_bytes_max: usize,
-    promised: AtomicUsize,
+    pinned: AtomicUsize,
     history: AtomicUsize,
-    /// The part of `promised` that anonymous clients have sent.
+    /// The part of `pinned` that anonymous clients have sent.
     anonymous: AtomicUsize,
-    /// The part of `promised` that the feed takes, and the expendable part of that.
+    /// The part of `pinned` that the feed takes, and the expendable part of that.
     feed: AtomicUsize,
     expendable: AtomicUsize,
     users: [Mutex<Users>; LOCKS],
@@ -167,8 +166,8 @@ impl Budget {
     pub fn new(bytes_max: usize, user_percent: u8) -> Self {
         Self {
             bytes_max,
-            user_bytes_max: share(bytes_max, user_percent),
-            promised: AtomicUsize::new(0),
+            user_bytes_max: percent_of(bytes_max, user_percent),
+            pinned: AtomicUsize::new(0),
             history: AtomicUsize::new(0),
             anonymous: AtomicUsize::new(0),
             feed: AtomicUsize::new(0),
@@ -181,7 +180,7 @@ impl Budget {
     /// Returns the memory that the node takes.
     pub fn usage(&self) -> Usage {
         Usage {
-            promised: self.promised.load(Ordering::Relaxed),
+            pinned: self.pinned.load(Ordering::Relaxed),
             history: self.history.load(Ordering::Relaxed),
         }
     }
@@ -199,7 +198,7 @@ impl Budget {
         self.waits.load(Ordering::Relaxed)
     }
 
-    /// Returns the memory that the messages and ids of one author take.
+    /// Returns the memory that the messages and IDs of one author take.
     pub fn usage_of(&self, author: Author) -> Usage {
         let account = self.users_with(author).accounts.get(&author).copied();
         account.unwrap_or_default()
@@ -209,9 +208,9 @@ impl Budget {
     /// reserves nothing.
     ///
     /// # Errors
-    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space.
+    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if pinned data leaves no space.
     /// [`Outcome::Busy`] if messages arrive faster than history is evicted; the sender's node then
-    /// repeats the message.
+    /// retries the message.
     pub fn check_fits(&self, charge: (Author, usize)) -> Result<(), Outcome> {
         self.check_fits_replacing(charge, None)
     }
@@ -226,17 +225,17 @@ impl Budget {
         let replaced = last.map_or(0, |(_, bytes)| bytes);
         let is_exchange = replaced > 0 && bytes <= replaced.next_multiple_of(EXCHANGE_BYTES);
         let (node, user) = (self.usage(), self.usage_of(author));
-        // The replaced message frees memory in the sender's share only if it is the sender's own.
-        // Otherwise a user with a full share could take on more by replacing the messages of
+        // The replaced message frees memory in the sender's quota only if it is the sender's own.
+        // Otherwise a user with a full quota could take on more by replacing the messages of
         // others.
         let own = last.filter(|(of, _)| *of == author).map_or(0, |_| replaced);
-        let exceeds = |promised: usize, max: usize| {
-            // Copies from other nodes can put a user far over its share, so a message that frees as
-            // much as it takes passes.
-            bytes + ID_BYTES > own && (promised + bytes).saturating_sub(own) > max
+        let exceeds = |pinned: usize, max: usize| {
+            // Replicas from other nodes can put a user far over its quota, so a message that frees
+            // as much as it takes passes.
+            bytes + ID_BYTES > own && (pinned + bytes).saturating_sub(own) > max
         };
         // Backends have no account. Each user may always store one message.
-        if exceeds(user.promised, self.user_bytes_max.max(bytes)) {
+        if exceeds(user.pinned, self.user_bytes_max.max(bytes)) {
             return Err(Outcome::OverNodeShare);
         }
         if author.is_anonymous()
@@ -245,52 +244,52 @@ impl Budget {
             return Err(Outcome::OverNodeShare);
         }
         // A message that frees as much as it takes costs the backends nothing.
-        let mut promised_max = if author == Author::BACKEND || bytes + ID_BYTES <= replaced {
+        let mut pinned_max = if author == Author::BACKEND || bytes + ID_BYTES <= replaced {
             self.bytes_max
         } else {
-            share(self.bytes_max, USERS_PERCENT)
+            percent_of(self.bytes_max, USERS_PERCENT)
         };
         if is_exchange {
-            promised_max = promised_max.saturating_add(self.bytes_max / EXCHANGE_RESERVE);
+            pinned_max = pinned_max.saturating_add(self.bytes_max / EXCHANGE_RESERVE);
         }
-        if (node.promised + bytes).saturating_sub(replaced) > promised_max {
+        if (node.pinned + bytes).saturating_sub(replaced) > pinned_max {
             return Err(Outcome::NodeFull);
         }
-        // A share can be so small that a few messages fill it between two evictions. So a user has
-        // to wait for eviction only at twice the share.
+        // A quota can be so small that a few messages fill it between two evictions. So a user has
+        // to wait for eviction only at twice the quota.
         let user_waits =
-            user.total() / 2 > self.user_bytes_max && user.is_short_share(self.user_bytes_max);
+            user.total() / 2 > self.user_bytes_max && user.is_short_quota(self.user_bytes_max);
         let node_waits = node.total() + bytes > self.bytes_max && node.is_short(self.bytes_max);
         // Each exchange turns one message into history. In a full node, the next exchange would
         // have to wait until that one message is evicted.
-        let is_spared = is_exchange && node.history < self.bytes_max / WORTHWHILE;
-        if user_waits || (node_waits && !is_spared) {
+        let is_exempt = is_exchange && node.history < self.bytes_max / WORTHWHILE;
+        if user_waits || (node_waits && !is_exempt) {
             self.waits.fetch_add(1, Ordering::Relaxed);
             return Err(Outcome::Busy);
         }
         Ok(())
     }
 
-    /// Checks whether there is memory for the mark of a delete that frees nothing in the account of
-    /// its `author`. A backend's delete always passes, so that text can be deleted even in a full
-    /// node.
+    /// Checks whether there is memory for the tombstone of a delete that frees nothing in the
+    /// account of its `author`. A backend's delete always passes, so that text can be deleted even
+    /// in a full node.
     ///
     /// # Errors
-    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data has used up the
-    /// reserve, too.
-    pub(crate) fn check_mark_fits(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
-        let exceeds = |promised: usize, max: usize| {
-            promised + bytes > max.saturating_add(max / MARKS_RESERVE)
+    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if pinned data has used up the reserve,
+    /// too.
+    pub(crate) fn check_tombstone_fits(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
+        let exceeds = |pinned: usize, max: usize| {
+            pinned + bytes > max.saturating_add(max / TOMBSTONE_RESERVE)
         };
-        let users_max = share(self.bytes_max, USERS_PERCENT) + self.bytes_max / EXCHANGE_RESERVE;
+        let users_max = percent_of(self.bytes_max, USERS_PERCENT) + self.bytes_max / EXCHANGE_RESERVE;
         if author == Author::BACKEND {
             Ok(())
-        } else if exceeds(self.usage_of(author).promised, self.user_bytes_max)
+        } else if exceeds(self.usage_of(author).pinned, self.user_bytes_max)
             || (author.is_anonymous()
                 && exceeds(self.anonymous.load(Ordering::Relaxed), self.anonymous_max()))
         {
             Err(Outcome::OverNodeShare)
-        } else if self.usage().promised + bytes > users_max {
+        } else if self.usage().pinned + bytes > users_max {
             Err(Outcome::NodeFull)
         } else {
             Ok(())
@@ -298,7 +297,7 @@ impl Budget {
     }
 
     fn anonymous_max(&self) -> usize {
-        share(self.bytes_max, ANONYMOUS_PERCENT).max(self.user_bytes_max)
+        percent_of(self.bytes_max, ANONYMOUS_PERCENT).max(self.user_bytes_max)
     }
 
     /// Returns the accounts from which history has to be evicted, those of users first.
@@ -330,7 +329,7 @@ impl Budget {
     /// Replaces `before` by `after` in the node's total usage.
     pub(super) fn replace(&self, before: Usage, after: Usage) {
         for (sum, before, after) in [
-            (&self.promised, before.promised, after.promised),
+            (&self.pinned, before.pinned, after.pinned),
             (&self.history, before.history, after.history),
         ] {
             if before != after {
@@ -342,7 +341,7 @@ impl Budget {
 
     /// Like [`Self::replace`], for the feed.
     pub(super) fn replace_feed(&self, before: FeedUsage, after: FeedUsage) {
-        self.replace(Usage::promised(before.bytes), Usage::promised(after.bytes));
+        self.replace(Usage::pinned(before.bytes), Usage::pinned(after.bytes));
         let expendable = after.expendable_bytes.wrapping_sub(before.expendable_bytes);
         self.feed
             .fetch_add(after.bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
@@ -359,16 +358,16 @@ impl Budget {
         let account = users.accounts.entry(author).or_default();
         let (old, sum) = (*account, *account + after);
         let new = Usage {
-            promised: sum.promised.saturating_sub(before.promised),
+            pinned: sum.pinned.saturating_sub(before.pinned),
             history: sum.history.saturating_sub(before.history),
         };
         *account = new;
         if author.is_anonymous() {
             // As in `replace`, the addition wraps.
-            let difference = new.promised.wrapping_sub(old.promised);
+            let difference = new.pinned.wrapping_sub(old.pinned);
             self.anonymous.fetch_add(difference, Ordering::Relaxed);
         }
-        match [old, new].map(|usage| usage.is_short_share(self.user_bytes_max)) {
+        match [old, new].map(|usage| usage.is_short_quota(self.user_bytes_max)) {
             [false, true] => _ = users.short.insert(author),
             [true, false] => _ = users.short.remove(&author),
             _ => {}
@@ -379,18 +378,18 @@ impl Budget {
         }
     }
 
-    /// Counts the last message of a conversation, if there is one, as promised in the account of
-    /// its author.
-    pub(super) fn keep(&self, last: Option<(Author, usize)>) {
+    /// Counts the last message of a conversation, if there is one, as pinned in the account of its
+    /// author.
+    pub(super) fn pin(&self, last: Option<(Author, usize)>) {
         if let Some((author, bytes)) = last {
-            self.charge(author, Usage::history(bytes), Usage::promised(bytes));
+            self.charge(author, Usage::history(bytes), Usage::pinned(bytes));
         }
     }
 
-    /// Undoes [`Self::keep`].
-    pub(super) fn unkeep(&self, last: Option<(Author, usize)>) {
+    /// Undoes [`Self::pin`].
+    pub(super) fn unpin(&self, last: Option<(Author, usize)>) {
         if let Some((author, bytes)) = last {
-            self.charge(author, Usage::promised(bytes), Usage::history(bytes));
+            self.charge(author, Usage::pinned(bytes), Usage::history(bytes));
         }
     }
 }
@@ -402,17 +401,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exchanges_of_users_leave_the_backends_their_reserve() {
+    fn user_exchanges_leave_the_backend_reserve_free() {
         let (budget, ann) = (Budget::new(3_200_000, 10), Author::user("ann"));
         let last = Some((Author::user("bob"), 1000));
-        budget.replace(Usage::NONE, Usage::promised(2_880_000));
+        budget.replace(Usage::NONE, Usage::pinned(2_880_000));
         assert_eq!(budget.check_fits((ann, 2000)), Err(Outcome::NodeFull));
         while budget.check_fits_replacing((ann, 2000), last).is_ok() {
-            budget.replace(Usage::promised(1000), Usage::promised(2000));
+            budget.replace(Usage::pinned(1000), Usage::pinned(2000));
         }
-        assert_eq!(budget.usage().promised, 2_980_000);
+        assert_eq!(budget.usage().pinned, 2_980_000);
         assert_eq!(budget.check_fits((Author::BACKEND, 220_000)), Ok(()));
-        budget.replace(Usage::NONE, Usage::promised(220_000));
+        budget.replace(Usage::NONE, Usage::pinned(220_000));
         assert_eq!(
             budget.check_fits_replacing((ann, 1000), last),
             Err(Outcome::NodeFull)
@@ -428,10 +427,10 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_clients_share_the_account_of_their_address_and_a_quarter_of_the_node() {
+    fn limits_anonymous_clients_per_address_and_in_total() {
         let budget = Budget::new(1000, 10);
         let author = |address, id| Author::user(UserId::anonymous(address, id).as_str());
-        let store = |author| budget.charge(author, Usage::NONE, Usage::promised(100));
+        let store = |author| budget.charge(author, Usage::NONE, Usage::pinned(100));
         store(author(1, 1));
         assert_eq!(
             budget.check_fits((author(1, 2), 10)),
@@ -444,7 +443,7 @@ mod tests {
             Err(Outcome::OverNodeShare)
         );
         assert_eq!(budget.check_fits((Author::user("alice"), 100)), Ok(()));
-        budget.charge(author(1, 1), Usage::promised(100), Usage::history(100));
+        budget.charge(author(1, 1), Usage::pinned(100), Usage::history(100));
         assert_eq!(budget.check_fits((author(3, 4), 100)), Ok(()));
     }
 }

@@ -1,14 +1,39 @@
-//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in
-//! docs/concepts/data-model.md.
+//! Edits, deletes, appends and cancels of stored messages. See "Edits, deletes, and appends" in
+//! `docs/concepts/data-model.md`.
 //!
-//! A change is stored as a [`ChangeStep`] in the entry of its *target*, the message that it changes. So
-//! it is copied and dropped with that message, and does not count against limits on the number of
-//! messages. A later operation *folds* the committed steps into the message: it applies them to the
-//! text, and keeps only the offset of the last one. A client cannot notice a fold, except that it
-//! may get one `changed` instead of several `appended`.
+//! A change is stored as a [`ChangeStep`] in the entry of its *target*, the message it modifies. It
+//! is transferred and dropped with that message, and does not count toward message limits. An
+//! append therefore replicates and persists only its own text.
 //!
-//! *Invariant:* [`Entry::message`] does not include the steps. Code that shows a message must take
-//! it from [`Entry::as_of`].
+//! # Compaction
+//!
+//! [`Operation::Compact`] applies committed steps to the message and keeps only the offset of the
+//! last one. The owner compacts edits and deletes immediately, and appends after one to two
+//! seconds. Compaction copies the whole body, so appends to a long body wait until they amount to
+//! an eighth of its size. Only committed changes are compacted or shown, so a change that is lost
+//! with its owner leaves no trace. Clients cannot observe compaction, except that they may receive
+//! one `changed` instead of several `appended`.
+//!
+//! *Invariant:* [`Entry::message`] does not include the steps. Use [`Entry::as_of`] to show a
+//! message.
+//!
+//! # Readers
+//!
+//! A reader receives `changed` for every message whose last change is after its position. Messages
+//! are shown in their current state, so a reader whose page was truncated can be ahead of its
+//! position. It receives `appended` only if it is known to have exactly the preceding text, meaning
+//! that it got that text on the same subscription and no delivery has been truncated since. History
+//! pages never contain `appended`. A room's reader is a node, so a session that joins without a
+//! position receives the node's appends and must fetch the earlier text.
+//!
+//! When a target is dropped, the stream's low watermark advances to the target's last change.
+//!
+//! # Deletes
+//!
+//! A delete leaves a tombstone, which counts toward its user's quota and hides the text in pending
+//! events and in archive rows that are being read. The tombstone expires with the delete's ID, at
+//! which point those events lose their text permanently. A later tombstone that covers the sender
+//! or the stream replaces it immediately.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
@@ -24,7 +49,7 @@ use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, NO_ID
 use super::open_body::{Addition, Assembler, Growth};
 use super::operation::Operation;
 use super::preview::{Excerpt, PREFIX_BYTES, PREVIEW_BYTES, preview};
-use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, ParsedStep, ReactionLog, Revision};
+use super::revision::{ChangeIndex, ChangeStep, Ending, Compacted, ParsedStep, ReactionLog, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 
@@ -120,12 +145,12 @@ impl Entry {
         &steps[..steps.partition_point(|step| step.offset <= offset)]
     }
 
-    fn folded_offset(&self) -> Offset {
-        self.revision().map_or(0, |revision| revision.folded.offset)
+    fn compacted_offset(&self) -> Offset {
+        self.revision().map_or(0, |revision| revision.compacted.offset)
     }
 
     /// Returns the offset of the last change up to `through`, or that of the message if there is
-    /// none. Folded changes count whatever their offset is.
+    /// none. Compacted changes count whatever their offset is.
     pub fn changed_at(&self, through: Offset) -> Offset {
         let reacted = self.reaction_log().map_or(0, |log| log.last(through).0);
         self.text_changed_at(through).max(reacted)
@@ -134,7 +159,7 @@ impl Entry {
     /// Like [`Self::changed_at`], without reactions.
     pub fn text_changed_at(&self, through: Offset) -> Offset {
         let last = self.steps_through(through).last();
-        last.map_or(self.folded_offset().max(self.offset), |step| step.offset)
+        last.map_or(self.compacted_offset().max(self.offset), |step| step.offset)
     }
 
     /// Returns the offset of the last change, committed or not, or that of the message.
@@ -151,10 +176,10 @@ impl Entry {
     /// Returns the version of the last change up to an offset. It is the default for a message
     /// without changes.
     pub(super) fn version_as_of(&self, through: Offset) -> Version {
-        let folded = self.revision().map(|revision| revision.folded.version);
+        let compacted = self.revision().map(|revision| revision.compacted.version);
         let last = self.steps_through(through).last().map(|step| step.version);
         let reacted = self.reaction_log().map(|log| log.last(through).1);
-        last.or(folded).max(reacted).unwrap_or_default()
+        last.or(compacted).max(reacted).unwrap_or_default()
     }
 
     /// Returns the state of the message after its changes up to an offset.
@@ -208,16 +233,17 @@ impl Entry {
             .map(|user| (Author::user(user), self.offset))
     }
 
-    /// Returns true if a change up to this offset is not folded yet.
-    pub fn can_fold(&self, through: Offset) -> bool {
+    /// Returns true if a change up to this offset is not compacted yet.
+    pub fn can_compact(&self, through: Offset) -> bool {
         let reacted = self.reaction_steps().first();
         !self.steps_through(through).is_empty()
             || reacted.is_some_and(|step| step.offset <= through)
     }
 
-    /// Returns true if a fold saves enough memory for its cost. It copies the whole body, so an open
-    /// message waits until its steps take an eighth of that. Then an append costs the same at any size.
-    pub fn is_worth_folding(&self) -> bool {
+    /// Returns true if a compaction saves enough memory for its cost. It copies the whole body, so
+    /// an open message waits until its steps take an eighth of that. Then an append costs the same
+    /// at any size.
+    pub fn is_worth_compacting(&self) -> bool {
         let step_bytes = self.revision().map_or(0, Revision::all_step_bytes);
         !self.is_open() || step_bytes >= self.message.body_len() / 8
     }
@@ -258,7 +284,7 @@ impl Entry {
     /// edits it or appends to it. Otherwise the user could make it grow without being charged.
     pub(super) fn author_as_of(&self, through: Offset) -> Author {
         let mut steps = self.steps_through(through).iter();
-        if self.message.is_of_backend() && steps.any(ChangeStep::is_text_of_user) {
+        if self.message.is_from_backend() && steps.any(ChangeStep::is_text_of_user) {
             Author::user(self.message.from())
         } else {
             self.message.author
@@ -270,15 +296,16 @@ impl Entry {
     pub fn charge_of(&self, change: &Message) -> (Author, usize) {
         let (author, bytes) = change.charge();
         let takes_over =
-            !change.is_of_backend() && self.author_as_of(Offset::MAX) == Author::BACKEND;
-        (
-            author,
-            bytes + usize::from(takes_over) * self.size_with_changes(),
-        )
+            !change.is_from_backend() && self.author_as_of(Offset::MAX) == Author::BACKEND;
+        if takes_over {
+            (author, bytes + self.size_with_changes())
+        } else {
+            (author, bytes)
+        }
     }
 
     /// Returns the message with its changes up to an offset. This copies text only if some of these
-    /// changes are not folded.
+    /// changes are not compacted.
     pub fn as_of(&self, through: Offset) -> Message {
         if self.steps_through(through).is_empty() {
             return self.message.clone();
@@ -343,16 +370,16 @@ impl Entry {
         }
     }
 
-    /// Gives a new entry the changes that it has in another copy, after [`Self::set_reactions`].
+    /// Gives a new entry the changes that it has in another replica, after [`Self::set_reactions`].
     pub fn set_changes(
         &mut self,
-        folded: Folded,
+        compacted: Compacted,
         ending: Option<Ending>,
         steps: impl IntoIterator<Item = ChangeStep>,
     ) {
         let revision = self.revision_mut();
         assert!(revision.steps.is_empty(), "the entry already has changes");
-        (revision.folded, revision.ending) = (folded, ending);
+        (revision.compacted, revision.ending) = (compacted, ending);
         steps.into_iter().for_each(|step| self.add_step(step));
     }
 
@@ -376,9 +403,9 @@ impl Entry {
     }
 
     /// Applies the steps up to `through` to the stored message, and drops them. `at` is the offset
-    /// of the fold itself.
-    fn fold(&mut self, at: Offset, through: Offset) {
-        if !self.can_fold(through) {
+    /// of the compaction itself.
+    fn compact(&mut self, at: Offset, through: Offset) {
+        if !self.can_compact(through) {
             return;
         }
         self.set_rewritten_at(at);
@@ -386,11 +413,11 @@ impl Entry {
         let reactions = &mut self.revision_mut().reactions;
         reactions.take_if(|_| is_deleted);
         if let Some(log) = reactions {
-            log.fold(through);
+            log.compact(through);
         }
         let done = self.steps_through(through);
         let Some(last) = done.last() else { return };
-        let folded = Folded {
+        let compacted = Compacted {
             offset: last.offset,
             version: last.version,
             id: last.edit_or_delete_id().into(),
@@ -401,7 +428,8 @@ impl Entry {
         let before = std::mem::take(self.revision_mut());
         self.revision_mut().reactions = before.reactions;
         if self.is_open() {
-            // An open message is folded many times, and no user pays for that. So it is not parsed.
+            // An open message is compacted many times, and no user pays for that. So it is not
+            // parsed.
             let ParsedStep {
                 growth, excerpt, ..
             } = before.parsed[last_index].clone();
@@ -409,7 +437,7 @@ impl Entry {
         } else {
             self.parse_body();
         }
-        self.set_changes(folded, ending, later);
+        self.set_changes(compacted, ending, later);
     }
 
     // ---- for readers ----------------------------------------------------------------------------
@@ -422,7 +450,7 @@ impl Entry {
         }
     }
 
-    /// Returns the change with this id that replaces this entry's message by `message`.
+    /// Returns the change with this ID that replaces this entry's message by `message`.
     pub(super) fn replacement(&self, id: &str, message: &Message) -> Message {
         let (meta, body) = message.meta_and_body();
         let change = Some(self.target(ChangeKind::Replace));
@@ -431,28 +459,29 @@ impl Entry {
     }
 
     /// Returns true if a reader can get the changes after `cursor` one by one, instead of the whole
-    /// text. That needs three things: the last change is an append, none of the changes is folded,
-    /// and the reader has exactly the text before them. The last is certain only for a text that it
-    /// got after `exact_after`.
+    /// text. That needs three things: the last change is an append, none of the changes is
+    /// compacted, and the reader has exactly the text before them. The last is certain only for a
+    /// text that it got after `exact_after`.
     fn is_stepwise(&self, cursor: Offset, committed: Offset, exact_after: Offset) -> bool {
         let last = self.steps_through(committed).last();
         last.is_some_and(|step| step.kind() == Some(ChangeKind::Append))
-            && self.folded_offset() <= cursor
+            && self.compacted_offset() <= cursor
             && self.text_changed_at(cursor) > exact_after
     }
 
     /// Returns what a reader gets for the operation at `offset`, which has created or changed this
-    /// message: the message, an append, a reaction or a replacement. Returns `None` if the reader will
-    /// get a later change that includes this one. See [`super::next_messages`].
+    /// message: the message, an append, a reaction or a replacement. Returns `None` if the reader
+    /// will get a later change that includes this one. See [`super::next_messages`].
     pub(super) fn for_reader(
         &self,
         offset: Offset,
-        (cursor, committed): (Offset, Offset),
+        cursor: Offset,
+        committed: Offset,
         exact_after: Option<Offset>,
         reader: Option<&UserId>,
     ) -> Option<Message> {
-        // A reaction says how many users have it afterwards. So unlike an append it does no harm to a
-        // reader that is ahead, and each live reader gets it by itself.
+        // A reaction says how many users have it afterwards. So unlike an append it does no harm to
+        // a reader that is ahead, and each live reader gets it by itself.
         let is_live = exact_after.is_some();
         let reacted = self.reaction_log().filter(|_| is_live);
         let step = reacted.and_then(|log| log.steps_through(offset).last());
@@ -483,10 +512,11 @@ impl Entry {
                 return Some(append.rebuilt(append.id(), meta, append.body()));
             }
             Some(step) => step.edit_or_delete_id(),
-            None if offset == self.folded_offset() => &self.revision()?.folded.id,
+            None if offset == self.compacted_offset() => &self.revision()?.compacted.id,
             None => "",
         };
-        // A sender who wants no echo of its edit still needs the reactions of others that come with it.
+        // A sender who wants no echo of its edit still needs the reactions of others that come with
+        // it.
         let included = |log: &ReactionLog| {
             if is_live {
                 log.offset
@@ -514,8 +544,8 @@ impl Entry {
         self.change_operation(stream, self.replacement("", message), version)
     }
 
-    /// Returns the operation by which the owner deletes the message, because a delete or a mark has
-    /// its name.
+    /// Returns the operation by which the owner deletes the message, because a delete or a
+    /// tombstone has its name.
     pub fn delete_operation(&self, stream: &StreamKey, version: Version) -> Operation {
         self.replace_operation(stream, &self.message.deleted(), version)
     }
@@ -543,9 +573,10 @@ impl Entry {
 }
 
 impl Stream {
-    /// Adds an entry of this stream to the index, if it has changes or mentions, or may get appends.
+    /// Adds an entry of this stream to the index, if it has changes or mentions, or may get
+    /// appends.
     pub(super) fn index(changes: &mut Option<Box<ChangeIndex>>, entry: &Entry) {
-        if entry.is_open() || entry.can_fold(Offset::MAX) {
+        if entry.is_open() || entry.can_compact(Offset::MAX) {
             changes.get_or_insert_default().active.insert(entry.offset);
         }
         if let Some(revision) = entry.revision() {
@@ -598,21 +629,22 @@ impl Stream {
         self.entries.get(self.entry_index_of(offset)?)
     }
 
-    /// Returns true if a message is open, or has changes that are not folded.
+    /// Returns true if a message is open, or has changes that are not compacted.
     pub(super) fn is_changing(&self) -> bool {
         self.changes
             .as_ref()
             .is_some_and(|index| !index.active.is_empty())
     }
 
-    /// Returns the messages that are open, or have changes that are not folded.
+    /// Returns the messages that are open, or have changes that are not compacted.
     pub fn changing(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         let offsets = self.changes.iter().flat_map(|index| &index.active);
         offsets.filter_map(|offset| self.entry(*offset))
     }
 
-    /// Returns the messages after an offset that may mention a user, the oldest first. The index has only
-    /// a hash of the user, and also the mentions that an edit has replaced, so [`Entry::mentions`] decides.
+    /// Returns the messages after an offset that may mention a user, the oldest first. The index
+    /// has only a hash of the user, and also the mentions that an edit has replaced, so
+    /// [`Entry::mentions`] decides.
     pub(super) fn may_mention<'a>(
         &'a self,
         user: &'a UserId,
@@ -631,7 +663,7 @@ impl Stream {
         keys.filter_map(|(_, offset)| self.entry(*offset))
     }
 
-    /// Returns the memory of the changes that are not folded, in bytes.
+    /// Returns the memory of the changes that are not compacted, in bytes.
     pub fn step_bytes(&self) -> usize {
         self.changes.as_ref().map_or(0, |index| index.step_bytes)
     }
@@ -663,8 +695,9 @@ impl Stream {
     }
 
     /// Checks a change against its target, and returns the target. An edit may give the message
-    /// `bytes_max` bytes, including its [`Meta`]. Appends may give its body `open_bytes_max` bytes of
-    /// UTF-8. Messages of others from before `visible_from` are hidden from the sender of the change.
+    /// `bytes_max` bytes, including its [`Meta`]. Appends may give its body `open_bytes_max` bytes
+    /// of UTF-8. Messages of others from before `visible_from` are hidden from the sender of the
+    /// change.
     ///
     /// # Errors
     /// [`Outcome::NotFound`], [`Outcome::Closed`], [`Outcome::WrongForm`] or [`Outcome::TooLarge`].
@@ -703,9 +736,9 @@ impl Stream {
         Ok(entry)
     }
 
-    /// Returns the older messages with the same sender and id as `target`. A delete of `target`
+    /// Returns the older messages with the same sender and ID as `target`. A delete of `target`
     /// deletes them, too.
-    pub fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
+    pub fn older_with_same_id<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
         let named = self.named(target.message.from(), target.message.id());
         named.filter(|entry| entry.offset < target.offset && !entry.is_deleted())
     }
@@ -731,13 +764,13 @@ impl Stream {
         index.bytes += entry.revision_bytes();
     }
 
-    /// Folds the steps up to `through` into the message at this index of `entries`. `at` is the
-    /// offset of the fold itself.
-    fn fold(&mut self, entry_index: usize, at: Offset, through: Offset) {
+    /// Compacts the steps up to `through` into the message at this index of `entries`. `at` is the
+    /// offset of the compaction itself.
+    fn compact(&mut self, entry_index: usize, at: Offset, through: Offset) {
         let entry = &mut self.entries[entry_index];
         let before = entry.message.size();
         Self::unindex(&mut self.changes, entry);
-        entry.fold(at, through);
+        entry.compact(at, through);
         Self::index(&mut self.changes, entry);
         let (offset, after) = (entry.offset, entry.message.size());
         self.resize(offset, before, after);
@@ -745,14 +778,14 @@ impl Stream {
 }
 
 impl PartitionLog {
-    /// Returns the streams that have open messages, or changes that are not folded.
+    /// Returns the streams that have open messages, or changes that are not compacted.
     pub fn changing_streams(&self) -> impl Iterator<Item = (&StreamKey, &Stream)> {
         self.changing
             .iter()
             .filter_map(|key| Some((key, self.stream(key)?)))
     }
 
-    /// Returns true if a message is open, or has changes that are not folded.
+    /// Returns true if a message is open, or has changes that are not compacted.
     pub fn is_changing(&self) -> bool {
         !self.changing.is_empty()
     }
@@ -772,13 +805,13 @@ impl PartitionLog {
         operations
     }
 
-    /// Checks whether the node has memory for the mark of a `delete`. The check is needed if the
-    /// delete frees nothing in the account of the user who deletes: the message is archived, or a
-    /// backend has sent it in the user's name.
+    /// Checks whether the node has memory for the tombstone of a `delete`. The check is needed if
+    /// the delete frees nothing in the account of the user who deletes: the message is archived, or
+    /// a backend has sent it in the user's name.
     ///
     /// # Errors
-    /// Those of [`Budget::check_mark_fits`].
-    pub fn admit_mark(
+    /// Those of [`Budget::check_tombstone_fits`].
+    pub fn admit_tombstone(
         &self,
         stream: &StreamKey,
         target: &Message,
@@ -786,7 +819,7 @@ impl PartitionLog {
     ) -> Result<(), Outcome> {
         let key = Key::Message(MessageName::new(target.from(), target.id()));
         let bytes = size_of_entry(stream, &key, &Value::Removed);
-        self.budget.check_mark_fits(delete.author, bytes)
+        self.budget.check_tombstone_fits(delete.author, bytes)
     }
 
     /// Calls `change` with the index of the message at `target`, and updates the memory budget
@@ -805,7 +838,7 @@ impl PartitionLog {
             let history_end = stream.history_end(key);
             let (author, before) = stream.entries[entry_index].charge(history_end);
             change(stream, entry_index, budget);
-            // A fold may move the message to another account; see `Entry::author_as_of`.
+            // Compaction may move the message to another account; see `Entry::author_as_of`.
             let (next_author, after) = stream.entries[entry_index].charge(history_end);
             budget.charge(next_author, Usage::NONE, after);
             budget.charge(author, before, Usage::NONE);
@@ -813,8 +846,8 @@ impl PartitionLog {
     }
 
     /// Applies [`Operation::Change`]. Returns false if the change cannot be applied, because the
-    /// target, or what precedes an append or a reaction, is in this copy's gap. A chunk of the snapshot then
-    /// brings the changed message.
+    /// target, or what precedes an append or a reaction, is in this replica's gap. A chunk of the
+    /// snapshot then brings the changed message.
     pub(super) fn add_step(
         &mut self,
         key: &StreamKey,
@@ -826,14 +859,14 @@ impl PartitionLog {
         let entry = self.stream(key).and_then(|stream| stream.entry(target));
         let is_partial = step.change.is_append() || step.change.is_reaction();
         let fits = entry.is_some_and(|entry| !is_partial || entry.last_change() == after);
-        // The mark is set even if the target is missing, because it also hides the text in the feed
-        // and in the archive.
+        // The tombstone is set even if the target is missing, because it also hides the text in the
+        // feed and in the archive.
         if step.change.deletes()
             && let Some((_, author, id)) = step.change.target()
         {
             let version = entry.map_or(step.version, |entry| entry.version.max(step.version));
             let name = Key::Message(MessageName::new(author, id));
-            let before = self.keyed(key, &name).map(|mark| mark.version);
+            let before = self.keyed(key, &name).map(|tombstone| tombstone.version);
             let state = Versioned::removed(version.max(before.unwrap_or_default()));
             self.set_keyed(KeyedEntry {
                 stream: key.clone(),
@@ -853,21 +886,21 @@ impl PartitionLog {
         fits
     }
 
-    /// Applies [`Operation::Fold`].
-    pub(super) fn fold(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
+    /// Applies [`Operation::Compact`].
+    pub(super) fn compact(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
         self.change_entry(key, at, target, |stream, entry_index, budget| {
             let entry = &stream.entries[entry_index];
-            if entry.is_deleted_as_of(through) && entry.can_fold(through) {
+            if entry.is_deleted_as_of(through) && entry.can_compact(through) {
                 budget.refund_reactions(entry.reactions().iter());
             }
-            stream.fold(entry_index, at, through);
+            stream.compact(entry_index, at, through);
         });
     }
 
     // ---- backups --------------------------------------------------------------------------------
 
-    /// Returns a message from a backup or the archive, without its text if this copy has the mark
-    /// of its delete.
+    /// Returns a message from a backup or the archive, without its text if this replica has the
+    /// tombstone of its delete.
     pub(super) fn unless_deleted(
         &self,
         key: &StreamKey,
@@ -875,29 +908,29 @@ impl PartitionLog {
         version: Version,
     ) -> Message {
         let name = || Key::Message(MessageName::new(message.from(), message.id()));
-        let mark = (self.marks() > 0).then(|| self.keyed(key, &name()));
-        if mark.flatten().is_some_and(|mark| version <= mark.version) {
+        let tombstone = (self.tombstone_count() > 0).then(|| self.keyed(key, &name()));
+        if tombstone.flatten().is_some_and(|tombstone| version <= tombstone.version) {
             message.deleted()
         } else {
             message
         }
     }
 
-    /// Returns the operations that delete the messages which a keyed entry marks as deleted, if
+    /// Returns the operations that delete the messages that a tombstone records as deleted, if
     /// their text is still here.
-    pub(super) fn delete_marked_operations(
+    pub(super) fn delete_tombstoned_operations(
         &self,
         stream: &StreamKey,
         key: &Key,
-        mark: Version,
+        tombstone: Version,
     ) -> Vec<Operation> {
-        let (Key::Message(name), Some(there)) = (key, self.stream(stream)) else {
+        let (Key::Message(name), Some(existing)) = (key, self.stream(stream)) else {
             return Vec::new();
         };
-        let named = there.named(name.sender(), name.id());
-        let covered = named.filter(|entry| entry.version <= mark && !entry.is_deleted());
+        let named = existing.named(name.sender(), name.id());
+        let covered = named.filter(|entry| entry.version <= tombstone && !entry.is_deleted());
         covered
-            .map(|entry| entry.delete_operation(stream, mark))
+            .map(|entry| entry.delete_operation(stream, tombstone))
             .collect()
     }
 }

@@ -1,28 +1,30 @@
-//! Cuts whole copies into bounded parts for the disk, and builds copies from such parts.
+//! Splits replicas into bounded parts for a disk checkpoint, and rebuilds replicas from those
+//! parts.
 //!
-//! All parts are cut at one moment, and share the text of their messages with the copy. So the copy
-//! may change while the parts are encoded and written one at a time, and the journal continues
-//! exactly where the checkpoint ends.
+//! All parts are captured at the same instant and share their message text with the replica. The
+//! replica can keep changing while the parts are encoded and written one at a time, and the journal
+//! resumes exactly where the checkpoint ends.
 
 use std::sync::Arc;
 
 use ringpost_cluster::ring::PartitionId;
 
 use super::feed::FeedOffsets;
-use super::journal::{CopyChange, Journal, JournalRecord, RecordLocation, Recorder};
+use super::journal::{ReplicaChange, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
 use super::log::{PartitionLog, low_watermarks};
 use super::snapshot::{Chunk, SnapshotMeta};
 
 /// Size at which a part ends, in bytes. The message that reaches it is still included.
 pub const PART_BYTES: usize = 256 * 1024;
-/// Approximate size of an id, of a floor, and of a stream or message without its text, in bytes.
+/// Approximate size of an ID, of a low watermark, and of a stream or message without its text, in
+/// bytes.
 const ITEM_BYTES: usize = 48;
 
-/// Maximum number of kept operations in one change.
-const KEPT_PART_MAX: usize = 16;
+/// Maximum number of retained operations in one change.
+const RETAINED_PER_CHANGE_MAX: usize = 16;
 
-/// Distributes the content of a copy over parts of a bounded size.
+/// Distributes the content of a replica over parts of a bounded size.
 struct PartBuilder {
     /// The template for each new part.
     empty: Chunk,
@@ -40,12 +42,12 @@ impl PartBuilder {
             self.bytes = 0;
         }
         self.bytes += ITEM_BYTES + bytes;
-        self.parts.last_mut().expect("there is a first part")
+        self.parts.last_mut().expect("the builder starts with one part")
     }
 }
 
 impl PartitionLog {
-    /// Writes the whole copy to the journal, and all its changes from now on.
+    /// Writes the complete replica to the journal, and all its changes from now on.
     pub fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
         let recorder = Recorder::new(journal, partition);
         self.as_changes(now, PART_BYTES)
@@ -53,23 +55,24 @@ impl PartitionLog {
         self.recorder = Some(recorder);
     }
 
-    /// Returns the changes that build this copy from nothing. The history comes after the content.
-    /// So if only the first changes reach the disk, the copy does not claim to have any operations.
+    /// Returns the changes that build this replica from nothing. The history comes after the
+    /// content. So if only the first changes reach the disk, the replica does not claim to have any
+    /// operations.
     fn as_changes(
         &self,
         now: Millis,
         part_bytes: usize,
-    ) -> impl Iterator<Item = CopyChange> + use<> {
+    ) -> impl Iterator<Item = ReplicaChange> + use<> {
         let parts = self.parts(now, part_bytes).into_iter();
-        let parts = parts.map(move |chunk| CopyChange::Part { now, chunk });
-        let begin = std::iter::once(CopyChange::Begin);
-        let kept: Vec<_> = self.kept_after(0).cloned().collect();
-        let kept: Vec<_> = kept
-            .chunks(KEPT_PART_MAX)
-            .map(|part| CopyChange::Kept(part.to_vec()))
+        let parts = parts.map(move |chunk| ReplicaChange::Part { now, chunk });
+        let begin = std::iter::once(ReplicaChange::Begin);
+        let retained: Vec<_> = self.retained_after(0).cloned().collect();
+        let retained: Vec<_> = retained
+            .chunks(RETAINED_PER_CHANGE_MAX)
+            .map(|part| ReplicaChange::Retained(part.to_vec()))
             .collect();
-        let head = CopyChange::Head(self.extent.clone());
-        begin.chain(parts).chain([head]).chain(kept)
+        let head = ReplicaChange::Head(self.extent.clone());
+        begin.chain(parts).chain([head]).chain(retained)
     }
 
     fn parts(&self, now: Millis, bytes_max: usize) -> Vec<Chunk> {
@@ -77,9 +80,9 @@ impl PartitionLog {
             meta: Some(SnapshotMeta {
                 streams: Vec::new(),
                 low_watermarks: Vec::new(),
-                horizon: self.horizon,
+                default_low_watermark: self.default_low_watermark,
                 clock: self.clock,
-                forgotten: self.forgotten,
+                expired: self.expired,
                 timeline: self.timeline.clone(),
                 feed: FeedOffsets::default(),
             }),
@@ -111,8 +114,8 @@ impl PartitionLog {
         for entry in self.feed_entries(0, None) {
             builder.part_for(entry.event.size()).feed.push(entry);
         }
-        // Floors and ids come from hash maps, but all have the same size. So their order does not
-        // change the number of parts.
+        // Low watermarks and IDs come from hash maps, but all have the same size. So their order
+        // does not change the number of parts.
         for (hash, low_watermark) in &self.low_watermarks {
             let meta = builder.part_for(0).meta.get_or_insert_default();
             meta.low_watermarks.push((*hash, *low_watermark));
@@ -129,8 +132,8 @@ impl PartitionLog {
         let Some(meta) = self.add_content(now, part) else {
             return;
         };
-        (self.horizon, self.clock) = (meta.horizon, meta.clock);
-        (self.forgotten, self.timeline) = (meta.forgotten, meta.timeline);
+        (self.default_low_watermark, self.clock) = (meta.default_low_watermark, meta.clock);
+        (self.expired, self.timeline) = (meta.expired, meta.timeline);
         let before = self.low_watermarks.len();
         self.low_watermarks.extend(meta.low_watermarks);
         self.budget.replace(
@@ -142,28 +145,28 @@ impl PartitionLog {
 
 impl Journal {
     /// Returns a checkpoint of a partition: records of about `part_bytes` each, which replace all
-    /// its changes so far. `copies` must be all copies of the partition that this journal records.
-    /// `clock` is for [`JournalRecord::clock`].
+    /// its changes so far. `replicas` must be all replicas of the partition that this journal
+    /// records. `clock` is for [`JournalRecord::clock`].
     pub fn checkpoint<'a>(
         &self,
         partition: PartitionId,
-        copies: impl Iterator<Item = &'a PartitionLog>,
+        replicas: impl Iterator<Item = &'a PartitionLog>,
         now: Millis,
         clock: u64,
         part_bytes: usize,
     ) -> Vec<JournalRecord> {
         let (mut parts, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for copy in copies {
-            let Some(recorder) = &copy.recorder else {
+        for replica in replicas {
+            let Some(recorder) = &replica.recorder else {
                 continue;
             };
-            for change in copy.as_changes(now, part_bytes) {
+            for change in replica.as_changes(now, part_bytes) {
                 if bytes >= part_bytes / 2 && !last.is_empty() {
                     parts.push(std::mem::take(&mut last));
                     bytes = 0;
                 }
                 bytes += change.size();
-                last.push((recorder.copy, change));
+                last.push((recorder.replica, change));
             }
         }
         parts.push(last);

@@ -1,17 +1,17 @@
-//! What is unread for a member.
+//! Unread and mention counts for conversation members.
 //!
-//! The [`Tally`] knows how many messages follow a member's count. Three kinds of messages need a
-//! correction of that number:
+//! The [`Tally`] gives the number of messages after the last one that a member has read, excluding
+//! deleted and removed messages. That number needs three corrections:
 //!
-//! - The member's own messages are never unread. Its membership lists them.
+//! - The member's own messages are never unread. The membership lists them.
 //! - An open message is not unread yet.
-//! - A message that was open is unread from its end on, also if the member has read its beginning.
+//! - A message that was open becomes unread when it ends, even if the member read its beginning.
 //!
-//! The last two are found in the stream. So once such a message is dropped, it counts by its first
-//! position like any other. A silent message has no number, so it needs no correction.
+//! The last two are computed from the stream, so once such a message is dropped, it counts at its
+//! original position like any other. Silent messages have no number and need no correction.
 //!
-//! Mentions are found in the stream, too. When a message is dropped, the memberships of those who have
-//! not read it get its number.
+//! Mentions are counted from a per-user index in the stream. Before a message is dropped, its
+//! number is added to the memberships of the mentioned users who have not read it.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ use super::operation::Operation;
 use super::stream::{Entry, Stream};
 use super::tally::{Number, Run, Tally};
 
-/// A count looks at a room's last so many open messages, and at its last so many endings. Earlier ones
-/// count by their first position. It bounds the work of each count and each send.
+/// A count looks at a room's last so many open messages, and at its last so many endings. Earlier
+/// ones count by their first position. It bounds the work of each count and each send.
 const CORRECTIONS_MAX: usize = 256;
 
 /// The point at which a message becomes unread: its own offset, or that of its end if it was open.
@@ -49,8 +49,8 @@ impl Arrival<'_> {
         self.entry.is_deleted_as_of(through)
     }
 
-    /// Returns true for an answer that has ended before its first word or part.
-    pub(super) fn is_empty_answer(&self) -> bool {
+    /// Returns true for a streaming response that has ended before its first word or part.
+    pub(super) fn is_empty_response(&self) -> bool {
         // The length comes first, because a long body is costly to put together.
         self.is_ending()
             && self.entry.body_len() == 2
@@ -63,7 +63,8 @@ impl Arrival<'_> {
         let is_new = if self.is_ending() {
             !member.hides_history || entry.version >= member.since
         } else {
-            // Only a restore puts messages after the read position that are read, or older than the membership.
+            // Only a restore puts messages after the read position that are read, or older than the
+            // membership.
             entry.number > member.count && entry.version >= member.since
         };
         is_new && entry.message.from() != user.as_str()
@@ -71,7 +72,8 @@ impl Arrival<'_> {
 }
 
 impl Stream {
-    /// Returns the ends of open messages after an offset, the oldest first. Those of silent ones are among them.
+    /// Returns the ends of open messages after an offset, the oldest first. Those of silent ones
+    /// are among them.
     fn all_endings(&self, after: Offset) -> impl DoubleEndedIterator<Item = Arrival<'_>> {
         let index = self.changes.iter();
         let endings = index.flat_map(move |index| index.endings.range(after.saturating_add(1)..));
@@ -87,7 +89,8 @@ impl Stream {
             .filter(|ending| !ending.entry.message.is_silent())
     }
 
-    /// Returns the messages that have come or ended after an offset, in that order. One that has ended is only at its end.
+    /// Returns the messages that have come or ended after an offset, in that order. One that has
+    /// ended is only at its end.
     pub(super) fn in_order_of_ending(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
         let others = self.after(after).filter(|entry| entry.ending().is_none());
         let mut others = others
@@ -105,7 +108,8 @@ impl Stream {
         })
     }
 
-    /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
+    /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among
+    /// them.
     pub fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
         self.in_order_of_ending(after)
             .filter(|arrival| !arrival.entry.message.is_silent() && !arrival.entry.is_open())
@@ -134,15 +138,15 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
             [] => open.len(),
             _ => open.iter().filter(|number| !own.contains(**number)).count(),
         };
-        let not_news = self.counted_of(own.runs(), member) + open as u64;
-        let begun = self.begun(user, member).count() as u64;
-        (self.counted)(count, self.last).saturating_sub(not_news) + begun
+        let excluded = self.counted_in(own.runs(), member) + open as u64;
+        let partly_read = self.partly_read(user, member).count() as u64;
+        (self.counted)(count, self.last).saturating_sub(excluded) + partly_read
     }
 
-    /// Returns the number of those that mention the member. `dropped` has the numbers of the mentions that the
-    /// stream has lost.
+    /// Returns the number of those that mention the member. `dropped` has the numbers of the
+    /// mentions that the stream has lost.
     pub fn mentions(&self, user: &UserId, member: &MembershipRecord, dropped: &NumberSet) -> u64 {
-        let is_news = |entry: &&Entry| {
+        let is_unread = |entry: &&Entry| {
             (member.count + 1..=self.last).contains(&entry.number)
                 && entry.state_as_of(self.through) != Some(MessageState::Open)
                 && entry.message.from() != user.as_str()
@@ -151,29 +155,29 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
         };
         let stored = self.stream.into_iter();
         let stored = stored.flat_map(|stream| stream.may_mention(user, member.read));
-        let begun = self
-            .begun(user, member)
+        let partly_read = self
+            .partly_read(user, member)
             .filter(|entry| entry.mentions(user, self.through));
-        (stored.filter(is_news).count() + begun.count()) as u64
-            + self.counted_of(dropped.runs(), member)
+        (stored.filter(is_unread).count() + partly_read.count()) as u64
+            + self.counted_in(dropped.runs(), member)
     }
 
     /// Returns how many of these messages count, and are after the count of a member.
-    fn counted_of(&self, runs: &[Run], member: &MembershipRecord) -> u64 {
-        let of_run =
+    fn counted_in(&self, runs: &[Run], member: &MembershipRecord) -> u64 {
+        let count_run =
             |run: &Run| (self.counted)(member.count.max(run.first - 1), run.last.min(self.last));
-        runs.iter().map(of_run).sum()
+        runs.iter().map(count_run).sum()
     }
 
     /// Returns the messages of which a member has read the beginning, but not the end.
-    fn begun(&self, user: &UserId, member: &MembershipRecord) -> impl Iterator<Item = &Entry> {
+    fn partly_read(&self, user: &UserId, member: &MembershipRecord) -> impl Iterator<Item = &Entry> {
         let later = self
             .endings
             .iter()
             .take_while(|ending| ending.offset > member.read);
-        let begun = later
+        let partly_read = later
             .filter(|ending| ending.entry.number <= member.count && ending.is_for(user, member));
-        begun.map(|ending| ending.entry)
+        partly_read.map(|ending| ending.entry)
     }
 }
 
@@ -185,7 +189,8 @@ impl PartitionLog {
         counted: F,
         last: Number,
         room: &StreamKey,
-        (read, count): (Offset, Number),
+        read: Offset,
+        count: Number,
         through: Offset,
     ) -> Counter<'_, F> {
         let stream = self.stream(room);
@@ -216,8 +221,9 @@ impl PartitionLog {
         }
     }
 
-    /// Moves a member's count back before the first message whose end it has not read. Its own messages after that stay read.
-    /// The count goes back by at most [`CORRECTIONS_MAX`], because each member's way back is searched for its own messages.
+    /// Moves a member's count back before the first message whose end it has not read. Its own
+    /// messages after that stay read. The count goes back by at most [`CORRECTIONS_MAX`], because
+    /// each member's way back is searched for its own messages.
     pub(super) fn rewind_to_unread_endings(
         &self,
         room: &StreamKey,
@@ -225,7 +231,7 @@ impl PartitionLog {
         member: &mut MembershipRecord,
     ) {
         let Counter { endings, .. } =
-            self.counter((), 0, room, (member.read, Number::MAX), Offset::MAX);
+            self.counter((), 0, room, member.read, Number::MAX, Offset::MAX);
         let unread = endings.iter().filter(|ending| ending.is_for(user, member));
         let first = unread
             .map(|ending| ending.entry)
@@ -251,11 +257,11 @@ impl PartitionLog {
         tally: &'a Tally,
         room: &StreamKey,
     ) -> Counter<'a, impl Fn(Number, Number) -> u64 + use<'a>> {
-        self.counter(tally.counter(), tally.number, room, (0, 0), Offset::MAX)
+        self.counter(tally.counter(), tally.number, room, 0, 0, Offset::MAX)
     }
 
-    /// Returns the counter for one member, by the messages and changes up to `through`. `tally` is the
-    /// room's tally as it was then or at any later time.
+    /// Returns the counter for one member, by the messages and changes up to `through`. `tally` is
+    /// the room's tally as it was then or at any later time.
     pub fn counter_for_one<'a>(
         &'a self,
         tally: &'a Tally,
@@ -265,12 +271,12 @@ impl PartitionLog {
     ) -> Counter<'a, impl Fn(Number, Number) -> u64 + use<'a>> {
         let last = self.committed_number(tally, room, through);
         let counted = |after, last| tally.unread(after, last);
-        self.counter(counted, last, room, (member.read, member.count), through)
+        self.counter(counted, last, room, member.read, member.count, through)
     }
 
-    /// Returns the operations that note unread mentions in their memberships, if this operation drops
-    /// their messages. They have to precede it.
-    pub fn keep_mentions_operations(&self, operation: &Operation) -> Vec<Operation> {
+    /// Returns the operations that note unread mentions in their memberships, if this operation
+    /// drops their messages. They have to precede it.
+    pub fn preserve_mentions_operations(&self, operation: &Operation) -> Vec<Operation> {
         let has_mentions = |stream: &Stream| {
             stream
                 .changes
@@ -309,18 +315,19 @@ impl PartitionLog {
         changed.into_iter().map(put).collect()
     }
 
-    /// Returns the stream and the messages that an operation drops, if the stream `matters`.
+    /// Returns the stream and the messages that an operation drops, if `is_relevant` accepts the
+    /// stream.
     pub(super) fn dropped_by<'a>(
         &'a self,
         operation: &'a Operation,
-        matters: impl Fn(&Stream) -> bool,
+        is_relevant: impl Fn(&Stream) -> bool,
     ) -> Option<(&'a StreamKey, impl Iterator<Item = &'a Entry>)> {
         let (key, through, offsets) = match operation {
             Operation::Drop { stream, through } => (stream, *through, &[][..]),
             Operation::Evict { stream, offsets } => (stream, 0, &offsets[..]),
             _ => return None,
         };
-        let stream = self.stream(key).filter(|stream| matters(stream))?;
+        let stream = self.stream(key).filter(|stream| is_relevant(stream))?;
         let evicted = offsets.iter().filter_map(|offset| stream.entry(*offset));
         Some((key, stream.through(through).chain(evicted)))
     }

@@ -1,8 +1,8 @@
-//! The data of a room, the data of a member, and a member's own settings: small JSON objects that
-//! the node stores and does not interpret.
+//! Room data, member data and member settings: small JSON objects that the node stores without
+//! interpreting.
 //!
-//! A patch of a room's data or of settings is a change, like an edit. So it travels in the send queue
-//! of its sender, which keeps its order and repeats it, and the owner recognises the repeats.
+//! A patch to room data or settings is sent as a change, like an edit. It goes through the sender's
+//! send queue, which preserves its order and retries it, and the owner deduplicates the retries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ type Fields<'a> = BTreeMap<String, &'a RawValue>;
 
 /// A JSON object. The default is the empty one, which takes no memory. A clone copies no text.
 ///
-/// Its keys are sorted, and it has no escapes that JSON does not require. So its size does not depend
-/// on the library that has written it.
+/// Its keys are sorted, and it has no escapes that JSON does not require. So its size does not
+/// depend on the library that has written it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Data(Option<Arc<str>>);
 
@@ -38,7 +38,7 @@ impl Data {
     }
 
     fn fields(&self) -> Fields<'_> {
-        serde_json::from_str(self.as_str()).expect("`of` has written an object")
+        serde_json::from_str(self.as_str()).expect("`Data` always holds a JSON object")
     }
 
     /// Returns the object as JSON.
@@ -51,8 +51,8 @@ impl Data {
         self.0.as_deref().map_or(0, str::len)
     }
 
-    /// Returns the object in which each field of `patch` has replaced the old one, or has removed it
-    /// if it is `null`. Unlike in RFC 7396, nested objects are not merged.
+    /// Returns the object in which each field of `patch` has replaced the old one, or has removed
+    /// it if it is `null`. Unlike in RFC 7396, nested objects are not merged.
     ///
     /// # Errors
     /// [`Outcome::DataTooLarge`] if the result has more than `bytes_max` bytes.
@@ -116,12 +116,12 @@ pub struct PrefsPatch {
 impl PrefsPatch {
     /// Returns the body of the change that carries this patch.
     pub fn body(&self) -> String {
-        let alerts = serde_json::to_string(&self.alerts).expect("a name has a JSON form");
+        let alerts = serde_json::to_string(&self.alerts).expect("a unit variant serializes to JSON");
         format!("[{alerts},{}]", self.data.as_str())
     }
 
     /// Reads what [`Self::body`] has written.
-    pub(super) fn of_body(body: &str) -> Option<Self> {
+    pub(super) fn from_body(body: &str) -> Option<Self> {
         let (alerts, data): (_, &RawValue) = serde_json::from_str(body).ok()?;
         let data = Data::parse(data.get())?;
         Some(Self { alerts, data })
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_patch_replaces_and_removes_only_its_own_keys() {
+    fn patch_affects_only_its_own_keys() {
         let before = data(r#"{"title":"a","pins":{"x":1},"n":1.50}"#);
         let after = before.patched(&data(r#"{"title":null,"pins":{"y":null}}"#), 100);
         assert_eq!(after.unwrap().as_str(), r#"{"n":1.50,"pins":{"y":null}}"#);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_for_the_result_in_utf8() {
+    fn size_limit_applies_to_the_utf8_result() {
         let patch = data(r#"{ "\u0434": "\u0434\u0430" }"#);
         assert_eq!(patch.as_str(), r#"{"д":"да"}"#);
         assert_eq!(Data::default().patched(&patch, 13), Ok(patch.clone()));
@@ -168,9 +168,9 @@ mod tests {
     }
 
     #[test]
-    fn only_an_object_is_data() {
-        for wrong in ["null", "[]", "1", "{", r#"{"\ud800":1}"#] {
-            assert_eq!(Data::parse(wrong), None, "{wrong}");
+    fn rejects_non_objects() {
+        for invalid in ["null", "[]", "1", "{", r#"{"\ud800":1}"#] {
+            assert_eq!(Data::parse(invalid), None, "{invalid}");
         }
     }
 }

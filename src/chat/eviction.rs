@@ -1,16 +1,18 @@
-//! Chooses the history to evict when a node's memory, or a user's share of it, runs short.
+//! Selects history to evict when a node runs low on memory or a user nears their quota.
 //!
-//! The oldest history goes first, across all streams and partitions. The history of conversations
-//! goes only after all other history. A node also stores copies of partitions that other nodes own,
-//! and only an owner may change a partition. So eviction has two steps:
+//! The oldest history is evicted first, across all streams and partitions, except that
+//! conversations come after everything else. A node also holds replicas of partitions that it does
+//! not own and cannot modify, so eviction takes two steps:
 //!
-//! 1. The node that is short of memory reads all its copies in a [`Survey`], and finds for each
-//!    partition the offset up to which history has to go.
-//! 2. The owner of each partition gets an [`Eviction`], and removes the history up to that offset
-//!    by operations.
+//! 1. The node that is low on memory scans all its replicas in a [`Survey`], which yields an offset
+//!    for each partition.
+//! 2. Each partition's owner receives an [`Eviction`] request and appends operations that remove
+//!    the history up to that offset.
 //!
-//! A request names an offset instead of an amount. So it does no harm if it is repeated, or if
-//! several nodes ask at once. If a request is lost, the next survey makes it again.
+//! A request specifies an offset rather than an amount, so duplicates and concurrent requests from
+//! several nodes are harmless. If a request is lost, the next survey issues it again. Selected
+//! history that is still present after one second is disregarded, and newer history is evicted in
+//! its place.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -36,45 +38,45 @@ const PAUSE_MS: Millis = 1000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Eviction {
     pub partition: PartitionId,
-    /// Last message to remove. Promised messages before it stay.
+    /// Last message to remove. Pinned messages before it stay.
     pub through: Position,
-    /// Limits the removal to the messages in this user's share.
+    /// Limits the removal to the messages in this user's quota.
     pub user: Option<UserId>,
     /// The request is about the conversations of the partition, and not about its other streams.
-    pub of_conversations: bool,
+    pub for_conversations: bool,
 }
 
 impl Eviction {
-    /// Returns the operations that carry out the request on the owner's copy. `history_end` gives
+    /// Returns the operations that execute the request on the owner's replica. `history_end` gives
     /// the offset up to which the readers of a stream have its messages.
     pub fn operations(
         &self,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         history_end: impl Fn(&StreamKey, &Stream) -> Offset,
     ) -> Vec<Operation> {
-        if !copy.history().knows(self.through) {
-            // The sender's copy has another history, in which offsets mean something else.
+        if !replica.history().contains(self.through) {
+            // The sender's replica has another history, in which offsets mean something else.
             return Vec::new();
         }
-        let is_meant = |entry: &&Entry| {
+        let matches_user = |entry: &&Entry| {
             let (user, message) = (self.user.as_ref(), &entry.message);
-            user.is_none_or(|user| !message.is_of_backend() && message.from() == user.as_str())
+            user.is_none_or(|user| !message.is_from_backend() && message.from() == user.as_str())
         };
         let operation = |(key, stream): (&StreamKey, &Stream)| {
             let first = stream.entries.front()?;
             let is_old = first.offset <= self.through.offset;
-            let is_asked = is_old && stream.keeps_last == self.of_conversations;
-            let end = is_asked.then(|| history_end(key, stream))?;
+            let is_selected = is_old && stream.pins_last == self.for_conversations;
+            let end = is_selected.then(|| history_end(key, stream))?;
             let end = end.min(self.through.offset);
             let old = stream
                 .entries
                 .iter()
                 .take_while(|entry| entry.offset <= end);
-            let offsets: Vec<Offset> = old.filter(is_meant).map(|entry| entry.offset).collect();
+            let offsets: Vec<Offset> = old.filter(matches_user).map(|entry| entry.offset).collect();
             let stream = key.clone();
             (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })
         };
-        let mut operations: Vec<Operation> = copy.streams().filter_map(operation).collect();
+        let mut operations: Vec<Operation> = replica.streams().filter_map(operation).collect();
         // The order must not depend on the hash map: simulations with the same seed have to run
         // alike.
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
@@ -85,7 +87,7 @@ impl Eviction {
 /// The order in which history goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    is_of_conversation: bool,
+    is_conversation: bool,
     at_ms: Millis,
 }
 
@@ -97,7 +99,7 @@ struct ClassTimes([Option<Millis>; 2]);
 impl ClassTimes {
     /// Raises the time of a rank's class to that of the rank.
     fn include(&mut self, rank: Rank) {
-        let time = &mut self.0[usize::from(rank.is_of_conversation)];
+        let time = &mut self.0[usize::from(rank.is_conversation)];
         *time = (*time).max(Some(rank.at_ms));
     }
 
@@ -107,7 +109,7 @@ impl ClassTimes {
     }
 
     fn covers(self, rank: Rank) -> bool {
-        Some(rank.at_ms) <= self.0[usize::from(rank.is_of_conversation)]
+        Some(rank.at_ms) <= self.0[usize::from(rank.is_conversation)]
     }
 }
 
@@ -121,7 +123,7 @@ struct Victim {
     bytes: usize,
 }
 
-/// The search for the oldest history of one account. It can read the copies in any order, and one
+/// The search for the oldest history of one account. It can read the replicas in any order, and one
 /// at a time.
 #[derive(Debug)]
 pub struct Survey {
@@ -143,14 +145,14 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Looks at the history in a copy.
-    pub fn read(&mut self, partition: PartitionId, copy: &PartitionLog) {
-        for (key, stream) in copy.streams() {
+    /// Looks at the history in a replica.
+    pub fn read(&mut self, partition: PartitionId, replica: &PartitionLog) {
+        for (key, stream) in replica.streams() {
             let last = stream.entries.back().map(|entry| entry.offset);
-            let is_of_conversation = stream.keeps_last;
+            let is_conversation = stream.pins_last;
             for entry in stream.history(key) {
                 let rank = Rank {
-                    is_of_conversation,
+                    is_conversation,
                     at_ms: entry.at_ms,
                 };
                 let youngest = self.oldest.peek().map(|victim| victim.rank);
@@ -159,7 +161,7 @@ impl Survey {
                 if self.bytes >= self.shortage.bytes && Some(rank) > youngest {
                     break;
                 }
-                if let Some(bytes) = self.gain(entry, Some(entry.offset) == last) {
+                if let Some(bytes) = self.freed_bytes(entry, Some(entry.offset) == last) {
                     self.add(Victim {
                         rank,
                         partition,
@@ -173,10 +175,10 @@ impl Survey {
 
     /// Returns the bytes that the account gets back without this message, or `None` if the message
     /// is not in the account.
-    fn gain(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
+    fn freed_bytes(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
         let Account::User(user) = self.shortage.account else {
-            // When a stream loses its last message, only its floor stays in memory.
-            let stream = usize::from(is_last) * (STREAM_BYTES - LOW_WATERMARK_BYTES);
+            // When a stream loses its last message, only its low watermark stays in memory.
+            let stream = if is_last { STREAM_BYTES - LOW_WATERMARK_BYTES } else { 0 };
             return Some(stream + ENTRY_BYTES + entry.size());
         };
         let (author, bytes) = entry.message.charge();
@@ -205,7 +207,7 @@ impl Survey {
 
     /// Extends the range that will be evicted in the victim's partition up to the victim.
     fn choose(&mut self, victim: &Victim) {
-        let all = if victim.rank.is_of_conversation {
+        let all = if victim.rank.is_conversation {
             &mut self.conversations
         } else {
             &mut self.through
@@ -234,11 +236,11 @@ struct ShortageState {
     /// See [`Survey::overdue`].
     overdue: ClassTimes,
     /// The victims of an earlier survey, which become overdue next.
-    awaited: Option<AwaitedVictims>,
+    pending: Option<PendingVictims>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct AwaitedVictims {
+struct PendingVictims {
     /// Times of the last chosen messages.
     youngest: ClassTimes,
     /// Time by which the chosen messages should be gone.
@@ -246,14 +248,14 @@ struct AwaitedVictims {
 }
 
 /// Decides when the accounts of a node are surveyed. It has an entry for each account that is short
-/// of memory. That bounds its size: a user's account is short only if it nearly fills its share,
-/// and only so many shares fit into a node.
+/// of memory. That bounds its size: a user's account is short only if it nearly fills its quota,
+/// and only so many quotas fit into a node.
 #[derive(Debug, Default)]
 pub struct Evictor(BTreeMap<Account, ShortageState>);
 
 impl Evictor {
     /// Returns the surveys that are due for the present shortages. The caller lets each survey read
-    /// all copies, and then passes it to [`Self::finish`].
+    /// all replicas, and then passes it to [`Self::finish`].
     pub fn begin(&mut self, now: Millis, shortages: &[Shortage]) -> Vec<Survey> {
         // Keep the pause of an account even if its shortage has ended, because the next message may
         // bring the shortage back.
@@ -265,7 +267,7 @@ impl Evictor {
         });
         let survey = |shortage: &Shortage| {
             let state = self.0.entry(shortage.account).or_default();
-            if let Some(late) = state.awaited.take_if(|awaited| awaited.due_ms <= now) {
+            if let Some(late) = state.pending.take_if(|pending| pending.due_ms <= now) {
                 state.overdue.include_all(late.youngest);
             }
             (now >= state.next_ms).then(|| Survey {
@@ -293,7 +295,7 @@ impl Evictor {
                 .oldest
                 .iter()
                 .for_each(|victim| youngest.include(victim.rank));
-            state.awaited.get_or_insert(AwaitedVictims {
+            state.pending.get_or_insert(PendingVictims {
                 youngest,
                 due_ms: now + OVERDUE_MS,
             });

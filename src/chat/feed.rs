@@ -1,4 +1,13 @@
-//! The events that wait for their consumers, in one copy of a partition.
+//! One replica's event feed: the events that their consumers have not acknowledged yet.
+//!
+//! An event is part of the operation that causes it, so a replica that has a message also has its
+//! event until that is *settled*, meaning acknowledged or dropped. Only the owner sends events, and
+//! only committed ones. It sends one batch at a time per stream, and rereads the batch for each
+//! attempt.
+//!
+//! Progress is tracked per stream and consumer, in a [`Lane`]. With a single cursor per partition,
+//! one failing stream would block the others. A replica that catches up from a snapshot receives
+//! the offsets of all pending events and discards the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -25,9 +34,9 @@ pub type Lane = BTreeMap<Offset, Arc<FeedEvent>>;
 /// The offsets of all events of each consumer, rising, in the order of [`Consumer::ALL`].
 pub type FeedOffsets = [Vec<Offset>; Consumer::ALL.len()];
 
-/// The waiting events of a copy. They count in the node's budget. The feed's share of the node
-/// bounds the expendable events. Events about deleted messages are never dropped, so they count in
-/// the share of their sender.
+/// The waiting events of a replica. They count in the node's budget. The feed's quota bounds the
+/// expendable events. Events about deleted messages are never dropped, so they count in the quota
+/// of their sender.
 #[derive(Debug)]
 pub struct Feed {
     /// The lanes of each consumer, in the order of [`Consumer::ALL`]. No lane is empty.
@@ -46,15 +55,15 @@ fn replace(
 ) {
     let usage = |event: &FeedEvent| FeedUsage {
         bytes: event.size(),
-        expendable_bytes: usize::from(event.is_expendable()) * event.size(),
+        expendable_bytes: if event.is_expendable() { event.size() } else { 0 },
     };
     // Two kinds of events also count in their sender's account: those for readers, which no
     // consumer removes, and those of deletes, which are never dropped. A sender who piles them up
-    // then has its next messages refused.
+    // then has its next messages rejected.
     let charge = |event: &FeedEvent| {
-        let stays = consumer == Consumer::Readers || !event.is_expendable();
-        let record = event.record().filter(|_| stays)?;
-        Some((record.paid_by().author, Usage::promised(event.size())))
+        let is_charged = consumer == Consumer::Readers || !event.is_expendable();
+        let record = event.record().filter(|_| is_charged)?;
+        Some((record.charged_message().author, Usage::pinned(event.size())))
     };
     let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
     budget.replace_feed(old, new);
@@ -204,13 +213,13 @@ impl Feed {
     }
 
     /// Removes all events but these.
-    pub(super) fn retain(&mut self, kept: &FeedOffsets) {
-        let goes = |entry: &FeedEntry| {
-            kept[entry.consumer as usize]
+    pub(super) fn retain(&mut self, keep: &FeedOffsets) {
+        let should_remove = |entry: &FeedEntry| {
+            keep[entry.consumer as usize]
                 .binary_search(&entry.offset)
                 .is_err()
         };
-        for entry in self.entries(None).filter(goes).collect::<Vec<_>>() {
+        for entry in self.entries(None).filter(should_remove).collect::<Vec<_>>() {
             self.remove(entry.consumer, &entry.event.stream, &[entry.offset]);
         }
     }

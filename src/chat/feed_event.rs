@@ -1,4 +1,4 @@
-//! The events of the feed, and who consumes them; see "The feed" in docs/concepts/data-model.md.
+//! Feed events and their consumers. See "The event feed" in `docs/concepts/data-model.md`.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use ringpost_base::id::{StreamKey, UserId};
 
 use super::history::{Offset, Position};
 use super::keyed::{Key, MessageName};
-use super::limits::{Author, EVENT_BYTES, INLINE_NAME_BYTES, Millis, NAME_BYTES};
+use super::limits::{Author, EVENT_BYTES, Millis, name_heap_bytes};
 use super::member::Permissions;
 use super::message::Message;
 use super::reactions::Reactions;
@@ -98,7 +98,7 @@ pub struct MessageRecord {
     pub cause: Option<Message>,
 }
 
-/// Orders the messages of a stream in the archive. Offsets alone cannot: they begin anew with a
+/// Orders the messages of a stream in the archive. Offsets alone cannot: they start over with a
 /// cluster that has lost its data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortKey {
@@ -131,7 +131,7 @@ impl MessageRecord {
     }
 
     /// Returns the message or the change whose sender pays for this record.
-    pub(super) fn paid_by(&self) -> &Message {
+    pub(super) fn charged_message(&self) -> &Message {
         self.cause.as_ref().unwrap_or(&self.message)
     }
 
@@ -145,15 +145,15 @@ impl MessageRecord {
 
     /// Returns true if `other` is a record of the same message; both must be from one stream. The
     /// versions may differ, because a sender may have repeated the message after a loss. If they
-    /// differ by `dedupe_ms` or more, the sender has used the id for a new message.
+    /// differ by `dedupe_ms` or more, the sender has used the ID for a new message.
     pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
         let (own, theirs) = (&self.message, &other.message);
         (own.from(), own.id()) == (theirs.from(), theirs.id())
             && self.version.is_within(dedupe_ms, other.version)
     }
 
-    /// Takes the text and the reactions of another record of the same message, if that record has a later state.
-    /// Returns true if it did. A deleted message stays deleted.
+    /// Takes the text and the reactions of another record of the same message, if that record has a
+    /// later state. Returns true if it did. A deleted message stays deleted.
     pub fn update(&mut self, other: &Self) -> bool {
         let state = |record: &Self| (record.message.is_deleted(), record.revision);
         let is_later = state(other) > state(self);
@@ -180,7 +180,8 @@ pub struct FeedEvent {
 pub enum EventKind {
     /// A message was accepted. The archive also gets this when a restore gives it another position.
     Message(MessageRecord),
-    /// A message was edited, deleted, completed or cancelled. The archive also gets this for reactions.
+    /// A message was edited, deleted, completed or cancelled. The archive also gets this for
+    /// reactions.
     Changed(MessageRecord),
     /// A reaction was turned on or off. The record is that of the change, not of its target.
     Reacted(MessageRecord),
@@ -191,7 +192,7 @@ pub enum EventKind {
         users: Arc<[UnreadCount]>,
         record: MessageRecord,
     },
-    /// A membership has begun or changed. Without rights it has ended.
+    /// A membership has begun or changed. Without permissions it has ended.
     Member {
         user: UserId,
         permissions: Option<Permissions>,
@@ -199,7 +200,7 @@ pub enum EventKind {
     },
     /// A member has moved its read position.
     Read { user: UserId, position: Position },
-    /// A mark has removed messages up to its version. `key` is [`Key::Messages`],
+    /// A tombstone has removed messages up to its version. `key` is [`Key::Messages`],
     /// [`Key::MessagesFrom`] or [`Key::Sent`].
     Removed { key: Key, version: Version },
     /// Events were dropped without being delivered.
@@ -218,8 +219,7 @@ pub struct UnreadCount {
 impl UnreadCount {
     /// Returns the memory that it takes, in bytes.
     fn size(&self) -> usize {
-        let name = self.user.as_str().len();
-        size_of::<Self>() + usize::from(name > INLINE_NAME_BYTES) * (NAME_BYTES + name)
+        size_of::<Self>() + name_heap_bytes(self.user.as_str())
     }
 }
 
@@ -278,8 +278,8 @@ impl FeedEvent {
     /// Returns the account of whoever has caused the event. An event about a message counts for the
     /// message's sender, who has chosen its size, unless a reaction has caused it.
     pub fn account(&self) -> FeedAccount {
-        match (self.record().map(MessageRecord::paid_by), &self.kind) {
-            (Some(message), _) if message.is_of_backend() => {
+        match (self.record().map(MessageRecord::charged_message), &self.kind) {
+            (Some(message), _) if message.is_from_backend() => {
                 FeedAccount::BackendAs(Author::user(message.from()))
             }
             (Some(message), _) => FeedAccount::Client(message.author),

@@ -1,5 +1,10 @@
-//! Drops events when the feed is full, and leaves a gap event in their place, so that the consumer
-//! learns of the loss.
+//! Drops events when the feed exceeds its quota, and replaces them with a gap event that notifies
+//! the consumer of the loss.
+//!
+//! The node totals the events in all its replicas by account, repeatedly picks the next event of
+//! the largest account, and sends a [`FeedTrim`] to each owner. The owner adds a gap event, or
+//! extends the pending one, before it drops anything. While gaps and other events that cannot be
+//! dropped take more than a quarter of the quota, further streams share an existing gap.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,15 +23,15 @@ use super::version::Version;
 /// Maximum number of streams in a partition that have a gap of their own for one consumer. Further
 /// ones share a gap.
 const GAPS_MAX: usize = 8;
-/// A feed that exceeds its share is trimmed to 1/8 below the share. Each survey reads all events,
+/// A feed that exceeds its quota is trimmed to 1/8 below the quota. Each survey reads all events,
 /// so surveys should be rare.
 const STEPS: usize = 8;
 /// All anonymous clients together may keep as many bytes as this number of users. One person can
 /// use many addresses, and so many anonymous accounts.
 const ANONYMOUS_USERS: usize = 16;
-/// While the events that cannot be dropped take more than 1/4 of the feed's share, all streams of a
+/// While the events that cannot be dropped take more than 1/4 of the feed's quota, all streams of a
 /// partition share one gap.
-const KEPT_FRACTION: usize = 4;
+const UNDROPPABLE_FRACTION: usize = 4;
 
 /// Asks the owner of a partition to drop events of a consumer. It names the events, so a repeated
 /// request does no harm.
@@ -40,7 +45,7 @@ pub struct FeedTrim {
     pub offsets: Vec<Offset>,
 }
 
-/// The order in which the events of one payer are dropped.
+/// The order in which the events of one account are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DropClass {
     /// Amendments for readers go first, because readers can ask for the history again.
@@ -70,26 +75,26 @@ struct Candidate {
     consumer: Consumer,
     offset: Offset,
     bytes: usize,
-    /// The bytes of this event and of the later ones of its stream. Within a class, a payer first
-    /// loses the event with the largest backlog. The reason is a backend that answers all users
-    /// under one name: a single user may make it write without end, and that must not cost the
-    /// events of the other users.
+    /// The bytes of this event and of the later ones of its stream. Within a class, an account
+    /// first loses the event with the largest backlog. The reason is a backend that answers all
+    /// users under one name: a single user may make it write without end, and that must not cost
+    /// the events of the other users.
     backlog: usize,
-    /// The bytes that the payer has left when this event is the next of its own to be dropped. The
-    /// heaviest event of all payers goes first.
+    /// The bytes that the account has left when this event is the next of its own to be dropped.
+    /// The heaviest event of all accounts goes first.
     weight: usize,
 }
 
 impl Candidate {
-    /// Orders events by age. No two are equal, and payers play no part: simulations with the same
+    /// Orders events by age. No two are equal, and accounts play no part: simulations with the same
     /// seed have to run alike.
     fn age(&self) -> (Version, PartitionId, Offset, Consumer) {
         (self.at, self.partition, self.offset, self.consumer)
     }
 }
 
-/// Chooses the events to drop from all copies of a node. The next one is always from the [`FeedAccount`]
-/// who has the most bytes left.
+/// Chooses the events to drop from all replicas of a node. The next one is always from the
+/// [`FeedAccount`] who has the most bytes left.
 #[derive(Debug, Default)]
 pub struct FeedSurvey {
     candidates: Vec<Candidate>,
@@ -97,10 +102,10 @@ pub struct FeedSurvey {
 }
 
 impl FeedSurvey {
-    /// Adds the expendable events of a copy.
-    pub fn read(&mut self, partition: PartitionId, copy: &PartitionLog) {
+    /// Adds the expendable events of a replica.
+    pub fn read(&mut self, partition: PartitionId, replica: &PartitionLog) {
         for consumer in Consumer::ALL {
-            for (_, lane) in copy.feed.lanes(consumer) {
+            for (_, lane) in replica.feed.lanes(consumer) {
                 let mut backlog = 0;
                 for (offset, event) in lane.iter().rev().filter(|(_, event)| event.is_expendable())
                 {
@@ -120,9 +125,9 @@ impl FeedSurvey {
                 }
             }
         }
-        if !copy.feed.is_empty() {
+        if !replica.feed.is_empty() {
             self.ends
-                .insert(partition, copy.history().position(copy.end()));
+                .insert(partition, replica.history().position(replica.end()));
         }
     }
 
@@ -134,7 +139,7 @@ impl FeedSurvey {
     /// Returns the requests that bring the events below `bytes_max`.
     pub fn finish(mut self, bytes_max: usize) -> Vec<FeedTrim> {
         let mut bytes: usize = self.candidates.iter().map(|event| event.bytes).sum();
-        // The budget also counts former copies, which no survey reads. So the surveyed events may
+        // The budget also counts former replicas, which no survey reads. So the surveyed events may
         // be within the limit.
         if bytes <= bytes_max {
             return Vec::new();
@@ -146,8 +151,8 @@ impl FeedSurvey {
                 break;
             }
             bytes -= event.bytes;
-            let place = (event.partition, event.consumer);
-            chosen.entry(place).or_default().push(event.offset);
+            let key = (event.partition, event.consumer);
+            chosen.entry(key).or_default().push(event.offset);
         }
         let trim = |((partition, consumer), mut offsets): (_, Vec<Offset>)| {
             offsets.sort_unstable();
@@ -167,7 +172,7 @@ impl FeedSurvey {
     /// Sorts the events into the order in which they are dropped.
     fn sort_by_drop_order(&mut self) {
         let all = &mut self.candidates;
-        // First order the events of each payer, and weigh each with the bytes of those that would
+        // First order the events of each account, and weigh each with the bytes of those that would
         // stay after it.
         all.sort_unstable_by_key(|event| {
             (
@@ -185,7 +190,7 @@ impl FeedSurvey {
             }
         }
         all.sort_unstable_by_key(|event| (Reverse(event.weight), event.age()));
-        // Anonymous clients are also weighed together, so that many addresses give no larger share.
+        // Anonymous clients are also weighed together, so that many addresses give no larger quota.
         let mut anonymous = 0;
         for event in all.iter_mut().rev() {
             if matches!(event.account, FeedAccount::Client(author) if author.is_anonymous()) {
@@ -211,25 +216,24 @@ pub struct DroppedEvents {
 impl PartitionLog {
     /// Returns the offsets of the events that a request drops, by stream.
     pub fn trimmed_by(&self, trim: &FeedTrim) -> Vec<(StreamKey, Vec<Offset>)> {
-        if !self.history().knows(trim.through) {
+        if !self.history().contains(trim.through) {
             return Vec::new();
         }
-        let goes = |(offset, event): (&Offset, &Arc<FeedEvent>)| {
+        let offset_if_dropped = |(offset, event): (&Offset, &Arc<FeedEvent>)| {
             (trim.offsets.binary_search(offset).is_ok() && event.is_expendable()).then_some(*offset)
         };
         let lanes = self.feed.lanes(trim.consumer).filter_map(|(stream, lane)| {
             let old = lane.range(..=trim.through.offset);
-            let offsets: Vec<_> = old.filter_map(goes).collect();
+            let offsets: Vec<_> = old.filter_map(offset_if_dropped).collect();
             (!offsets.is_empty()).then(|| (stream.clone(), offsets))
         });
         lanes.collect()
     }
 
     /// Returns the operations that drop events of a stream. The first one adds the gap, so that no
-    /// copy loses the events without having it. The new gap absorbs one that is already waiting.
-    /// The caller must apply the operations before the next call. `bytes_max` is the feed's share
-    /// of the node.
-    pub fn give_up_operations(
+    /// replica loses the events without having it. The new gap absorbs one that is already waiting.
+    /// The caller must apply the operations before the next call. `bytes_max` is the feed's quota.
+    pub fn drop_events_operations(
         &self,
         consumer: Consumer,
         stream: &StreamKey,
@@ -241,8 +245,8 @@ impl PartitionLog {
             stream: stream.clone(),
             offsets,
         };
-        // A lost gap needs no new gap: the consumer has refused it, and so has seen it. Readers
-        // learn of a loss from the floor of the stream.
+        // A lost gap needs no new gap: the consumer has rejected it, and so has seen it. Readers
+        // learn of a loss from the low watermark of the stream.
         let needs_gap = |event: &&Arc<FeedEvent>| {
             consumer != Consumer::Readers && !matches!(event.kind, EventKind::Gap(_))
         };
@@ -252,8 +256,8 @@ impl PartitionLog {
             // A gap is as large as a small event. So a flood over many streams could fill a small
             // node with their gaps.
             let usage = self.budget.feed_usage();
-            let kept = usage.bytes.saturating_sub(usage.expendable_bytes);
-            let gaps_max = if kept > bytes_max / KEPT_FRACTION {
+            let undroppable_bytes = usage.bytes.saturating_sub(usage.expendable_bytes);
+            let gaps_max = if undroppable_bytes > bytes_max / UNDROPPABLE_FRACTION {
                 1
             } else {
                 GAPS_MAX

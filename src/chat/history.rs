@@ -1,4 +1,4 @@
-//! The history of a partition: the epochs of its owners, and positions in them.
+//! A partition's epoch history, positions within it, and the extent of it that a replica holds.
 
 use std::fmt;
 use std::ops::Range;
@@ -63,7 +63,7 @@ impl Epoch {
         self.last < self.first
     }
 
-    fn has(&self, offset: Offset) -> bool {
+    fn contains(&self, offset: Offset) -> bool {
         (self.first..=self.last).contains(&offset)
     }
 }
@@ -75,7 +75,7 @@ impl fmt::Debug for Epoch {
     }
 }
 
-/// The epochs that led to a copy, oldest first. Offsets increase along a history.
+/// The epochs that led to a replica, oldest first. Offsets increase along a history.
 ///
 /// *Invariant:* an epoch has one owner, which only appends. So two histories with a common epoch
 /// are the same up to its end in the shorter one.
@@ -137,8 +137,8 @@ impl History {
         self.0.get(1..end).unwrap_or_default()
     }
 
-    /// Forgets the epochs of the past that ended up to this offset.
-    pub(super) fn forget(&mut self, through: Offset) {
+    /// Expires the epochs of the past that ended up to this offset.
+    pub(super) fn expire(&mut self, through: Offset) {
         let count = self.past().partition_point(|epoch| epoch.last <= through);
         if count > 0 {
             self.remove(1..count + 1);
@@ -151,15 +151,15 @@ impl History {
 
     /// Returns true if the position is a point in this history. Its offset may be from before its
     /// epoch began, because clients get all positions in the newest epoch.
-    pub fn knows(&self, at: Position) -> bool {
+    pub fn contains(&self, at: Position) -> bool {
         let epoch = self.epoch(at.epoch);
         at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)
     }
 
     /// Returns the position of an operation in the epoch that appended it, unless that epoch is
-    /// forgotten.
+    /// expired.
     pub fn operation(&self, offset: Offset) -> Option<Position> {
-        let epoch = self.0.iter().rev().find(|epoch| epoch.has(offset))?.id;
+        let epoch = self.0.iter().rev().find(|epoch| epoch.contains(offset))?.id;
         Some(Position { epoch, offset })
     }
 
@@ -195,8 +195,8 @@ impl History {
     /// operation's epoch, if there is one.
     #[must_use]
     pub fn through(&self, offset: Offset) -> Self {
-        let begun = self.0.iter().take_while(|epoch| epoch.first <= offset + 1);
-        let cut = begun.map(|epoch| Epoch {
+        let started = self.0.iter().take_while(|epoch| epoch.first <= offset + 1);
+        let cut = started.map(|epoch| Epoch {
             last: epoch.last.min(offset),
             ..*epoch
         });
@@ -216,46 +216,47 @@ impl History {
     }
 }
 
-/// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and
-/// `tail`.
+/// A history, and the part of it that a replica has. An incomplete replica has a gap between
+/// `complete_through` and `tail`.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct CopyExtent {
-    /// The epochs that led to the copy.
+pub struct ReplicaExtent {
+    /// The epochs that led to the replica.
     pub history: History,
-    /// The copy has every operation up to here.
-    pub whole: Offset,
-    /// The copy has every operation from here on. 0 if it lacks none.
+    /// The replica has every operation up to here.
+    pub complete_through: Offset,
+    /// The replica has every operation from here on. 0 if it lacks none.
     pub tail: Offset,
 }
 
-impl fmt::Debug for CopyExtent {
+impl fmt::Debug for ReplicaExtent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.history.0)?;
         if self.has_gap() {
-            write!(f, " but {}-{}", self.whole + 1, self.tail - 1)?;
+            write!(f, " but {}-{}", self.complete_through + 1, self.tail - 1)?;
         }
         Ok(())
     }
 }
 
-impl CopyExtent {
-    /// Returns true if the copy lacks operations of its history.
+impl ReplicaExtent {
+    /// Returns true if the replica lacks operations of its history.
     pub fn has_gap(&self) -> bool {
         self.tail > 0
     }
 
-    /// Returns a value that is greater for the copy with which a partition should begin again after
-    /// a loss: the one that is whole up to the later position, and then the one that ends later.
+    /// Returns a value that is greater for the replica with which a partition should begin again
+    /// after a loss: the one that is complete up to the later position, and then the one that ends
+    /// later.
     pub fn rank(&self) -> (Position, Position) {
-        let whole = self.history.through(self.whole);
-        let whole = (self.whole > 0).then(|| whole.position(self.whole));
+        let offset = self.complete_through;
+        let complete = (offset > 0).then(|| self.history.through(offset).position(offset));
         let end = self.history.position(self.history.end());
-        (whole.unwrap_or_default(), end)
+        (complete.unwrap_or_default(), end)
     }
 
-    /// Closes the gap, because the copy has all operations now.
+    /// Closes the gap, because the replica has all operations now.
     pub fn fill(&mut self) {
-        self.whole = self.history.end();
+        self.complete_through = self.history.end();
         self.tail = 0;
     }
 }
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_has_only_one_valid_text() {
+    fn epoch_id_has_one_canonical_encoding() {
         assert_eq!(epoch_id(1).to_string(), "1-18f3a2b-9c0d");
         for epoch in [EpochId::ZERO, epoch_id(1), epoch_id(u32::MAX)] {
             assert_eq!(EpochId::parse(&epoch.to_string()), Some(epoch));
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_is_known_only_up_to_the_last_offset_of_its_epoch() {
+    fn contains_positions_only_up_to_the_end_of_their_epoch() {
         let history = history(&[(1, 5), (2, 9)]);
         for (number, offset, is_known) in [
             (1, 0, true),
@@ -318,13 +319,13 @@ mod tests {
         ] {
             let epoch = epoch_id(number);
             let position = Position { epoch, offset };
-            assert_eq!(history.knows(position), is_known, "{position:?}");
+            assert_eq!(history.contains(position), is_known, "{position:?}");
         }
-        assert!(history.knows(Position::START));
+        assert!(history.contains(Position::START));
     }
 
     #[test]
-    fn two_histories_share_everything_before_they_diverged() {
+    fn common_prefix_ends_where_histories_diverge() {
         let one = history(&[(1, 5), (2, 9)]);
         assert_eq!(one.common(&one), 9);
         assert_eq!(one.common(&history(&[(1, 7), (3, 8)])), 5);
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_through_an_offset_ends_in_the_epoch_of_the_next_operation() {
+    fn truncated_history_ends_in_the_epoch_of_the_next_operation() {
         let all = history(&[(1, 5), (2, 5), (3, 9)]);
         assert_eq!(all.through(0), history(&[(1, 0)]));
         assert_eq!(all.through(4), history(&[(1, 4)]));
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_without_operations_contradicts_nothing() {
+    fn prefix_check_ignores_empty_epochs() {
         let all = history(&[(1, 7), (3, 9)]);
         assert!(history(&[(1, 5), (2, 5)]).is_prefix_of(&all));
         assert!(!history(&[(1, 5), (2, 6)]).is_prefix_of(&all));
@@ -350,22 +351,22 @@ mod tests {
     }
 
     #[test]
-    fn copies_rank_by_the_position_up_to_which_they_are_whole_and_then_by_their_end() {
-        let copy = |epochs, whole, tail| CopyExtent {
+    fn ranks_replicas_by_complete_prefix_then_by_end() {
+        let replica = |epochs, complete_through, tail| ReplicaExtent {
             history: history(epochs),
-            whole,
+            complete_through,
             tail,
         };
         let rising = [
-            CopyExtent::default(),
-            // Stand-ins that have nothing of the past.
-            copy(&[(1, 5), (3, 8)], 0, 7),
-            copy(&[(1, 5), (3, 9)], 0, 7),
-            copy(&[(1, 4)], 4, 0),
-            copy(&[(1, 5), (3, 9)], 4, 7),
-            copy(&[(1, 20)], 20, 0),
+            ReplicaExtent::default(),
+            // Temporary replicas that have nothing of the past.
+            replica(&[(1, 5), (3, 8)], 0, 7),
+            replica(&[(1, 5), (3, 9)], 0, 7),
+            replica(&[(1, 4)], 4, 0),
+            replica(&[(1, 5), (3, 9)], 4, 7),
+            replica(&[(1, 20)], 20, 0),
             // A later owner has gone on without the last operations of the first one.
-            copy(&[(1, 5), (2, 6)], 6, 0),
+            replica(&[(1, 5), (2, 6)], 6, 0),
         ];
         for pair in rising.windows(2) {
             assert!(pair[0].rank() < pair[1].rank(), "{pair:?}");

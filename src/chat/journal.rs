@@ -1,5 +1,7 @@
-//! The journal: the queue of all changes of a node's copies that wait to be written to the disk.
-//! Applying the same changes in the same order builds the same copies again.
+//! The journal: a queue of replica changes waiting to be written to disk.
+//!
+//! Replaying the changes in order rebuilds the same replicas. If the disk falls behind, the journal
+//! applies backpressure in stages to senders, transfers and replication.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -8,50 +10,50 @@ use std::sync::{Arc, Mutex};
 use ringpost_base::util::lock::locked;
 use ringpost_cluster::ring::PartitionId;
 
-use super::history::{CopyExtent, Offset};
-use super::kept::KeptOperation;
+use super::history::{ReplicaExtent, Offset};
+use super::retained::RetainedOperation;
 use super::keyed::Value;
 use super::limits::Millis;
 use super::message::Message;
 use super::operation::Operation;
 use super::snapshot::Chunk;
 
-/// Identifies a copy among all that a node has ever had.
-pub type CopyId = u64;
+/// Identifies a replica among all that a node has ever had.
+pub type ReplicaId = u64;
 
-/// One change of one copy.
+/// One change of one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CopyChange {
-    /// The copy begins. It is empty.
+pub enum ReplicaChange {
+    /// The replica begins. It is empty.
     Begin,
-    /// The copy's history or its gap has changed.
-    Head(CopyExtent),
-    /// The copy has applied an operation.
+    /// The replica's history or its gap has changed.
+    Head(ReplicaExtent),
+    /// The replica has applied an operation.
     Apply {
         now: Millis,
         operation: Operation,
-        /// The last operation that the copy knew to be committed.
+        /// The last operation that the replica knew to be committed.
         committed: Offset,
     },
-    /// Part of a whole copy: operations that the copy has already applied, and keeps for other
-    /// copies.
-    Kept(Vec<KeptOperation>),
-    /// The copy has received a chunk of another node's copy.
+    /// Part of a complete replica: operations that the replica has already applied, and keeps for
+    /// other replicas.
+    Retained(Vec<RetainedOperation>),
+    /// The replica has received a chunk of another node's replica.
     Add {
         /// Time when the chunk arrived.
         now: Millis,
         chunk: Chunk,
     },
-    /// Part of a whole copy: some of its content. The copy has no history, and so counts for
-    /// nothing, until the [`Self::Head`] that follows.
+    /// Part of a complete replica: some of its content. The replica has no history, and so counts
+    /// for nothing, until the [`Self::Head`] that follows.
     Part {
-        /// Time when the copy was cut into parts.
+        /// Time when the replica was cut into parts.
         now: Millis,
-        /// Adds to the parts before it: a long stream goes on here, and `meta` has some of the
-        /// floors.
+        /// Adds to the parts before it: a long stream continues here, and `meta` has some of the
+        /// low watermarks.
         chunk: Chunk,
     },
-    /// The copy is deleted.
+    /// The replica is deleted.
     End,
 }
 
@@ -63,8 +65,8 @@ pub struct JournalRecord {
     pub clock: u64,
     pub partition: PartitionId,
     pub location: RecordLocation,
-    /// The changes in their order, each with its copy.
-    pub all: Vec<(CopyId, CopyChange)>,
+    /// The changes in their order, each with its replica.
+    pub all: Vec<(ReplicaId, ReplicaChange)>,
 }
 
 /// Whether a record belongs to the journal or to a checkpoint, and where in it. A node numbers the
@@ -73,7 +75,7 @@ pub struct JournalRecord {
 pub enum RecordLocation {
     /// The record continues the partition after so many changes.
     Journal { after: u64 },
-    /// The record is a part of a checkpoint: all copies of the partition, as they were after so
+    /// The record is a part of a checkpoint: all replicas of the partition, as they were after so
     /// many changes.
     Checkpoint {
         after: u64,
@@ -83,12 +85,12 @@ pub enum RecordLocation {
     },
 }
 
-impl CopyChange {
+impl ReplicaChange {
     /// Returns the approximate size in memory and on disk, in bytes.
     pub(super) fn size(&self) -> usize {
         let content = match self {
             Self::Apply { operation, .. } => operation.size(),
-            Self::Kept(all) => all.iter().map(|kept| kept.operation.size()).sum(),
+            Self::Retained(all) => all.iter().map(|retained| retained.operation.size()).sum(),
             Self::Add { chunk, .. } | Self::Part { chunk, .. } => chunk.size(),
             Self::Head(extent) => size_of_val(&*extent.history.0),
             Self::Begin | Self::End => 0,
@@ -107,18 +109,18 @@ impl CopyChange {
                     Value::Member(_) | Value::Tally(_) | Value::Indexed
                 ),
                 Operation::Drop { .. }
-                | Operation::Fold { .. }
+                | Operation::Compact { .. }
                 | Operation::Evict { .. }
                 | Operation::Settle { .. }
-                | Operation::ForgetMarks(_) => true,
+                | Operation::ExpireTombstones(_) => true,
                 Operation::Append { .. }
                 | Operation::Change { .. }
                 | Operation::Read { .. }
                 | Operation::Recount { .. }
                 | Operation::RememberId(..)
-                | Operation::ForgetIds(_)
-                | Operation::ForgetLowWatermarks(_)
-                | Operation::ForgetEpochs(_)
+                | Operation::ExpireIds(_)
+                | Operation::ExpireLowWatermarks(_)
+                | Operation::ExpireEpochs(_)
                 | Operation::Age { .. }
                 | Operation::Reported(_)
                 | Operation::Notified(_)
@@ -126,7 +128,7 @@ impl CopyChange {
                 | Operation::Barrier => false,
             },
             Self::Add { .. } | Self::End => true,
-            Self::Begin | Self::Head(_) | Self::Kept(_) | Self::Part { .. } => false,
+            Self::Begin | Self::Head(_) | Self::Retained(_) | Self::Part { .. } => false,
         }
     }
 }
@@ -139,11 +141,11 @@ const URGENT_BYTES: usize = 2 * MIB;
 const BEHIND_BYTES: usize = 8 * MIB;
 /// Bytes that one sender may add between two writes while the writer is behind.
 const SENDER_BYTES: usize = 64 * 1024;
-/// When so many bytes wait, transfers of copies are limited to [`TRANSFER_BYTES`]. A flood from a
+/// When so many bytes wait, transfers of replicas are limited to [`TRANSFER_BYTES`]. A flood from a
 /// single sender does not reach this limit.
 const TRANSFERS_WAIT_BYTES: usize = 16 * MIB;
 /// Bytes that transfers may still request between two writes. If they got nothing, a steady load
-/// could stop them for ever.
+/// could stop them forever.
 const TRANSFER_BYTES: usize = MIB;
 /// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at
 /// other owners.
@@ -154,17 +156,17 @@ const SENDERS_WAIT_BYTES: usize = 32 * MIB;
 /// owner can add more.
 const FULL_BYTES: usize = 48 * MIB;
 
-/// Collects the changes of all copies of a node until they are written.
+/// Collects the changes of all replicas of a node until they are written.
 ///
 /// If the writer falls behind, the journal slows down whatever causes changes, and drops nothing.
 /// Only while the disk has failed is the journal *suspended*: it counts changes and drops them, and
 /// later checkpoints replace them.
 #[derive(Debug, Default)]
 pub struct Journal {
-    waiting: Mutex<ChangeQueue>,
-    /// Highest id that a copy has got.
-    pub(super) last_copy: AtomicU64,
-    /// Number of changes so far. This and `bytes` change only under the lock of `waiting`.
+    queue: Mutex<ChangeQueue>,
+    /// Highest ID that a replica has got.
+    pub(super) last_replica_id: AtomicU64,
+    /// Number of changes so far. This and `bytes` change only under the lock of `queue`.
     count: AtomicU64,
     /// Size of the changes that wait.
     bytes: AtomicUsize,
@@ -201,8 +203,8 @@ struct Queued {
     partition: PartitionId,
     /// Number of the partition's changes before this one.
     after: u64,
-    copy: CopyId,
-    change: CopyChange,
+    replica: ReplicaId,
+    change: ReplicaChange,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -255,24 +257,24 @@ impl Journal {
     }
 
     /// Returns the [`Self::count`] up to which nothing has to wait for the disk. These changes are
-    /// on disk, unless it has failed and the node goes on from memory.
+    /// on disk, unless it has failed and the node continues from memory.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
 
-    /// Asks for the waiting changes to be written at once; see [`Self::take_urgency`].
-    pub fn hurry(&self) {
+    /// Asks for the waiting changes to be written at once; see [`Self::take_flush_request`].
+    pub fn request_flush(&self) {
         self.is_urgent.store(true, Ordering::Release);
     }
 
     /// Returns true if the changes that wait must be written at once.
-    pub fn take_urgency(&self) -> bool {
-        let is_awaited = self.is_strict && self.count() > self.written();
+    pub fn take_flush_request(&self) -> bool {
+        let has_waiters = self.is_strict && self.count() > self.written();
         let is_urgent = self.is_urgent.load(Ordering::Relaxed);
-        is_awaited || (is_urgent && self.is_urgent.swap(false, Ordering::AcqRel))
+        has_waiters || (is_urgent && self.is_urgent.swap(false, Ordering::AcqRel))
     }
 
-    /// Returns true from a failure of the disk until the disk has all copies again. During that
+    /// Returns true from a failure of the disk until the disk has all replicas again. During that
     /// time, [`Self::written`] does not prove that a change is on disk.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Acquire)
@@ -288,13 +290,13 @@ impl Journal {
         self.bytes.load(Ordering::Relaxed) >= BEHIND_BYTES
     }
 
-    /// Returns true if the next chunks of copies have to wait.
+    /// Returns true if the next chunks of replicas have to wait.
     pub fn delays_transfers(&self) -> bool {
-        let has_share = self.requested.load(Ordering::Relaxed) < TRANSFER_BYTES && !self.is_full();
-        !has_share && self.bytes.load(Ordering::Relaxed) >= TRANSFERS_WAIT_BYTES
+        let is_within_quota = self.requested.load(Ordering::Relaxed) < TRANSFER_BYTES && !self.is_full();
+        !is_within_quota && self.bytes.load(Ordering::Relaxed) >= TRANSFERS_WAIT_BYTES
     }
 
-    /// Counts a requested chunk of about this size in the share of transfers.
+    /// Counts a requested chunk of about this size in the quota of transfers.
     pub fn count_chunk(&self, bytes: usize) {
         self.requested.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -309,7 +311,7 @@ impl Journal {
         self.bytes.load(Ordering::Relaxed) >= FULL_BYTES
     }
 
-    /// Returns true if an owner may accept this message now, and counts it in its sender's share.
+    /// Returns true if an owner may accept this message now, and counts it in its sender's quota.
     /// So a slow disk delays only the senders that send much.
     pub fn admits(&self, message: &Message) -> bool {
         if !self.is_behind() {
@@ -318,13 +320,13 @@ impl Journal {
         if self.bytes.load(Ordering::Relaxed) >= SENDERS_WAIT_BYTES {
             return false;
         }
-        let mut waiting = locked(&self.waiting);
-        let added = waiting.senders.entry(message.from().into()).or_default();
-        let has_share = *added < SENDER_BYTES;
-        if has_share {
+        let mut queue = locked(&self.queue);
+        let added = queue.senders.entry(message.from().into()).or_default();
+        let is_within_quota = *added < SENDER_BYTES;
+        if is_within_quota {
             *added += size_of::<Queued>() + message.size();
         }
-        has_share
+        is_within_quota
     }
 
     // ---- for the writer --------------------------------------------------------------------------
@@ -332,27 +334,27 @@ impl Journal {
     /// Takes the oldest changes, until they have `bytes_max` bytes. `clock` is for
     /// [`JournalRecord::clock`].
     pub fn take(&self, bytes_max: usize, clock: u64) -> JournalBatch {
-        let mut waiting = locked(&self.waiting);
+        let mut queue = locked(&self.queue);
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max
-            && let Some(queued) = waiting.changes.pop_front()
+            && let Some(queued) = queue.changes.pop_front()
         {
             bytes += queued.change.size();
             taken.push(queued);
         }
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        // Each write renews the shares of senders and of transfers.
-        waiting.senders = HashMap::new();
+        // Each write renews the quotas of senders and of transfers.
+        queue.senders = HashMap::new();
         self.requested.store(0, Ordering::Relaxed);
-        let left = waiting.changes.len();
+        let left = queue.changes.len();
         // Give back the memory that a burst has taken.
         if left == 0 {
-            waiting
+            queue
                 .changes
                 .shrink_to(URGENT_BYTES / size_of::<Queued>());
         }
-        let count = waiting.through - left as u64;
-        drop(waiting);
+        let count = queue.through - left as u64;
+        drop(queue);
         let mut records = BTreeMap::new();
         for queued in taken {
             let record = records
@@ -365,7 +367,7 @@ impl Journal {
                     },
                     all: Vec::new(),
                 });
-            record.all.push((queued.copy, queued.change));
+            record.all.push((queued.replica, queued.change));
         }
         JournalBatch {
             records: records.into_values().collect(),
@@ -377,8 +379,8 @@ impl Journal {
     /// Returns the partitions that have changed since the last call, also by changes that were
     /// dropped.
     pub fn take_changed(&self) -> Vec<PartitionId> {
-        let mut waiting = locked(&self.waiting);
-        let all = (0..=u16::MAX).zip(&mut waiting.partitions);
+        let mut queue = locked(&self.queue);
+        let all = (0..=u16::MAX).zip(&mut queue.partitions);
         all.filter_map(|(id, counter)| {
             std::mem::take(&mut counter.has_changed).then_some(PartitionId(id))
         })
@@ -395,7 +397,7 @@ impl Journal {
         self.has_failed.store(has_failed, Ordering::Release);
     }
 
-    /// Makes a node with a failed disk refuse messages even if the journal is not strict. This is
+    /// Makes a node with a failed disk reject messages even if the journal is not strict. This is
     /// needed if the directory is marked as intact and that mark cannot be removed: the next
     /// process would take itself for in sync, although it lacks these messages.
     pub fn require_disk(&self, is_required: bool) {
@@ -405,31 +407,31 @@ impl Journal {
     /// Drops the changes that wait, and all further ones until [`Self::resume`], because the disk
     /// has failed.
     pub fn suspend(&self) {
-        let mut waiting = locked(&self.waiting);
-        waiting.through -= waiting.changes.len() as u64;
-        (waiting.changes, waiting.is_suspended) = (VecDeque::new(), true);
+        let mut queue = locked(&self.queue);
+        queue.through -= queue.changes.len() as u64;
+        (queue.changes, queue.is_suspended) = (VecDeque::new(), true);
         self.bytes.store(0, Ordering::Relaxed);
     }
 
     /// Returns true between [`Self::suspend`] and [`Self::resume`].
     pub fn is_suspended(&self) -> bool {
-        locked(&self.waiting).is_suspended
+        locked(&self.queue).is_suspended
     }
 
     /// Collects changes again. Returns true if the journal was suspended. Then nothing that is
     /// taken counts as written until each partition of [`Self::take_changed`] has a new checkpoint.
     pub fn resume(&self) -> bool {
-        let mut waiting = locked(&self.waiting);
-        let was_suspended = std::mem::take(&mut waiting.is_suspended);
+        let mut queue = locked(&self.queue);
+        let was_suspended = std::mem::take(&mut queue.is_suspended);
         if was_suspended {
-            waiting.through = self.count();
+            queue.through = self.count();
         }
         was_suspended
     }
 
     /// Drops all later changes, because the node ends. They never count as written.
     pub fn close(&self) {
-        locked(&self.waiting).is_closed = true;
+        locked(&self.queue).is_closed = true;
     }
 
     // ---- for the store ---------------------------------------------------------------------------
@@ -441,62 +443,62 @@ impl Journal {
         numbers: impl Iterator<Item = (PartitionId, u64)>,
         skipped: u64,
     ) {
-        let mut waiting = locked(&self.waiting);
-        waiting.skipped = skipped;
-        numbers.for_each(|(partition, number)| waiting.counter(partition).changes = number);
+        let mut queue = locked(&self.queue);
+        queue.skipped = skipped;
+        numbers.for_each(|(partition, number)| queue.counter(partition).changes = number);
     }
 
     /// Returns the number of a partition's changes so far.
     pub(super) fn number(&self, partition: PartitionId) -> u64 {
-        locked(&self.waiting).number(partition)
+        locked(&self.queue).number(partition)
     }
 
-    fn add(&self, partition: PartitionId, copy: CopyId, change: CopyChange) {
+    fn add(&self, partition: PartitionId, replica: ReplicaId, change: ReplicaChange) {
         let size = change.size();
-        let mut waiting = locked(&self.waiting);
+        let mut queue = locked(&self.queue);
         // A change is numbered even if it is dropped below, so that a replay notices that it is
         // missing.
-        let after = waiting.number(partition);
-        let counter = waiting.counter(partition);
+        let after = queue.number(partition);
+        let counter = queue.counter(partition);
         (counter.changes, counter.has_changed) = (counter.changes.wrapping_add(1), true);
         let count = self.count.fetch_add(1, Ordering::AcqRel) + 1;
-        if waiting.is_suspended || waiting.is_closed {
+        if queue.is_suspended || queue.is_closed {
             return;
         }
-        waiting.through = count;
-        waiting.changes.push_back(Queued {
+        queue.through = count;
+        queue.changes.push_back(Queued {
             partition,
             after,
-            copy,
+            replica,
             change,
         });
         if self.bytes.fetch_add(size, Ordering::Relaxed) + size >= URGENT_BYTES {
-            self.hurry();
+            self.request_flush();
         }
     }
 }
 
-/// The handle by which one copy writes to the journal.
+/// The handle by which one replica writes to the journal.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     pub(super) journal: Arc<Journal>,
     pub(super) partition: PartitionId,
-    pub(super) copy: CopyId,
+    pub(super) replica: ReplicaId,
 }
 
 impl Recorder {
-    /// Gives a new copy its id.
+    /// Gives a new replica its ID.
     pub(super) fn new(journal: &Arc<Journal>, partition: PartitionId) -> Self {
         Self {
             journal: Arc::clone(journal),
             partition,
-            copy: journal.last_copy.fetch_add(1, Ordering::Relaxed) + 1,
+            replica: journal.last_replica_id.fetch_add(1, Ordering::Relaxed) + 1,
         }
     }
 
-    /// Adds a change of the copy to the journal.
-    pub fn add(&self, change: CopyChange) {
-        self.journal.add(self.partition, self.copy, change);
+    /// Adds a change of the replica to the journal.
+    pub fn add(&self, change: ReplicaChange) {
+        self.journal.add(self.partition, self.replica, change);
     }
 }
 

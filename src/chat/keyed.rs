@@ -1,9 +1,22 @@
-//! Keyed entries: what a stream stores beside its messages, such as the marks that removals leave.
+//! Keyed entries: versioned key-value data that a stream stores alongside its messages.
 //!
-//! An entry has a [`Version`], so a write that is late or repeated cannot undo a newer one.
-//! Removing an entry or messages leaves a *mark* (a tombstone), which is an entry like any other.
-//! Marks are forgotten after `--max-absence`, and that of a deleted message together with the id of
-//! its delete.
+//! Keyed entries outlive the stream's messages, count as pinned memory, and are replicated and
+//! persisted like any other data. Each has a [`Version`], so a late or duplicate write cannot
+//! overwrite a newer one.
+//!
+//! Removing an entry or a set of messages leaves a *tombstone*, which is itself a keyed entry. A
+//! lagging replica receives only the entries that changed, so a tombstone is the only way for it to
+//! discover a removal. Tombstones are therefore kept for `--max-absence`, and a replica that missed
+//! one that has since expired is reset. The exception is a deleted message's tombstone, which
+//! expires with the delete's ID.
+//!
+//! A removal succeeds once its tombstone is committed and on disk on `--min-copies` nodes. If it
+//! has an `Idempotency-Key`, its ID is stored after its tombstones, so that any later owner
+//! recognizes a retry.
+//!
+//! To keep a removal or a membership change from being applied late, the calling node reads the
+//! owner's wall clock and sets a deadline on that clock, at most 2 s ahead. The owner rejects the
+//! request after the deadline, and the caller does not retry before it.
 
 use std::sync::Arc;
 
@@ -11,7 +24,7 @@ use ringpost_base::id::{RoomName, StreamKey, UserId};
 
 use super::data::Data;
 use super::history::Offset;
-use super::limits::{INLINE_NAME_BYTES, KEYED_BYTES, MEMBER_BYTES, NAME_BYTES};
+use super::limits::{KEYED_BYTES, MEMBER_BYTES, name_heap_bytes};
 use super::member::MembershipRecord;
 use super::message::Message;
 use super::tally::Tally;
@@ -19,72 +32,74 @@ use super::version::Version;
 
 /// Names an entry within its stream.
 ///
-/// Entries are sorted in the order of these variants, and searches for a range rely on it: `Message` has to stay the last one.
+/// Entries are sorted in the order of these variants, and searches for a range rely on it:
+/// `Message` has to stay the last one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
-    /// As a mark, it removes the messages of the stream up to its version.
+    /// As a tombstone, it removes the messages of the stream up to its version.
     Messages,
-    /// As a mark, it removes the messages of one sender in the stream up to its version.
+    /// As a tombstone, it removes the messages of one sender in the stream up to its version.
     MessagesFrom(UserId),
-    /// In a user's inbox. As a mark, it removes what that user has sent to any stream; see
-    /// [`super::SentMarks`].
+    /// In a user's inbox. As a tombstone, it removes what that user has sent to any stream; see
+    /// [`super::SenderTombstones`].
     Sent,
     /// An entry that the store does not interpret.
     Named(Arc<str>),
-    /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it
+    /// In a room: its [`Tally`]. It precedes the members, so a replica that is being filled has it
     /// before their counts.
     Tally,
     /// In a room: its data.
     Data,
-    /// In a room. As a mark, it removes the memberships up to its version.
+    /// In a room. As a tombstone, it removes the memberships up to its version.
     Members,
     /// In a room: a user's membership.
     Member(UserId),
-    /// In an inbox. As a mark, it removes the entries of the user's index up to its version.
+    /// In an inbox. As a tombstone, it removes the entries of the user's index up to its version.
     Rooms,
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
-    /// A mark that says that this message is deleted, if it was accepted up to the mark's version.
-    /// It hides the text in waiting events, and in rows of the archive that are being read. A later
-    /// mark that removes the message replaces it.
+    /// A tombstone that says that this message is deleted, if it was accepted up to the tombstone's
+    /// version. It hides the text in waiting events, and in rows of the archive that are being
+    /// read. A later tombstone that removes the message replaces it.
     Message(MessageName),
 }
 
-/// Names a message within its stream: its sender and its id, with a line break between them, which
-/// no user id has.
+/// Names a message within its stream: its sender and its ID, with a line break between them, which
+/// no user ID has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageName(Arc<str>);
 
 impl MessageName {
-    /// Names the message that a user has sent with this id. `sender` must be a valid user id.
+    /// Names the message that a user has sent with this ID. `sender` must be a valid user ID.
     pub fn new(sender: &str, id: &str) -> Self {
         Self(format!("{sender}\n{id}").into())
     }
 
     /// Returns true if this is the name of that message.
-    pub fn is_of(&self, message: &Message) -> bool {
+    pub fn matches(&self, message: &Message) -> bool {
         (message.id(), message.from()) == (self.id(), self.sender())
     }
 
-    /// Returns the sender's user id.
+    /// Returns the sender's user ID.
     pub fn sender(&self) -> &str {
         self.0.split_once('\n').unwrap_or_default().0
     }
 
-    /// Returns the sender's id for the message.
+    /// Returns the sender's ID for the message.
     pub fn id(&self) -> &str {
         self.0.split_once('\n').unwrap_or_default().1
     }
 }
 
 impl Key {
-    /// Returns true if a mark with this key is about a message of its own stream.
-    pub fn is_about(&self, message: &Message) -> bool {
-        self.is_about_sender(message.from())
+    /// Returns true if a tombstone with this key is about a message of its own stream.
+    pub fn applies_to(&self, message: &Message) -> bool {
+        self.applies_to_sender(message.from())
     }
 
-    /// Returns true if a mark with this key is about the messages of this sender in its own stream.
-    pub(super) fn is_about_sender(&self, name: &str) -> bool {
+    /// Returns true if a tombstone with this key is about the messages of this sender in its own
+    /// stream.
+    pub(super) fn applies_to_sender(&self, name: &str) -> bool {
         match self {
             Self::Messages => true,
             Self::MessagesFrom(sender) => name == sender.as_str(),
@@ -114,7 +129,7 @@ impl Key {
 }
 
 /// The content of an entry. Of two values with the same version the greater one wins, so the order
-/// of the kinds matters: a mark wins a tie.
+/// of the kinds matters: a tombstone wins a tie.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// The value of [`Key::Named`].
@@ -126,17 +141,17 @@ pub enum Value {
     /// A value of [`Key::Member`].
     Member(MembershipRecord),
     /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes
-    /// a mark afterwards.
+    /// a tombstone afterwards.
     Leaving,
     /// The value of [`Key::Room`].
     Indexed,
-    /// A mark. A value with a higher version replaces it.
+    /// A tombstone. A value with a higher version replaces it.
     Removed,
 }
 
 impl Value {
-    /// Returns true for a mark of removal.
-    pub fn is_mark(&self) -> bool {
+    /// Returns true for a tombstone.
+    pub fn is_tombstone(&self) -> bool {
         matches!(self, Self::Removed)
     }
 }
@@ -149,7 +164,7 @@ pub struct Versioned {
 }
 
 impl Versioned {
-    /// Returns the mark of a removal.
+    /// Returns a tombstone with this version.
     pub fn removed(version: Version) -> Self {
         let value = Value::Removed;
         Self { version, value }
@@ -196,18 +211,18 @@ pub fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
 /// Returns the memory of a membership of the user with this name, or of an index entry for the room
 /// with it, in bytes.
 pub fn size_of_member(name: &str) -> usize {
-    MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
+    MEMBER_BYTES + name_heap_bytes(name)
 }
 
-/// How far a copy has forgotten its marks and ids. A copy that catches up by chunks has missed the
-/// operations that forget them, and learns their effect from this.
+/// How far a replica has expired its tombstones and IDs. A replica that catches up by chunks has
+/// missed the operations that expire them, and learns their effect from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Forgotten {
-    /// The copy has no mark that was set up to this offset.
+pub struct ExpiryState {
+    /// The replica has no tombstone that was set up to this offset.
     pub through: Offset,
-    /// The offset of the last mark that was forgotten, or 0. A copy that is whole up to here has
-    /// applied all forgotten marks.
+    /// The offset of the last tombstone that expired, or 0. A replica that is complete up to here
+    /// has applied all expired tombstones.
     pub offset: Offset,
-    /// The copy has no id and no mark of a deleted message from up to this offset.
+    /// The replica has no ID and no tombstone of a deleted message from up to this offset.
     pub ids: Offset,
 }

@@ -1,5 +1,5 @@
-//! All keyed entries of one copy, with counters and indexes that answer frequent questions without
-//! a search.
+//! Storage for a replica's keyed entries, with counters and indexes that serve frequent queries
+//! without a scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,43 +22,43 @@ type Slot = (Versioned, Offset);
 #[derive(Debug, Default)]
 struct Group {
     entries: PagedMap<Key, Slot>,
-    /// Number of memberships or entries of the index that no mark covers.
+    /// Number of memberships or entries of the index that no tombstone covers.
     live: usize,
     /// Number of memberships or entries of the index, including those that are covered or are
-    /// marks.
+    /// tombstones.
     named: usize,
-    /// Number of marks.
-    marks: usize,
+    /// Number of tombstones.
+    tombstone_count: usize,
     /// No membership and no data was set after this offset. A member's own message does not count.
     members_changed: Offset,
 }
 
 impl Group {
-    /// Returns the version of the mark that covers memberships, or entries of the index.
+    /// Returns the version of the tombstone that covers memberships, or entries of the index.
     fn erased(&self, stream: &StreamKey) -> Option<Version> {
         let key = if stream.is_room() {
             Key::Members
         } else {
             Key::Rooms
         };
-        let mark = (self.marks > 0).then(|| self.entries.get(&key))?;
-        mark.map(|(state, _)| state.version)
+        let tombstone = (self.tombstone_count > 0).then(|| self.entries.get(&key))?;
+        tombstone.map(|(state, _)| state.version)
     }
 
     fn has_tally(&self) -> bool {
         let tally = self.entries.get(&Key::Tally);
-        tally.is_some_and(|(state, _)| !state.value.is_mark())
+        tally.is_some_and(|(state, _)| !state.value.is_tombstone())
     }
 
     /// Returns the memory of the group itself. It is counted only if the group has memberships or
     /// entries of an index, because the size of any other entry already includes it.
     fn overhead(&self) -> usize {
-        usize::from(self.named > 0) * GROUP_BYTES
+        if self.named > 0 { GROUP_BYTES } else { 0 }
     }
 }
 
 /// Returns true for a membership or an entry of an index that is in force. `erased` is the version
-/// of the stream's mark "all members" or "all rooms".
+/// of the stream's tombstone "all members" or "all rooms".
 fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(state.value, Value::Member(_) | Value::Indexed) && Some(state.version) > erased
 }
@@ -72,8 +72,8 @@ fn is_pending(state: &Versioned) -> bool {
     }
 }
 
-/// Returns true for an entry that the mark "all members" or "all rooms" has ended, but that has not
-/// been replaced by a mark of its own yet.
+/// Returns true for an entry that the tombstone "all members" or "all rooms" has ended, but that
+/// has not been replaced by a tombstone of its own yet.
 fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(
         state.value,
@@ -81,30 +81,30 @@ fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
     ) && Some(state.version) <= erased
 }
 
-/// Takes one mark out of [`KeyedEntries::mark_offsets`].
-fn uncount(mark_offsets: &mut BTreeMap<Offset, usize>, at: Offset) {
-    let count = mark_offsets.remove(&at).filter(|count| *count > 1);
-    mark_offsets.extend(count.map(|count| (at, count - 1)));
+/// Takes one tombstone out of [`KeyedEntries::tombstone_offsets`].
+fn uncount(tombstone_offsets: &mut BTreeMap<Offset, usize>, at: Offset) {
+    let count = tombstone_offsets.remove(&at).filter(|count| *count > 1);
+    tombstone_offsets.extend(count.map(|count| (at, count - 1)));
 }
 
-/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their
+/// The keyed entries of one replica, sorted by stream and key. They outlive the messages of their
 /// streams.
 #[derive(Debug, Default)]
 pub(super) struct KeyedEntries {
     groups: BTreeMap<StreamKey, Group>,
     /// Sum of the sizes of entries and groups.
     bytes: usize,
-    /// Number of entries that are marks.
-    marks: usize,
-    /// Number of marks at each offset.
-    mark_offsets: BTreeMap<Offset, usize>,
+    /// Number of entries that are tombstones.
+    tombstone_count: usize,
+    /// Number of tombstones at each offset.
+    tombstone_offsets: BTreeMap<Offset, usize>,
     /// The memberships whose own state is pending.
     pending: BTreeSet<(StreamKey, Key)>,
-    /// The streams whose mark "all members" or "all rooms" covers entries, each with the first
+    /// The streams whose tombstone "all members" or "all rooms" covers entries, each with the first
     /// covered key. The other covered entries are found on demand, so erasing a large room needs no
     /// list of its members.
     covering: BTreeMap<StreamKey, Key>,
-    /// Rooms that have a tally, and neither members nor marks of members.
+    /// Rooms that have a tally, and neither members nor tombstones of members.
     idle: BTreeSet<StreamKey>,
     /// Number of rooms that have a tally.
     tallies: usize,
@@ -115,9 +115,9 @@ impl KeyedEntries {
         self.groups.is_empty()
     }
 
-    /// Returns the number of entries that are marks.
-    pub fn marks(&self) -> usize {
-        self.marks
+    /// Returns the number of entries that are tombstones.
+    pub fn tombstone_count(&self) -> usize {
+        self.tombstone_count
     }
 
     /// Returns true if a room has a tally.
@@ -148,7 +148,7 @@ impl KeyedEntries {
         self.groups.get(stream).map_or(0, |group| group.live)
     }
 
-    /// Returns the version of the mark "all members" of a room, or "all rooms" of an inbox.
+    /// Returns the version of the tombstone "all members" of a room, or "all rooms" of an inbox.
     pub fn erased(&self, stream: &StreamKey) -> Option<Version> {
         self.groups.get(stream)?.erased(stream)
     }
@@ -160,8 +160,8 @@ impl KeyedEntries {
             .map_or(0, |group| group.members_changed)
     }
 
-    /// Returns the memberships whose own state is pending. A mark "all members" may cover them,
-    /// too.
+    /// Returns the memberships whose own state is pending. A tombstone "all members" may cover
+    /// them, too.
     pub fn pending(&self) -> impl Iterator<Item = &(StreamKey, Key)> {
         self.pending.iter()
     }
@@ -171,8 +171,8 @@ impl KeyedEntries {
         self.covering.keys()
     }
 
-    /// Returns the entries that a stream's mark "all members" or "all rooms" covers, without the
-    /// [pending](Self::pending) ones.
+    /// Returns the entries that a stream's tombstone "all members" or "all rooms" covers, without
+    /// the [pending](Self::pending) ones.
     pub fn covered<'a>(&'a self, stream: &StreamKey) -> impl Iterator<Item = &'a Key> + use<'a> {
         let erased = self.erased(stream);
         let found = self.covering.get(stream).zip(self.groups.get(stream));
@@ -188,7 +188,7 @@ impl KeyedEntries {
         covered.map(|(key, _)| key)
     }
 
-    /// Returns the rooms that have a tally, and neither members nor marks of members.
+    /// Returns the rooms that have a tally, and neither members nor tombstones of members.
     pub fn idle(&self) -> impl Iterator<Item = &StreamKey> {
         self.idle.iter()
     }
@@ -248,14 +248,14 @@ impl KeyedEntries {
         } = entry;
         let group = self.groups.entry(stream.clone()).or_default();
         let (erased, overhead) = (group.erased(&stream), group.overhead());
-        let is_mark = state.value.is_mark();
+        let is_tombstone = state.value.is_tombstone();
         let (is_pending, is_covered) = (is_pending(&state), is_covered(&state, erased));
         group.live += usize::from(is_live(&state, erased));
-        group.marks += usize::from(is_mark);
+        group.tombstone_count += usize::from(is_tombstone);
         self.tallies += usize::from(matches!(state.value, Value::Tally(_)));
-        if is_mark {
-            self.marks += 1;
-            *self.mark_offsets.entry(offset).or_default() += 1;
+        if is_tombstone {
+            self.tombstone_count += 1;
+            *self.tombstone_offsets.entry(offset).or_default() += 1;
         }
         if matches!(key, Key::Member(_) | Key::Members | Key::Data) {
             group.members_changed = group.members_changed.max(offset);
@@ -267,15 +267,15 @@ impl KeyedEntries {
                 self.bytes -= size_of_entry(&stream, &key, &old.value);
                 self.tallies -= usize::from(matches!(old.value, Value::Tally(_)));
                 group.live -= usize::from(is_live(&old, erased));
-                if old.value.is_mark() {
-                    group.marks -= 1;
-                    self.marks -= 1;
-                    uncount(&mut self.mark_offsets, at);
+                if old.value.is_tombstone() {
+                    group.tombstone_count -= 1;
+                    self.tombstone_count -= 1;
+                    uncount(&mut self.tombstone_offsets, at);
                 }
             }
         }
         self.bytes += group.overhead() - overhead;
-        // A new mark "all members" or "all rooms" can change which of all entries are live.
+        // A new tombstone "all members" or "all rooms" can change which of all entries are live.
         if matches!(key, Key::Members | Key::Rooms) {
             return self.recount(&stream);
         }
@@ -307,8 +307,8 @@ impl KeyedEntries {
         };
     }
 
-    /// Counts the live entries of a stream again, because its mark "all members" or "all rooms" has
-    /// changed.
+    /// Counts the live entries of a stream again, because its tombstone "all members" or "all
+    /// rooms" has changed.
     fn recount(&mut self, stream: &StreamKey) {
         if let Some(group) = self.groups.get_mut(stream) {
             let (erased, entries) = (group.erased(stream), group.entries.after(None));
@@ -362,24 +362,24 @@ impl KeyedEntries {
         }
     }
 
-    /// Returns true if a mark "all members" or "all rooms" still covers an entry. No marks may be
-    /// forgotten then, because the entry would be in force again.
+    /// Returns true if a tombstone "all members" or "all rooms" still covers an entry. No
+    /// tombstones may be expired then, because the entry would be in force again.
     pub fn has_covered(&self) -> bool {
         !self.covering.is_empty()
     }
 
-    /// Returns the offset of the last mark that was set up to an offset.
-    pub fn last_mark(&self, through: Offset) -> Option<Offset> {
-        let mut offsets = self.mark_offsets.range(..=through);
+    /// Returns the offset of the last tombstone that was set up to an offset.
+    pub fn last_tombstone(&self, through: Offset) -> Option<Offset> {
+        let mut offsets = self.tombstone_offsets.range(..=through);
         offsets.next_back().map(|(offset, _)| *offset)
     }
 
-    /// Returns the marks of a stream's deleted messages, each with its version and offset.
+    /// Returns the tombstones of a stream's deleted messages, each with its version and offset.
     pub fn deleted(
         &self,
         stream: &StreamKey,
     ) -> impl Iterator<Item = (&MessageName, Version, Offset)> + use<'_> {
-        let group = self.groups.get(stream).filter(|group| group.marks > 0);
+        let group = self.groups.get(stream).filter(|group| group.tombstone_count > 0);
         // `Key::Message` sorts last, so starting there skips the members.
         let entries = group.map(|group| {
             group
@@ -395,39 +395,39 @@ impl KeyedEntries {
             })
     }
 
-    /// Returns the streams that have the mark of a message which was deleted up to an offset.
+    /// Returns the streams that have the tombstone of a message which was deleted up to an offset.
     pub fn with_deletes(&self, through: Offset) -> impl Iterator<Item = &StreamKey> {
-        self.with_marks()
+        self.with_tombstones()
             .filter(move |stream| self.deleted(stream).any(|(.., offset)| offset <= through))
     }
 
-    /// Returns the streams that have marks.
-    pub fn with_marks(&self) -> impl Iterator<Item = &StreamKey> {
-        let marked = self.groups.iter().filter(|(_, group)| group.marks > 0);
-        marked.map(|(stream, _)| stream)
+    /// Returns the streams that have tombstones.
+    pub fn with_tombstones(&self) -> impl Iterator<Item = &StreamKey> {
+        let groups = self.groups.iter().filter(|(_, group)| group.tombstone_count > 0);
+        groups.map(|(stream, _)| stream)
     }
 
-    /// Removes those marks of a stream for which `goes` is true. It gets the key, the version and
-    /// the offset of each.
-    pub fn remove_marks(
+    /// Removes those tombstones of a stream for which `should_remove` is true. It gets the key, the
+    /// version and the offset of each.
+    pub fn remove_tombstones(
         &mut self,
         stream: &StreamKey,
-        mut goes: impl FnMut(&Key, Version, Offset) -> bool,
+        mut should_remove: impl FnMut(&Key, Version, Offset) -> bool,
     ) {
         let Some(group) = self.groups.get_mut(stream) else {
             return;
         };
         let (erased, overhead) = (group.erased(stream), group.overhead());
         group.entries.retain(|key, (state, offset)| {
-            let goes = state.value.is_mark() && goes(key, state.version, *offset);
-            if goes {
+            let should_remove = state.value.is_tombstone() && should_remove(key, state.version, *offset);
+            if should_remove {
                 self.bytes -= size_of_entry(stream, key, &state.value);
-                self.marks -= 1;
-                group.marks -= 1;
+                self.tombstone_count -= 1;
+                group.tombstone_count -= 1;
                 group.named -= usize::from(key.is_named());
-                uncount(&mut self.mark_offsets, *offset);
+                uncount(&mut self.tombstone_offsets, *offset);
             }
-            !goes
+            !should_remove
         });
         self.bytes -= overhead - group.overhead();
         let is_uncovered = erased != group.erased(stream);
@@ -440,7 +440,7 @@ impl KeyedEntries {
         self.update_idle(stream);
     }
 
-    /// Returns true if a mark of its stream removes a message with this version.
+    /// Returns true if a tombstone of its stream removes a message with this version.
     pub fn removes(&self, stream: &StreamKey, message: &Message, version: Version) -> bool {
         self.removes_from(stream, message.from(), version)
     }
@@ -449,9 +449,9 @@ impl KeyedEntries {
     pub fn removes_from(&self, stream: &StreamKey, sender: &str, version: Version) -> bool {
         let covers = |key: &Key| {
             let state = self.get(stream, key);
-            state.is_some_and(|state| state.value.is_mark() && version <= state.version)
+            state.is_some_and(|state| state.value.is_tombstone() && version <= state.version)
         };
-        let of_sender = || UserId::new(sender).map(Key::MessagesFrom);
-        self.marks > 0 && (covers(&Key::Messages) || of_sender().is_ok_and(|key| covers(&key)))
+        let sender_key = || UserId::new(sender).map(Key::MessagesFrom);
+        self.tombstone_count > 0 && (covers(&Key::Messages) || sender_key().is_ok_and(|key| covers(&key)))
     }
 }

@@ -1,41 +1,50 @@
-//! The data of one partition: its inboxes and rooms, their limits, and their journal for the disk.
+//! The replicated state of a partition: inboxes, rooms, conversations and their event feed.
 //!
-//! A [`PartitionLog`] is one node's copy of a partition. It has a [`Stream`] of [`Message`]s for
-//! each inbox and room, and changes only by [`Operation`]s and by snapshots. This module knows
-//! nothing of owners and replicas: `partition` decides which copy gets which operation.
+//! A [`PartitionLog`] is one node's replica of a partition. It holds a [`Stream`] of [`Message`]s
+//! for each inbox and room, along with [keyed entries](KeyedEntry) such as memberships and
+//! tombstones. Despite its name, it is a state machine: it applies [`Operation`]s in offset order
+//! and retains only the most recent ones. A replica that falls further behind catches up from
+//! snapshot [`Chunk`]s.
 //!
-//! A method whose name ends in `_operation` or `_operations` changes nothing. It returns what the
-//! owner then applies to its own copy and sends to the replicas.
+//! The crate performs no I/O and reads no clock. The replication crate decides which node owns a
+//! partition, and delivers the owner's operations to the followers.
 //!
-//! These terms are used throughout:
+//! # Planning and applying operations
 //!
-//! - A *mark* is a tombstone: a keyed entry that records a removal, so that a late write cannot
-//!   bring the data back. A mark *covers* the data whose version is not above its own.
-//! - The *floor* of a stream is the offset of the last message or change that the stream has
-//!   dropped. A client with an earlier position has missed something.
-//! - *Promised* data is data that the node may not evict, such as unread messages. In the memory
-//!   budget, all other data is called *history*.
-//! - A *conversation* is a room that has members.
+//! Only the owner makes decisions. It checks limits, detects duplicates and assigns versions by
+//! calling methods whose names end in `_operation` or `_operations`. These methods change nothing.
+//! They return operations, which every replica then passes to [`PartitionLog::apply`].
 //!
-//! | | |
-//! | --- | --- |
-//! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
-//! | `lookup` | finds the messages of a stream by name and by version |
-//! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
-//! | `member`, `members`, `tally`, `number_set`, `counting` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
-//! | `revision`, `changes`, `open_body` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
-//! | `part`, `preview` | the text within a body, and the previews that room lists show |
-//! | `reactions`, `reacting` | the reactions to a message, and the changes that turn them on and off |
-//! | `data`, `patches` | the data of rooms and members, the settings of members, and the changes that patch them |
-//! | `feed_event`, `feed`, `reporting`, `unread`, `feed_trim` | the feed: its events, where they wait, what causes them, and how they are given up |
-//! | `archive_page`, `amendments` | history that goes on in the archive; changes of messages that only the archive has |
-//! | `history` | epochs, positions, and the part of a history that a copy has |
-//! | `resume`, `read` | where a client goes on, and what it gets |
-//! | `kept`, `snapshot` | what one copy takes from another: its last operations, or its state |
-//! | `limits`, `budget` | what a stream and a node may hold |
-//! | `retention`, `timeline`, `eviction` | what goes because it is old, or because memory is short |
-//! | `journal`, `checkpoint`, `replay` | the changes and the whole copies for the disk, and the copies that they restore |
-//! | `backup` | what a backup saves, and the operations that restore it |
+//! # Terms
+//!
+//! The project-wide terms are defined in `docs/glossary.md`, and the behavior that applications see
+//! is described in `docs/concepts/data-model.md`. This crate also uses the following:
+//!
+//! - A *tombstone* is a keyed entry that records a removal, so that a late write cannot bring the
+//!   data back. It *covers* data whose [`Version`] is at or below its own.
+//! - A stream's *low watermark* is the offset of the last message or change that it dropped. A
+//!   client that resumes from an earlier position has missed data.
+//! - *Pinned* data, such as unread messages, cannot be evicted. The memory [`Budget`] calls all
+//!   other data *history*, which is unrelated to a partition's epoch [`History`].
+//! - A *change* is an edit, delete, append, cancel or reaction. It is stored as a *step* on its
+//!   *target* message until it is *compacted* into that message.
+//! - A replica has a *gap* if it has the latest operations but lacks earlier ones. It is *complete*
+//!   once the gap has been backfilled.
+//!
+//! # Code map
+//!
+//! Start with `operation` and `log`, which define the state machine.
+//!
+//! - Messages: `message`, `meta`, `stream`, `lookup`, `version`.
+//! - Reads: `history`, `resume`, `read`, `archive_page`.
+//! - Keyed entries and removals: `keyed`, `keyed_entries`, `sender_tombstones`.
+//! - Conversations: `member`, `members`, `tally`, `number_set`, `counting`, `data`, `patches`.
+//! - Changes: `revision`, `changes`, `open_body`, `part`, `preview`, `reactions`, `reacting`,
+//!   `amendments`.
+//! - Event feed: `feed_event`, `feed`, `reporting`, `unread`, `feed_trim`.
+//! - Limits and expiry: `limits`, `budget`, `retention`, `timeline`, `eviction`.
+//! - Catch-up: `retained`, `snapshot`.
+//! - Persistence: `journal`, `checkpoint`, `replay`, `backup`.
 
 // Time and random seeds are arguments in this crate; see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -55,7 +64,7 @@ mod feed_event;
 mod feed_trim;
 mod history;
 mod journal;
-mod kept;
+mod retained;
 mod keyed;
 mod keyed_entries;
 mod limits;
@@ -79,7 +88,7 @@ mod reporting;
 mod resume;
 mod retention;
 mod revision;
-mod sent;
+mod sender_tombstones;
 mod snapshot;
 mod stream;
 mod tally;
@@ -104,12 +113,12 @@ pub use self::feed_event::{
 };
 pub use self::feed_trim::FeedTrim;
 pub use self::feed_trim::{DroppedEvents, FeedSurvey};
-pub use self::history::{CopyExtent, Epoch, EpochId, History, Offset, Position, Process};
-pub use self::journal::{CopyChange, CopyId, Journal, JournalBatch, JournalRecord, RecordLocation};
-pub use self::kept::KeptOperation;
-pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};
+pub use self::history::{ReplicaExtent, Epoch, EpochId, History, Offset, Position, Process};
+pub use self::journal::{ReplicaChange, ReplicaId, Journal, JournalBatch, JournalRecord, RecordLocation};
+pub use self::retained::RetainedOperation;
+pub use self::keyed::{ExpiryState, Key, KeyedEntry, MessageName, Value, Versioned};
 pub use self::keyed::{size_of_entry, size_of_member};
-pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
+pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, percent_of};
 pub use self::log::PartitionLog;
 pub use self::member::{
     Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Permissions,
@@ -128,8 +137,8 @@ pub use self::read::{Served, StreamHistory, Viewer, later_half};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
 pub use self::retention::{Retention, RetentionPolicy, Sweep};
-pub use self::revision::{ChangeStep, Ending, Folded, ReactionLog, Revision};
-pub use self::sent::{SearchStep, SentMark, SentMarks};
+pub use self::revision::{ChangeStep, Ending, Compacted, ReactionLog, Revision};
+pub use self::sender_tombstones::{SearchStep, SenderTombstone, SenderTombstones};
 pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
 pub use self::tally::{Count, Milestone, Number, Recount, Run, Sender, TRAIL_MAX, Tally};

@@ -1,4 +1,4 @@
-//! Limits of a stream's messages, and the memory that each part of a stream takes.
+//! Per-stream limits, per-user quotas, and the size estimates used for memory accounting.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -13,7 +13,7 @@ pub type Millis = u64;
 
 /// Memory of an inbox or room without its messages, in bytes.
 pub const STREAM_BYTES: usize = 300;
-/// Memory of a stored message without its sender, id and body, in bytes.
+/// Memory of a stored message without its sender, ID and body, in bytes.
 pub const ENTRY_BYTES: usize = 180;
 /// Memory of a message's changes without its steps, in bytes.
 pub const REVISION_BYTES: usize = 328;
@@ -21,7 +21,7 @@ pub const REVISION_BYTES: usize = 328;
 pub const MENTION_BYTES: usize = 32;
 /// Memory of the details of a membership without their lists and texts, in bytes.
 pub const DETAILS_BYTES: usize = 160;
-/// Memory of an id by which a repeat is recognised, in bytes.
+/// Memory of an ID by which a duplicate is recognized, in bytes.
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.
 pub const KEYED_BYTES: usize = 220;
@@ -39,11 +39,11 @@ pub const NAME_BYTES: usize = 24;
 /// Memory of an event of the feed without its texts, in bytes: 200 for the event, and the rest for
 /// its share of a B-tree node. That share is up to 190 bytes, if the event is alone in its stream.
 pub const EVENT_BYTES: usize = 320;
-/// Memory of the floor of an empty inbox or room, in bytes.
+/// Memory of the low watermark of an empty inbox or room, in bytes.
 pub const LOW_WATERMARK_BYTES: usize = 28;
 
 /// Number of messages that one user may always have waiting in an inbox, however small the user's
-/// share is.
+/// quota is.
 pub const USER_MESSAGES_MIN: usize = 20;
 /// Size of the messages that one user may always have waiting, in bytes. Equals the default maximum
 /// of one message.
@@ -58,7 +58,7 @@ pub struct Author(u32);
 impl Author {
     /// Author of all messages from backends. They count in no account.
     pub const BACKEND: Self = Self(0);
-    /// Author of an id that came from another node without its message.
+    /// Author of an ID that came from another node without its message.
     pub const UNKNOWN: Self = Self(1);
 
     /// The bit that marks the authors of anonymous clients.
@@ -77,12 +77,12 @@ impl Author {
         })
     }
 
-    /// Returns true for anonymous clients, whose messages also count in a share of all of them.
+    /// Returns true for anonymous clients, whose messages also count in a quota of all of them.
     pub(super) fn is_anonymous(self) -> bool {
         self.0 & Self::ANONYMOUS != 0
     }
 
-    /// Returns true for a user, whose messages count in a share of the node.
+    /// Returns true for a user, whose messages count in a memory quota.
     pub(super) fn has_account(self) -> bool {
         self > Self::UNKNOWN
     }
@@ -93,10 +93,19 @@ impl Author {
     }
 }
 
-/// Returns `percent` percent of `of`, without an overflow.
-pub fn share(of: usize, percent: u8) -> usize {
+/// Returns the heap memory of a user ID or room name, in bytes. Short names are stored inline.
+pub(super) fn name_heap_bytes(name: &str) -> usize {
+    if name.len() > INLINE_NAME_BYTES {
+        NAME_BYTES + name.len()
+    } else {
+        0
+    }
+}
+
+/// Returns `percent` percent of `total`, without an overflow.
+pub fn percent_of(total: usize, percent: u8) -> usize {
     let percent = usize::from(percent);
-    of / 100 * percent + of % 100 * percent / 100
+    total / 100 * percent + total % 100 * percent / 100
 }
 
 /// Releases memory of a map that has become much smaller.
@@ -147,9 +156,9 @@ pub enum WhenFull {
 #[derive(Debug, Clone, Copy)]
 pub struct StreamLimits {
     /// Maximum number of unread messages.
-    pub waiting_max: usize,
+    pub unread_max: usize,
     /// Maximum size of all unread messages, in bytes.
-    pub waiting_bytes_max: usize,
+    pub unread_bytes_max: usize,
     /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped
     /// together.
     pub read_max: usize,
@@ -157,21 +166,21 @@ pub struct StreamLimits {
     pub read_bytes_max: usize,
     /// Age at which a message is dropped, read or not.
     pub age_max_ms: Millis,
-    /// Maximum number of messages that the stream may get within the time in which repeats are
-    /// recognised.
+    /// Maximum number of messages that the stream may get within the time in which duplicates are
+    /// recognized.
     pub ids_max: usize,
     /// What happens to a message that does not fit beside the unread ones.
     pub when_full: WhenFull,
 }
 
 impl StreamLimits {
-    /// Returns the limits for the messages of one user: a share of these, but enough for an
+    /// Returns the limits for the messages of one user: a quota of these, but enough for an
     /// ordinary conversation.
-    pub(super) fn of_one_user(&self, percent: u8) -> Self {
-        let part = |max: usize, least: usize| share(max, percent).max(least).min(max);
+    pub(super) fn per_user(&self, percent: u8) -> Self {
+        let part = |max: usize, least: usize| percent_of(max, percent).max(least).min(max);
         Self {
-            waiting_max: part(self.waiting_max, USER_MESSAGES_MIN),
-            waiting_bytes_max: part(self.waiting_bytes_max, USER_BYTES_MIN),
+            unread_max: part(self.unread_max, USER_MESSAGES_MIN),
+            unread_bytes_max: part(self.unread_bytes_max, USER_BYTES_MIN),
             read_max: part(self.read_max, USER_MESSAGES_MIN),
             read_bytes_max: part(self.read_bytes_max, USER_BYTES_MIN),
             ids_max: part(self.ids_max, USER_MESSAGES_MIN),
@@ -179,16 +188,16 @@ impl StreamLimits {
         }
     }
 
-    /// Checks whether a message of `bytes` fits into a stream that has the unread messages `there`
-    /// and `ids` recent ids. The errors are those for a room; the caller converts them for an
-    /// inbox.
-    pub(super) fn take(&self, there: Amount, ids: usize, bytes: usize) -> Result<(), Outcome> {
+    /// Checks whether a message of `bytes` fits into a stream that has the unread messages
+    /// `current` and `ids` recent IDs. The errors are those for a room; the caller converts them
+    /// for an inbox.
+    pub(super) fn check_capacity(&self, current: Amount, ids: usize, bytes: usize) -> Result<(), Outcome> {
         if ids >= self.ids_max {
-            // This limit may last as long as repeats are recognised, which is too long for a sender
-            // to wait.
+            // This limit may last as long as duplicates are recognized, which is too long for a
+            // sender to wait.
             return Err(Outcome::RateLimited);
         }
-        if !self.has_space(there, bytes) {
+        if !self.has_space(current, bytes) {
             // Messages in a room wait only until all nodes with members have them, so the sender
             // may retry soon.
             return Err(Outcome::Busy);
@@ -196,9 +205,9 @@ impl StreamLimits {
         Ok(())
     }
 
-    /// Returns true if one more message of `bytes` may wait beside those that are `there`.
-    pub(super) fn has_space(&self, there: Amount, bytes: usize) -> bool {
-        there.messages < self.waiting_max && there.bytes + bytes <= self.waiting_bytes_max
+    /// Returns true if one more message of `bytes` may wait beside those that are `current`.
+    pub(super) fn has_space(&self, current: Amount, bytes: usize) -> bool {
+        current.messages < self.unread_max && current.bytes + bytes <= self.unread_bytes_max
     }
 }
 
@@ -211,11 +220,11 @@ pub trait LimitRules {
     fn longest_age_ms(&self) -> Millis;
 }
 
-/// Number of periods in which recent messages are counted. The oldest one is forgotten when another
+/// Number of periods in which recent messages are counted. The oldest one is expired when another
 /// one starts.
 pub const PERIODS: usize = 3;
 
-/// Number of messages that came within the time in which repeats are recognised.
+/// Number of messages that came within the time in which duplicates are recognized.
 #[derive(Debug, Clone, Default)]
 pub struct RecentCounts {
     all: [u32; PERIODS],

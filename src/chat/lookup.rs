@@ -1,6 +1,6 @@
-//! Finds the messages of a stream by name and by version, without reading each of them.
+//! An index for finding a stream's messages by sender and ID, or by version, without scanning them.
 //!
-//! A stream gets its [`MessageLookup`] with the first search, so replicas pay nothing for it.
+//! A stream builds its [`MessageLookup`] on the first search, so followers pay nothing for it.
 
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;
@@ -24,7 +24,7 @@ fn hash(from: &str, id: &str) -> u16 {
 /// nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MessageLookup {
-    /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages
+    /// A hash of the sender and the ID of each message, in their order. Those of 10,000 messages
     /// take 20 KB, and are compared in about a microsecond. A hash table would take ten times the
     /// memory.
     names: Vec<u16>,
@@ -44,31 +44,33 @@ impl MessageLookup {
         }
     }
 
-    /// Removes those of the first messages for which `goes` is true. No message has an offset
+    /// Removes those of the first messages for which `is_removed` is true. No message has an offset
     /// before `first`.
-    pub fn remove(&mut self, goes: impl IntoIterator<Item = bool>, first: Offset) {
-        let (mut end, mut left) = (0, Vec::new());
-        for (index, goes) in goes.into_iter().enumerate() {
+    pub fn remove(&mut self, is_removed: impl IntoIterator<Item = bool>, first: Offset) {
+        let (mut end, mut remaining) = (0, Vec::new());
+        for (index, is_removed) in is_removed.into_iter().enumerate() {
             end = index + 1;
-            left.extend((!goes).then(|| self.names[index]));
+            if !is_removed {
+                remaining.push(self.names[index]);
+            }
         }
-        self.names.splice(..end, left);
+        self.names.splice(..end, remaining);
         if self.names.len() < self.names.capacity() / 4 {
             self.names.shrink_to_fit();
         }
         self.descents.retain(|offset| *offset > first);
     }
 
-    /// Returns the indexes of the messages that may have this sender and id, the last one first.
+    /// Returns the indexes of the messages that may have this sender and ID, the last one first.
     /// Hashes collide, so the caller has to compare the names.
     pub fn indexes(&self, from: &str, id: &str) -> impl Iterator<Item = usize> + use<'_> {
-        let wanted = hash(from, id);
+        let needle = hash(from, id);
         let blocks = self.names.chunks(BLOCK).enumerate().rev();
-        let blocks = blocks.filter(move |(_, block)| block.contains(&wanted));
+        let blocks = blocks.filter(move |(_, block)| block.contains(&needle));
         blocks.flat_map(move |(number, block)| {
             let indexes = (0..block.len())
                 .rev()
-                .filter(move |index| block[*index] == wanted);
+                .filter(move |index| block[*index] == needle);
             indexes.map(move |index| number * BLOCK + index)
         })
     }

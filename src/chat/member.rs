@@ -1,5 +1,4 @@
-//! A membership as it is stored and shown, and the other types that describe members. `members` has
-//! the logic.
+//! Membership types, both as stored and as shown to clients. The logic is in `members`.
 
 use std::sync::Arc;
 
@@ -32,8 +31,8 @@ pub enum SendCondition {
     Always,
     /// The sender is no member with [`Permissions::Read`].
     NotReader,
-    /// The sender is a member with [`Permissions::ReadWrite`]. The owner refuses only a sender that it knows to be
-    /// none, so this does not prove a membership.
+    /// The sender is a member with [`Permissions::ReadWrite`]. The owner rejects only a sender that
+    /// it knows to be none, so this does not prove a membership.
     Writer,
 }
 

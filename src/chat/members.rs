@@ -1,7 +1,20 @@
-//! The members of rooms, their read positions, and the index of a user's rooms. All of them are
-//! keyed entries.
+//! Room memberships, read positions, and each user's room index. See "Members" in
+//! `docs/concepts/data-model.md`.
 //!
-//! The rules are in `docs/concepts/data-model.md`, section "Members".
+//! A membership is a keyed entry of the room, mirrored by an index entry in the user's inbox. The
+//! two are usually in different partitions, so a membership change stays *pending* until the index
+//! is known to have it. Removing a member leaves a tombstone, even if the owner knows of no such
+//! member.
+//!
+//! - A send updates only the sender's membership, in the same operation that appends the message
+//!   and advances the tally.
+//! - A read is translated like an acknowledgment: it covers the longest prefix of messages that the
+//!   client can have seen at its position.
+//! - Erasing a room writes the "all messages" and "all members" tombstones. Each covered membership
+//!   ends immediately, but remains a pending removal until the user's index has it. None of the
+//!   partition's tombstones expire in the meantime.
+//! - A room drops its tally along with its last member tombstone. If data loss removes the tally
+//!   but leaves members, the new owner starts a new tally.
 
 use std::sync::Arc;
 
@@ -91,7 +104,7 @@ impl PartitionLog {
         self.keyed.live(key)
     }
 
-    /// Returns the version of the mark "all members" of a room, or "all rooms" of an inbox.
+    /// Returns the version of the tombstone "all members" of a room, or "all rooms" of an inbox.
     pub fn erased(&self, key: &StreamKey) -> Option<Version> {
         self.keyed.erased(key)
     }
@@ -103,9 +116,9 @@ impl PartitionLog {
     }
 
     /// Returns whether the `sender` of a message meets its condition. Uncommitted changes count. If
-    /// the copy has neither the membership nor a mark of its removal, it may have lost the
-    /// membership, so the message is not refused.
-    pub fn meets(
+    /// the replica has neither the membership nor a tombstone of its removal, it may have lost the
+    /// membership, so the message is not rejected.
+    pub fn meets_condition(
         &self,
         room: &StreamKey,
         sender: impl FnOnce() -> UserId,
@@ -224,8 +237,8 @@ impl PartitionLog {
         last.map_or(0, |entry| entry.offset - 1)
     }
 
-    /// Returns the offset of the message that the lists of a conversation show, if silent ones follow it.
-    /// They must not push it out.
+    /// Returns the offset of the message that the lists of a conversation show, if silent ones
+    /// follow it. They must not push it out.
     fn spared(&self, key: &StreamKey, committed: Offset) -> Option<Offset> {
         let mut entries = self.stream(key)?.through(committed);
         let is_needed = entries.next_back()?.message.is_silent() && self.is_conversation(key);
@@ -263,13 +276,14 @@ impl PartitionLog {
         user_percent: u8,
         committed: Offset,
     ) -> Option<Operation> {
-        let there = self
+        let existing = self
             .stream(key)
             .filter(|stream| stream.has_surplus(limits))?;
-        let kept = (self.droppable(key, committed), self.spared(key, committed));
-        let offsets = there.surplus(limits, user_percent, kept);
+        let droppable = self.droppable(key, committed);
+        let spared = self.spared(key, committed);
+        let offsets = existing.surplus(limits, user_percent, droppable, spared);
         let (stream, through) = (key.clone(), *offsets.last()?);
-        let are_oldest = there.entries[offsets.len() - 1].offset == through;
+        let are_oldest = existing.entries[offsets.len() - 1].offset == through;
         Some(if are_oldest {
             Operation::Drop { stream, through }
         } else {
@@ -277,27 +291,27 @@ impl PartitionLog {
         })
     }
 
-    /// Returns true if a room of this copy has a tally.
+    /// Returns true if a room of this replica has a tally.
     pub fn has_tallies(&self) -> bool {
         self.keyed.has_tallies()
     }
 
-    /// Returns the operations that remove the tallies and the data of rooms that have neither members nor marks
-    /// of members. A tally that waits for the members of a restore is removed only if it has not
-    /// changed after the offset `abandoned`.
-    pub(super) fn forget_tallies_operations(
+    /// Returns the operations that remove the tallies and the data of rooms that have neither
+    /// members nor tombstones of members. A tally that waits for the members of a restore is
+    /// removed only if it has not changed after the offset `abandoned`.
+    pub(super) fn expire_tallies_operations(
         &self,
         abandoned: Option<Offset>,
     ) -> impl Iterator<Item = Operation> {
-        let is_forgotten = move |room: &&StreamKey| {
+        let is_expired = move |room: &&StreamKey| {
             Some(self.keyed.offset(room, &Key::Tally)) <= abandoned || !self.is_conversation(room)
         };
         // The data goes first, because only its tally makes a room idle.
-        self.keyed.idle().filter(is_forgotten).flat_map(|room| {
+        self.keyed.idle().filter(is_expired).flat_map(|room| {
             [Key::Data, Key::Tally].into_iter().filter_map(|key| {
                 let state = self
                     .keyed(room, &key)
-                    .filter(|state| !state.value.is_mark())?;
+                    .filter(|state| !state.value.is_tombstone())?;
                 Some(Self::put_operation(
                     room,
                     key,
@@ -322,7 +336,7 @@ impl PartitionLog {
         if !stream.is_room() || message.is_silent() {
             return Count::default();
         }
-        let of_member = |tally| {
+        let sender_state = |tally| {
             let user = message.sender();
             let (member, _) = self.member_record(stream, &Key::Member(user.clone()))?;
             Some(
@@ -337,7 +351,7 @@ impl PartitionLog {
         };
         Count {
             number: self.last_number(stream) + 1,
-            sender: self.tally(stream).and_then(of_member).unwrap_or_default(),
+            sender: self.tally(stream).and_then(sender_state).unwrap_or_default(),
         }
     }
 
@@ -369,7 +383,9 @@ impl PartitionLog {
     pub(super) fn first_tally(&self, room: &StreamKey, newest: Version) -> Tally {
         let (mut trail, mut next) = (Vec::new(), 1);
         for entry in self.numbered(room) {
-            trail.extend((entry.number > next).then(|| Milestone::before(entry, newest)));
+            if entry.number > next {
+                trail.push(Milestone::before(entry, newest));
+            }
             next = entry.number + 1;
         }
         tally::normalize_trail(&mut trail);
@@ -386,7 +402,8 @@ impl PartitionLog {
     pub fn start_tally_operation(&self, room: &StreamKey, version: Version) -> Option<Operation> {
         self.tally(room).is_none().then(|| {
             let mut tally = self.first_tally(room, version);
-            // After a loss, members may know of later messages than the room. New ones need higher numbers than those.
+            // After a loss, members may know of later messages than the room. New ones need higher
+            // numbers than those.
             for (_, state, _) in self.keyed_of(room, Some(&Key::Members)) {
                 if let Some((member, _)) = record(Some(state), self.erased(room)) {
                     tally.number = tally.number.max(member.last_known());
@@ -397,9 +414,9 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operations that give a tally to each room with members. A copy that was not whole when
-    /// all others were lost has the memberships that have changed lately, and may lack their tally. Nothing would be
-    /// unread in such a room.
+    /// Returns the operations that give a tally to each room with members. A replica that was not
+    /// complete when all others were lost has the memberships that have changed lately, and may
+    /// lack their tally. Nothing would be unread in such a room.
     pub fn missing_tally_operations(&self, clock: Version) -> Vec<Operation> {
         let rooms = self.keyed.streams().filter(|key| self.is_conversation(key));
         let version = self.next_version(clock);
@@ -445,7 +462,7 @@ impl PartitionLog {
         Self::put_operation(room, key, record.at(version))
     }
 
-    /// Returns the operation that removes a member, also one that this copy does not know.
+    /// Returns the operation that removes a member, also one that this replica does not know.
     pub fn remove_member_operation(room: &StreamKey, user: &UserId, version: Version) -> Operation {
         Self::put_operation(room, Key::Member(user.clone()), Versioned::leaving(version))
     }
@@ -479,8 +496,8 @@ impl PartitionLog {
         (record != *before).then(|| Self::put_operation(room, key, record.at(version)))
     }
 
-    /// Returns the last number that a room has given up to `committed`. `tally` is the room's tally as
-    /// it was then or at any later time.
+    /// Returns the last number that a room has given up to `committed`. `tally` is the room's tally
+    /// as it was then or at any later time.
     pub(super) fn committed_number(
         &self,
         tally: &Tally,
@@ -575,8 +592,8 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the memberships that still have to be removed because a committed mark "all rooms"
-    /// covers them. Each has the version of that mark.
+    /// Returns the memberships that still have to be removed because a committed tombstone "all
+    /// rooms" covers them. Each has the version of that tombstone.
     pub fn covered(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
         let inboxes = self.keyed.covering().filter(|inbox| !inbox.is_room());
         let covered =
@@ -617,11 +634,11 @@ impl PartitionLog {
             _ => return None,
         };
         let tally = self.tally(room)?;
-        let goes = |entry: &Entry| match operation {
+        let is_removed = |entry: &Entry| match operation {
             Operation::Evict { offsets, .. } => offsets.binary_search(&entry.offset).is_ok(),
             Operation::Put { key, state, .. } => {
-                state.value.is_mark()
-                    && key.is_about(&entry.message)
+                state.value.is_tombstone()
+                    && key.applies_to(&entry.message)
                     && entry.version <= state.version
             }
             _ => true,
@@ -638,7 +655,7 @@ impl PartitionLog {
                 .partition_point(|point| point.number < entry.number)];
             let dropped = before.last().map(|point| point.newest).unwrap_or_default();
             newest = newest.max(entry.version).max(dropped);
-            if goes(entry) {
+            if is_removed(entry) {
                 recount.dropped.push(Milestone {
                     number: entry.number,
                     offset: entry.offset,
@@ -653,14 +670,14 @@ impl PartitionLog {
                 last: point.number,
             });
             recount.uncounted.extend(runs);
-            // The mark also covers messages that were dropped earlier. Their senders are not known
-            // any more, so only a mark for all messages can take them out of the count.
+            // The tombstone also covers messages that were dropped earlier. Their senders are not
+            // known any more, so only a tombstone for all messages can take them out of the count.
             let is_covered =
                 |point: &&Milestone| *key == Key::Messages && point.newest <= state.version;
             // Some dropped messages may lie between stored ones. So their run ends only at the
             // first message that stays.
-            let stays = |entry: &&Entry| entry.offset > through || !goes(entry);
-            let first = self.numbered(room).find(stays);
+            let is_retained = |entry: &&Entry| entry.offset > through || !is_removed(entry);
+            let first = self.numbered(room).find(is_retained);
             let first = first.map_or(Number::MAX, |entry| entry.number);
             let last = tally.trail.iter().take_while(is_covered).last();
             let last = last.map(|point| point.number.min(first - 1));

@@ -1,4 +1,4 @@
-//! A stored message, and the hashes by which all nodes identify messages and streams.
+//! Stored messages, and the hashes that identify messages and streams across nodes.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -13,7 +13,7 @@ use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, MetaF
 /// A stored message, without its offset and version. A clone copies no text.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
-    /// Sender, message id, the packed [`Meta`] and the body, one after the other.
+    /// Sender, message ID, the packed [`Meta`] and the body, one after the other.
     text: Arc<str>,
     /// Milliseconds since the Unix epoch, set by the node that took the message from its sender.
     pub ts_ms: u64,
@@ -59,14 +59,14 @@ impl Message {
             text,
             author: Author::user(from),
             parts,
-            from_last: u8::try_from(from.len() - 1).expect("user ids are short"),
-            id_bytes: u8::try_from(id.len()).expect("message ids are short"),
+            from_last: u8::try_from(from.len() - 1).expect("a user ID is at most 256 bytes"),
+            id_bytes: u8::try_from(id.len()).expect("a message ID is at most 64 bytes"),
             ts_ms,
             notify,
         }
     }
 
-    /// Returns a message of the same sender, account and time with another id and content.
+    /// Returns a message of the same sender, account and time with another ID and content.
     pub(super) fn rebuilt(&self, id: &str, meta: Meta<'_>, body: &str) -> Self {
         Self {
             author: self.author,
@@ -117,7 +117,7 @@ impl Message {
         MENTION_BYTES * self.mentions().map_or(0, |all| all.users().count())
     }
 
-    /// Returns the kind of a change, and the sender and the id of its target.
+    /// Returns the kind of a change, and the sender and the ID of its target.
     pub(super) fn target(&self) -> Option<(ChangeKind, &str, &str)> {
         let change = self.change()?;
         let author = Some(change.author).filter(|author| !author.is_empty());
@@ -133,12 +133,12 @@ impl Message {
 
     /// Records that a backend has sent the message in the sender's name. Such messages count in no
     /// user's account, until the user edits them or appends to them.
-    pub fn mark_of_backend(&mut self) {
+    pub fn set_from_backend(&mut self) {
         self.author = Author::BACKEND;
     }
 
     /// Returns true if a backend has sent the message in the sender's name.
-    pub fn is_of_backend(&self) -> bool {
+    pub fn is_from_backend(&self) -> bool {
         self.author == Author::BACKEND
     }
 
@@ -150,17 +150,17 @@ impl Message {
         self.id_at() + usize::from(self.id_bytes)
     }
 
-    /// Returns the sender's user id as text.
+    /// Returns the sender's user ID as text.
     pub fn from(&self) -> &str {
         &self.text[..self.id_at()]
     }
 
     /// Returns the sender.
     pub fn sender(&self) -> UserId {
-        UserId::new(self.from()).expect("the sender was checked before")
+        UserId::new(self.from()).expect("the sender was already validated")
     }
 
-    /// Returns the id that the sender gave the message.
+    /// Returns the ID that the sender gave the message.
     pub fn id(&self) -> &str {
         &self.text[self.id_at()..self.meta_at()]
     }
@@ -175,7 +175,7 @@ impl Message {
         self.meta_and_body().1
     }
 
-    /// Returns the text that the sender, the id, the texts of the [`Meta`] and the body are parts
+    /// Returns the text that the sender, the ID, the texts of the [`Meta`] and the body are parts
     /// of.
     pub fn text(&self) -> &Arc<str> {
         &self.text
@@ -207,7 +207,8 @@ impl Message {
     /// Returns the key of this message in a stream. Each call computes a SHA-256.
     pub fn key(&self, stream: &StreamKey) -> MessageKey {
         if self.is_patch() {
-            // The id of a patch names no message. A client may well use it for another patch after a reconnect.
+            // The ID of a patch names no message. A client may well use it for another patch after
+            // a reconnect.
             return MessageKey(digest(
                 stream,
                 &["patch", self.from(), self.id(), self.body()],
@@ -216,7 +217,7 @@ impl Message {
         MessageKey::new(stream, self.from(), self.id())
     }
 
-    /// Returns the size of sender, id, [`Meta`] and body in bytes. It counts against the limits of
+    /// Returns the size of sender, ID, [`Meta`] and body in bytes. It counts against the limits of
     /// a stream.
     pub fn size(&self) -> usize {
         self.text.len()
@@ -235,26 +236,26 @@ impl Message {
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = (self.from(), self.id(), self.meta_and_body());
-        (text, self.ts_ms, self.notify, self.is_of_backend()).fmt(f)
+        (text, self.ts_ms, self.notify, self.is_from_backend()).fmt(f)
     }
 }
 
 /// Identifies a message on all nodes: the first 128 bits of SHA-256 over its stream, its sender and
-/// the sender's id. A message with a known key is dropped as a repeat, so no user may be able to
+/// the sender's ID. A message with a known key is dropped as a duplicate, so no user may be able to
 /// make one with the key of another message. A fast hash without a secret does not prevent that,
 /// and with a secret the keys of two nodes would differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageKey(pub [u8; 16]);
 
 impl MessageKey {
-    /// Computes the key of the message that `from` sends to `stream` with this id.
+    /// Computes the key of the message that `from` sends to `stream` with this ID.
     pub fn new(stream: &StreamKey, from: &str, id: &str) -> Self {
         Self(digest(stream, &[from, id]))
     }
 
-    /// Computes the id of the `part` of a removal that concerns `stream`. It has three texts, so no
+    /// Computes the ID of the `part` of a removal that concerns `stream`. It has three texts, so no
     /// message has the same one.
-    pub fn of_removal(stream: &StreamKey, part: &str, idempotency_key: &str) -> Self {
+    pub fn for_removal(stream: &StreamKey, part: &str, idempotency_key: &str) -> Self {
         Self(digest(stream, &["removal", part, idempotency_key]))
     }
 }
@@ -273,13 +274,14 @@ fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8; N] {
     let mut hash = Context::new(&SHA256);
     hash.update(&[u8::from(stream.is_room())]);
     for text in std::iter::once(&stream.as_str()).chain(texts) {
-        // The length keeps ("a", "bc") and ("ab", "c") apart. Only a last text may be too long for two bytes.
+        // The length keeps ("a", "bc") and ("ab", "c") apart. Only a last text may be too long for
+        // two bytes.
         hash.update(&text.len().to_le_bytes()[..2]);
         hash.update(text.as_bytes());
     }
     let hash = hash.finish();
     let first = hash.as_ref().first_chunk();
-    *first.expect("at most 32 bytes are wanted")
+    *first.expect("N is at most 32")
 }
 
 #[cfg(test)]
@@ -289,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_returns_the_parts_that_it_was_made_of() {
+    fn accessors_return_the_constructor_arguments() {
         let from = UserId::new("Zoë").unwrap();
         let message = Message::new(&from, "m1", "\"é\"", 7, true);
         let parts = (message.from(), message.id(), message.body());
@@ -299,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn meta_counts_in_the_size_but_not_in_the_key_and_goes_with_the_body() {
+    fn meta_counts_toward_size_but_not_the_key() {
         let from = UserId::new(&"u".repeat(256)).unwrap();
         let meta = Meta {
             session: Some(SessionId(7)),
@@ -317,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_key_depends_on_the_stream_the_sender_and_the_id() {
+    fn key_depends_on_stream_sender_and_id() {
         let inbox = StreamKey::Inbox(UserId::new("a").unwrap());
         let room = StreamKey::Room(RoomName::new("a").unwrap());
         let keys = [

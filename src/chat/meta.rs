@@ -1,4 +1,4 @@
-//! What a message carries beside its body, and how that is packed into the message's text.
+//! Message metadata, and its packed encoding within the message's text.
 
 use super::history::Offset;
 use super::version::Version;
@@ -10,12 +10,12 @@ use ringpost_base::id::{SessionId, UserId};
 const NUMBER_DIGITS: usize = 10;
 /// Number of such characters before a packed text, which give its length.
 const LENGTH_DIGITS: usize = 3;
-/// The id of a change that no single request has made. If such a change had the id of its target, a
+/// The ID of a change that no single request has made. If such a change had the ID of its target, a
 /// sender who has asked for `echo:false` would not get it.
 pub(super) const NO_ID: &str = "\0";
 
 /// What a message carries beside its body. Most messages have the default, which takes no memory.
-/// It is not part of a message's key, so a repeat is recognised even if its `Meta` differs.
+/// It is not part of a message's key, so a duplicate is recognized even if its `Meta` differs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Meta<'a> {
     /// The session that sent the message, if its protocol tells sessions apart.
@@ -35,7 +35,8 @@ pub struct Meta<'a> {
     pub timeout: OpenTimeout,
     /// The body was shortened for a room list or a push. Never set in a stored message.
     pub is_truncated: bool,
-    /// The message is never unread, never the last one in a list of conversations, and causes no push.
+    /// The message is never unread, never the last one in a list of conversations, and causes no
+    /// push.
     pub is_silent: bool,
     /// The users that the message mentions. An edit without any keeps those of its target.
     pub mentions: Option<Mentions<'a>>,
@@ -45,7 +46,7 @@ pub struct Meta<'a> {
     pub change: Option<MessageChange<'a>>,
 }
 
-/// A list of user ids, with a line break between them, which no user id has.
+/// A list of user IDs, with a line break between them, which no user ID has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mentions<'a>(pub &'a str);
 
@@ -111,11 +112,12 @@ pub enum ChangeKind {
     Append,
     /// The last append, which completes the message.
     Finish,
-    /// Closes an open message as it is. If its owner does so after the timeout, the change has [`MessageState::TimedOut`].
+    /// Closes an open message as it is. If its owner does so after the timeout, the change has
+    /// [`MessageState::TimedOut`].
     Cancel,
-    /// Carries the whole message as it is now; the message's id is in [`MessageChange::target`].
-    /// Only an owner makes such a change: in a restore, and for readers. Readers get only this kind,
-    /// [`Self::Append`], and reactions.
+    /// Carries the whole message as it is now; the message's ID is in [`MessageChange::target`].
+    /// Only an owner makes such a change: in a restore, and for readers. Readers get only this
+    /// kind, [`Self::Append`], and reactions.
     Replace,
     /// Adds the sender's reaction. The body is its name, as a JSON string.
     React,
@@ -147,7 +149,8 @@ impl ChangeKind {
         matches!(self, Self::React | Self::Unreact)
     }
 
-    /// Returns true if the change is not about a message, but about its room or its sender's membership.
+    /// Returns true if the change is not about a message, but about its room or its sender's
+    /// membership.
     pub fn is_patch(self) -> bool {
         matches!(self, Self::RoomData | Self::Prefs)
     }
@@ -160,18 +163,19 @@ pub struct MessageChange<'a> {
     /// The sender of the target. Empty if that is the sender of the change, as always except for a
     /// cancel and a reaction.
     pub author: &'a str,
-    /// The id of the target.
+    /// The ID of the target.
     pub target: &'a str,
     /// The offset of the target. 0 until the owner has found it.
     pub offset: Offset,
     /// The version with which the target was accepted. The default until the owner has found it.
     pub version: Version,
-    /// For a reaction: the number of users who have it afterwards. 0 until the owner has accepted it.
+    /// For a reaction: the number of users who have it afterwards. 0 until the owner has accepted
+    /// it.
     pub count: u32,
 }
 
 impl<'a> MessageChange<'a> {
-    /// Describes a change of its sender's own message with the id `target`.
+    /// Describes a change of its sender's own message with the ID `target`.
     pub fn new(kind: ChangeKind, target: &'a str) -> Self {
         Self {
             kind,
@@ -277,7 +281,7 @@ impl MetaFlags {
                 count: rest
                     .digits(LENGTH_DIGITS)
                     .try_into()
-                    .expect("it has 21 bits"),
+                    .expect("a count fits in 21 bits"),
             }),
         };
         (meta, rest.0)
@@ -314,7 +318,7 @@ impl<'a> Packed<'a> {
 
     fn text(&mut self) -> &'a str {
         let length = self.digits(LENGTH_DIGITS);
-        self.take(length.try_into().expect("a length has 21 bits"))
+        self.take(length.try_into().expect("a length fits in 21 bits"))
     }
 }
 
@@ -330,7 +334,7 @@ fn pack_number(out: &mut String, number: u64) {
 fn pack_text(out: &mut String, text: &str) {
     assert!(
         text.len() <= Meta::TEXT_BYTES_MAX,
-        "the texts of a message are short"
+        "metadata field exceeds `Meta::TEXT_BYTES_MAX`"
     );
     pack_digits(out, text.len() as u64, LENGTH_DIGITS);
     out.push_str(text);
@@ -412,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_combination_of_parts_is_unpacked_as_it_was_packed() {
+    fn every_combination_of_fields_round_trips() {
         let longest = "1".repeat(Meta::TEXT_BYTES_MAX);
         for bits in 0..=u8::MAX {
             let text = |bit: u8, text| if bits & bit == 0 { "" } else { text };

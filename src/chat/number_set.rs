@@ -1,4 +1,5 @@
-//! A bounded set of the numbers of a room's messages, as a membership keeps them.
+//! A bounded set of message sequence numbers, stored as runs. Memberships use it to track the
+//! member's own messages and mentions.
 
 use super::tally::{Number, Run, join};
 
@@ -58,8 +59,8 @@ impl NumberSet {
         });
         join(&mut self.0);
         if self.0.len() > Self::RUNS_MAX {
-            // Move the oldest run up to the next one. A count stays right, unless a read ends between the two, or one of
-            // the messages there is deleted.
+            // Move the oldest run up to the next one. A count stays right, unless a read ends
+            // between the two, or one of the messages there is deleted.
             let oldest = self.0.remove(0);
             self.0[0].first -= oldest.last + 1 - oldest.first;
         }
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_is_bounded_and_keeps_its_size() {
+    fn bounds_runs_but_preserves_the_count() {
         let mut set = NumberSet::default();
         for number in (1..1000).filter(|number| number % 3 > 0) {
             set.insert(number);

@@ -1,8 +1,9 @@
-//! The body of an open message, and what an append adds to it.
+//! The body of an open message, and how appends extend it.
 //!
-//! Such a body is a string, or a list of *parts*. A part is a JSON object, of which only the field `text` means something here:
-//! an append adds parts, and then extends the `text` of the last one. All of this works on the JSON text, so two halves of a
-//! surrogate pair may come in two appends.
+//! An open body is either a string or a list of *parts*. A part is a JSON object, of which only the
+//! `text` field is interpreted here. An append first adds its parts and then extends the `text` of
+//! the last one. Everything operates on raw JSON, so the two halves of a surrogate pair can arrive
+//! in separate appends.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -24,7 +25,8 @@ pub fn can_grow(body: &str) -> bool {
     Tail::of(body).is_some()
 }
 
-/// What an append adds. The body of an append is its `text` alone, or an object with `parts` and perhaps `text`.
+/// What an append adds. The body of an append is its `text` alone, or an object with `parts` and
+/// perhaps `text`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Addition<'a> {
     /// A JSON list of parts.
@@ -34,7 +36,8 @@ pub struct Addition<'a> {
 }
 
 impl<'a> Addition<'a> {
-    /// Reads the body of an append. If it has another form, the result is not [valid](Self::is_valid).
+    /// Reads the body of an append. If it has another form, the result is not
+    /// [valid](Self::is_valid).
     pub fn of(body: &'a str) -> Self {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -80,7 +83,8 @@ impl<'a> Addition<'a> {
         self.text.map_or("", inside)
     }
 
-    /// Returns the bytes that this adds to a body, by a measure such as [`str::len`]. Parts count with a comma.
+    /// Returns the bytes that this adds to a body, by a measure such as [`str::len`]. Parts count
+    /// with a comma.
     fn measured(self, measure: impl Fn(&str) -> usize) -> usize {
         let parts = self.some_parts();
         parts.map_or(0, |parts| measure(inside(parts)) + 1) + measure(self.bare_text())
@@ -97,7 +101,8 @@ impl<'a> Addition<'a> {
 struct Tail {
     is_list: bool,
     has_parts: bool,
-    /// Number of bytes from the quote that ends the last text to the end of the body. `None` if the last part has no text.
+    /// Number of bytes from the quote that ends the last text to the end of the body. `None` if the
+    /// last part has no text.
     after_text: Option<usize>,
 }
 
@@ -120,7 +125,8 @@ impl Tail {
         })
     }
 
-    /// Returns the tail after an append, or `None` if the append does not fit this one. An empty text fits every body.
+    /// Returns the tail after an append, or `None` if the append does not fit this one. An empty
+    /// text fits every body.
     fn after(self, addition: Addition<'_>) -> Option<Self> {
         if addition.parts.is_some() && !self.is_list {
             return None;
@@ -133,7 +139,8 @@ impl Tail {
 /// What the checks of an append need to know of a body, so that they take no longer for a long one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Growth {
-    /// The size that counts against the limit, in bytes: that of the text or of the parts, with each escape as its UTF-8.
+    /// The size that counts against the limit, in bytes: that of the text or of the parts, with
+    /// each escape as its UTF-8.
     pub size: usize,
     tail: Option<Tail>,
 }
@@ -253,22 +260,22 @@ mod tests {
     /// Applies the bodies of appends. Returns `None` if one of them does not fit.
     fn grown(body: &str, appends: &[&str]) -> Option<String> {
         let mut growth = Growth::of(body);
-        let [mut whole, mut bounded] = [usize::MAX, 9].map(|max| Assembler::new(body, max));
+        let [mut full, mut bounded] = [usize::MAX, 9].map(|max| Assembler::new(body, max));
         for append in appends {
             let (addition, before) = (Addition::of(append), growth);
             growth = growth.after(addition)?;
             let splice = Splice::new(append, addition, before, growth);
-            whole.append(append, &splice);
+            full.append(append, &splice);
             bounded.append(append, &splice);
         }
-        let json = whole.finish();
+        let json = full.finish();
         assert_eq!(bounded.finish(), prefix(&json, 9));
         assert_eq!(growth, Growth::of(&json));
         Some(json)
     }
 
     #[test]
-    fn parts_are_added_and_then_the_text_of_the_last_one_grows() {
+    fn append_adds_parts_then_extends_the_last_text() {
         let parts =
             r#"{"parts":[{"name":"track"},{"text":"It","n":{"text":"x"}} ],"text":" arrives"}"#;
         assert_eq!(
@@ -292,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_must_fit_the_form_of_the_body() {
+    fn rejects_appends_that_do_not_match_the_body_shape() {
         for (body, append) in [
             (r#""a""#, r#"{"parts":[{}]}"#),
             ("[]", r#""a""#),
@@ -308,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn only_strings_and_lists_of_objects_grow() {
+    fn only_strings_and_object_lists_can_grow() {
         assert!(["\"\"", "[]", "[{},{}]"].into_iter().all(can_grow));
         assert!(
             !["1", "{}", "null", "[1]", "[{},[]]", "\""]
@@ -321,13 +328,13 @@ mod tests {
                 .into_iter()
                 .all(is_valid)
         );
-        let wrong = [
+        let invalid = [
             "1",
             "{}",
             r#"{"parts":{}}"#,
             r#"{"parts":[1]}"#,
             r#"{"parts":[],"text":1}"#,
         ];
-        assert!(!wrong.into_iter().any(is_valid));
+        assert!(!invalid.into_iter().any(is_valid));
     }
 }

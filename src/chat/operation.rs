@@ -1,7 +1,7 @@
-//! The operations of a partition: every way in which its data can change.
+//! The operations that modify a partition.
 //!
-//! The owner and its replicas apply the same operations in the same order. An operation is a plain
-//! change: the owner alone decides about limits, ages and repeats.
+//! The owner and its followers apply the same operations in the same order. Operations are
+//! unconditional: the owner has already made every decision about limits, expiry and duplicates.
 
 use std::sync::Arc;
 
@@ -33,21 +33,22 @@ pub enum Operation {
         /// The reactions that the message has already. None unless it comes from a backup.
         reactions: Reactions,
     },
-    /// Adds a change to a message, as a step. A delete also sets the mark [`Key::Message`].
+    /// Adds a change to a message, as a step. A delete also sets the tombstone [`Key::Message`].
     Change {
         stream: StreamKey,
-        /// The key by which repeats are recognised. `None` if the owner itself makes the change.
+        /// The key by which duplicates are recognized. `None` if the owner itself makes the change.
         key: Option<MessageKey>,
         /// Offset of the message.
         target: Offset,
-        /// Offset of the message's last change before this one, or of the message. A copy with a
+        /// Offset of the message's last change before this one, or of the message. A replica with a
         /// gap may lack that one.
         after: Offset,
         change: Message,
         version: Version,
     },
-    /// Folds the changes of the message at `target` into it, up to `through`, which is committed.
-    Fold {
+    /// Compacts the changes of the message at `target` into it, up to `through`, which is
+    /// committed.
+    Compact {
         stream: StreamKey,
         target: Offset,
         through: Offset,
@@ -56,12 +57,12 @@ pub enum Operation {
     Read { stream: StreamKey, through: Offset },
     /// Removes messages because they are too old or too many.
     Drop { stream: StreamKey, through: Offset },
-    /// Sets a keyed entry. A mark also removes the messages that it covers.
+    /// Sets a keyed entry. A tombstone also removes the messages that it covers.
     Put {
         stream: StreamKey,
         key: Key,
         state: Versioned,
-        /// Messages after this offset stay, and get a version after the mark's. They are not
+        /// Messages after this offset stay, and get a version after the tombstone's. They are not
         /// committed, so no reader has seen them, and their removal would be a gap for all readers.
         through: Offset,
     },
@@ -73,19 +74,19 @@ pub enum Operation {
     },
     /// Changes the tally of a room, because messages have gone or were deleted.
     Recount { stream: StreamKey, recount: Recount },
-    /// Remembers an id like that of a message, so that its repeats are recognised: that of a removal, a
-    /// patch, or a reaction that changes nothing. It follows their other operations. The id counts in
-    /// the share of the user, if there is one.
+    /// Remembers an ID like that of a message, so that its duplicates are recognized: that of a
+    /// removal, a patch, or a reaction that changes nothing. It follows their other operations. The
+    /// ID counts in the quota of the user, if there is one.
     RememberId(MessageKey, Option<UserId>),
-    /// Forgets the ids of messages up to this offset, and the marks of deletes. From then on a repeat
-    /// is recognised only if its message is still stored.
-    ForgetIds(Offset),
-    /// Replaces the floors of empty streams up to this offset by one common floor.
-    ForgetLowWatermarks(Offset),
-    /// Forgets the marks of removal that were set up to this offset.
-    ForgetMarks(Offset),
-    /// Forgets the epochs that ended up to this offset.
-    ForgetEpochs(Offset),
+    /// Expires the IDs of messages up to this offset, and the tombstones of deletes. From then on a
+    /// duplicate is recognized only if its message is still stored.
+    ExpireIds(Offset),
+    /// Replaces the low watermarks of empty streams up to this offset by one default low watermark.
+    ExpireLowWatermarks(Offset),
+    /// Expires the tombstones that were set up to this offset.
+    ExpireTombstones(Offset),
+    /// Expires the epochs that ended up to this offset.
+    ExpireEpochs(Offset),
     /// Records that time has passed; see [`super::Timeline`].
     Age {
         by_ms: Millis,
@@ -94,7 +95,7 @@ pub enum Operation {
     },
     /// Changes nothing. It lets the owner add an event to the feed without any other change.
     Barrier,
-    /// Another operation together with its event for the feed. They share one offset, so no copy
+    /// Another operation together with its event for the feed. They share one offset, so no replica
     /// has one without the other.
     Reported(Arc<Reported>),
     /// Removes events from the feed, because their consumer has them or because they are dropped.
@@ -118,7 +119,7 @@ pub struct Reported {
     pub event: Arc<FeedEvent>,
     /// At least one.
     pub consumers: Vec<Consumer>,
-    /// For the change of an archived message: the key by which its repeats are recognised.
+    /// For the change of an archived message: the key by which its duplicates are recognized.
     pub key: Option<MessageKey>,
 }
 
@@ -159,7 +160,7 @@ impl Operation {
         match self.plain() {
             Self::Change { change, after, .. } => change.deletes() && *after >= offset,
             Self::Put { key, state, .. } => {
-                matches!(key, Key::Messages | Key::MessagesFrom(_)) && state.value.is_mark()
+                matches!(key, Key::Messages | Key::MessagesFrom(_)) && state.value.is_tombstone()
             }
             _ => false,
         }
@@ -178,7 +179,7 @@ impl Operation {
         match self {
             Self::Append { stream, .. }
             | Self::Change { stream, .. }
-            | Self::Fold { stream, .. }
+            | Self::Compact { stream, .. }
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
             | Self::Put { stream, .. }

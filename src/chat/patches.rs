@@ -1,4 +1,8 @@
-//! The operations by which an owner carries out a patch of a room's data, or of a member's settings.
+//! Applies patches to room data and member settings.
+//!
+//! A patch is a change without a target. The owner applies it, writes the whole result to the keyed
+//! entry, and then records the patch's ID. The result reaches sessions along with membership
+//! changes.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::StreamKey;
@@ -27,11 +31,12 @@ impl PartitionLog {
     /// Returns the operation for a change that [is a patch](Message::is_patch), or `None` if that
     /// changes nothing.
     ///
-    /// The sender of a patch of a room's data is not checked, because no request of a client makes one.
+    /// The sender of a patch of a room's data is not checked, because no request of a client makes
+    /// one.
     ///
     /// # Errors
-    /// [`Outcome::NoMember`], or [`Outcome::NotAllowed`] for the settings of a client that is no member;
-    /// [`Outcome::DataTooLarge`]; and the errors of a full node or a full share.
+    /// [`Outcome::NoMember`], or [`Outcome::NotAllowed`] for the settings of a client that is no
+    /// member; [`Outcome::DataTooLarge`]; and the errors of a full node or a full quota.
     pub fn patch_operation(
         &self,
         room: &StreamKey,
@@ -62,14 +67,14 @@ impl PartitionLog {
     ) -> Result<Option<Operation>, Outcome> {
         let key = Key::Member(patch.sender());
         let Some((member, added)) = self.member_record(room, &key) else {
-            return Err(if patch.is_of_backend() {
+            return Err(if patch.is_from_backend() {
                 Outcome::NoMember
             } else {
                 Outcome::NotAllowed
             });
         };
         let before = &member.details.prefs;
-        let after = PrefsPatch::of_body(patch.body()).ok_or(Outcome::WrongForm)?;
+        let after = PrefsPatch::from_body(patch.body()).ok_or(Outcome::WrongForm)?;
         let after = after.apply(before)?;
         let growth = after.data.size().saturating_sub(before.data.size());
         self.budget

@@ -156,10 +156,10 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_keeps_the_shape_of_its_body_and_skips_to_the_text() {
+    fn preview_keeps_the_body_shape_and_skips_to_the_text() {
         let filler = "x".repeat(2000);
         let text = |text: &str| json!([{"type": "text", "text": text}]);
-        for (body, wanted) in [
+        for (body, expected) in [
             (json!(filler), json!(filler[..510])),
             (
                 json!({"id": 7, "text": filler}),
@@ -192,12 +192,12 @@ mod tests {
             ),
         ] {
             let preview: Value = serde_json::from_str(&preview_of(&body.to_string())).unwrap();
-            assert_eq!(preview, wanted);
+            assert_eq!(preview, expected);
         }
     }
 
     #[test]
-    fn text_is_looked_for_in_a_bounded_number_of_parts() {
+    fn scans_a_bounded_number_of_parts() {
         let after = |parts| format!(r#"[{}{{"text":"Hi"}}]"#, "{},".repeat(parts));
         assert!(preview_of(&after(PARTS_MAX - 1)).contains("Hi"));
         assert_eq!(Excerpt::of(&after(PARTS_MAX), false), None);
@@ -218,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_streamed_body_has_the_same_valid_preview_as_one_sent_whole(appends in appends()) {
+        fn streamed_and_complete_bodies_have_the_same_valid_preview(appends in appends()) {
             const START: &str = r#"[{"type":"reasoning","text":""}]"#;
             let (mut growth, mut excerpt) = (Growth::of(START), Excerpt::of(START, true).unwrap());
             let mut body = Assembler::new(START, usize::MAX);

@@ -1,8 +1,16 @@
-//! How the reactions to a message change; see "Reactions" in docs/concepts/data-model.md.
+//! Adding and removing reactions. See "Reactions" in `docs/concepts/data-model.md`.
 //!
-//! A reaction is a change, like an edit: it is stored as a step of its target, and folded later. Its
-//! steps are kept apart from those of the text, because neither depends on the other. So a reaction
-//! copies no text, and a thousand of them do not slow down a search for the last edit.
+//! A reaction is a change, like an edit: it is stored as a step on its target and compacted later,
+//! once all nodes have it or after 5 s at the latest. Reaction steps are kept separate from text
+//! steps, because neither depends on the other. As a result, a reaction copies no text, and a
+//! thousand reactions do not slow down the search for the last edit.
+//!
+//! The owner checks the limits against all steps and writes the resulting count into the step,
+//! which makes the step idempotent for a reader that is ahead. A reaction that changes nothing
+//! stores only its ID.
+//!
+//! A tombstone that removes a user's messages is preceded by steps that remove the user's
+//! reactions. These are compacted as soon as they commit, so that the user ID leaves memory.
 
 use std::borrow::Cow;
 
@@ -44,15 +52,17 @@ impl Message {
         self.rebuilt(self.id(), Meta { reactions, ..meta }, body)
     }
 
-    /// Returns a reaction as its owner stores it and as readers get it: with its target, which has this
-    /// offset and version, and with the number of users after it. `None` if it changes nothing.
+    /// Returns a reaction as its owner stores it and as readers get it: with its target, which has
+    /// this offset and version, and with the number of users after it. `None` if it changes
+    /// nothing.
     ///
     /// # Errors
     /// [`Outcome::TooManyReactions`].
     pub(super) fn counted(
         &self,
         before: &Reactions,
-        (offset, version): (Offset, Version),
+        offset: Offset,
+        version: Version,
     ) -> Result<Option<Self>, Outcome> {
         let (name, is_on) = self.reaction().ok_or(Outcome::WrongForm)?;
         let (kind, author, target) = self.target().ok_or(Outcome::WrongForm)?;
@@ -78,10 +88,10 @@ impl Message {
 impl Reactions {
     /// Applies a change that was accepted with this version.
     pub(super) fn apply(&mut self, change: &Message, version: Version) {
-        let (user, is_of_backend) = (&change.sender(), change.is_of_backend());
+        let (user, is_from_backend) = (&change.sender(), change.is_from_backend());
         let stamp = Stamp {
             version,
-            is_of_backend,
+            is_from_backend,
         };
         match &change.reaction() {
             Some((name, true)) => self.insert(Reaction { name, user, stamp }),
@@ -92,18 +102,18 @@ impl Reactions {
 }
 
 impl Budget {
-    /// Adds reactions to the accounts of their users. They count as promised, because a user's share
+    /// Adds reactions to the accounts of their users. They count as pinned, because a user's quota
     /// must not make the node evict the message of another.
     pub(super) fn charge_reactions<'a>(&self, all: impl Iterator<Item = Reaction<'a>>) {
         for (author, bytes) in all.map(|reaction| reaction.charge()) {
-            self.charge(author, Usage::NONE, Usage::promised(bytes));
+            self.charge(author, Usage::NONE, Usage::pinned(bytes));
         }
     }
 
     /// Undoes [`Self::charge_reactions`].
     pub(super) fn refund_reactions<'a>(&self, all: impl Iterator<Item = Reaction<'a>>) {
         for (author, bytes) in all.map(|reaction| reaction.charge()) {
-            self.charge(author, Usage::promised(bytes), Usage::NONE);
+            self.charge(author, Usage::pinned(bytes), Usage::NONE);
         }
     }
 }
@@ -114,8 +124,8 @@ impl ReactionLog {
         &self.steps[..self.steps.partition_point(|step| step.offset <= offset)]
     }
 
-    /// Returns the offset and the version of the last change up to `through`. Folded changes count
-    /// whatever their offset is.
+    /// Returns the offset and the version of the last change up to `through`. Compacted changes
+    /// count whatever their offset is.
     pub(super) fn last(&self, through: Offset) -> (Offset, Version) {
         let last = self.steps_through(through).last();
         last.map_or((self.offset, self.version), |step| {
@@ -129,7 +139,7 @@ impl ReactionLog {
         if steps.len() == self.steps.len() {
             return self.latest.clone();
         }
-        let mut reactions = self.folded.clone();
+        let mut reactions = self.compacted.clone();
         for step in steps {
             reactions.apply(&step.change, step.version);
         }
@@ -143,15 +153,16 @@ impl ReactionLog {
     }
 
     /// Applies the steps up to an offset, and drops them.
-    pub(super) fn fold(&mut self, through: Offset) {
-        (self.folded, (self.offset, self.version)) = (self.as_of(through), self.last(through));
+    pub(super) fn compact(&mut self, through: Offset) {
+        (self.compacted, (self.offset, self.version)) = (self.as_of(through), self.last(through));
         self.steps = self.steps.split_off(self.steps_through(through).len());
         self.step_bytes = self.steps.iter().map(ChangeStep::size).sum();
     }
 }
 
 impl Entry {
-    /// Returns the reactions after all changes. A deleted message has them until its delete is folded.
+    /// Returns the reactions after all changes. A deleted message has them until its delete is
+    /// compacted.
     pub(super) fn reactions(&self) -> &Reactions {
         static NONE: Reactions = Reactions::NONE;
         self.reaction_log().map_or(&NONE, |log| &log.latest)
@@ -161,7 +172,7 @@ impl Entry {
         self.revision()?.reactions.as_deref()
     }
 
-    /// Returns the reactions that are not folded yet, the oldest first.
+    /// Returns the reactions that are not compacted yet, the oldest first.
     pub fn reaction_steps(&self) -> &[ChangeStep] {
         self.reaction_log().map_or(&[], |log| &log.steps)
     }
@@ -174,13 +185,13 @@ impl Entry {
         log.map(|log| log.as_of(through)).unwrap_or_default()
     }
 
-    /// Gives a new entry the reactions that are folded into it elsewhere. The last of them had this
-    /// offset and version, or 0 if no reader needs it.
-    pub fn set_reactions(&mut self, folded: Reactions, (offset, version): (Offset, Version)) {
-        if !folded.is_empty() || offset > 0 {
+    /// Gives a new entry the reactions that are compacted into it elsewhere. The last of them had
+    /// this offset and version, or 0 if no reader needs it.
+    pub fn set_reactions(&mut self, compacted: Reactions, offset: Offset, version: Version) {
+        if !compacted.is_empty() || offset > 0 {
             self.revision_mut().reactions = Some(Box::new(ReactionLog {
-                latest: folded.clone(),
-                folded,
+                latest: compacted.clone(),
+                compacted,
                 offset,
                 version,
                 ..ReactionLog::default()
@@ -190,11 +201,12 @@ impl Entry {
 }
 
 impl PartitionLog {
-    /// Checks what a reaction needs beside its target, which was accepted with the version `accepted`.
+    /// Checks what a reaction needs beside its target, which was accepted with the version
+    /// `accepted`.
     ///
     /// # Errors
-    /// [`Outcome::NotFound`] if the target is hidden from the user, and the errors of a full node or
-    /// a full share.
+    /// [`Outcome::NotFound`] if the target is hidden from the user, and the errors of a full node
+    /// or a full quota.
     pub(super) fn admit_reaction(
         &self,
         room: &StreamKey,
@@ -209,8 +221,8 @@ impl PartitionLog {
             .check_fits((change.author, ID_BYTES + change.charge().1))
     }
 
-    /// Returns the reaction that the owner stores for a change of `target`, or `None` if that changes
-    /// nothing.
+    /// Returns the reaction that the owner stores for a change of `target`, or `None` if that
+    /// changes nothing.
     ///
     /// # Errors
     /// [`Outcome::TooManyReactions`], and those of [`Self::admit_reaction`].
@@ -220,23 +232,23 @@ impl PartitionLog {
         target: &Entry,
         change: &Message,
     ) -> Result<Option<Message>, Outcome> {
-        let counted = change.counted(target.reactions(), (target.offset, target.version));
+        let counted = change.counted(target.reactions(), target.offset, target.version);
         let frees = change.kind() == Some(ChangeKind::Unreact) && matches!(counted, Ok(Some(_)));
-        // A user whose reactions have filled its share must be able to take them off.
+        // A user whose reactions have filled its quota must be able to take them off.
         if !frees {
             self.admit_reaction(room, change, target.version)?;
         }
         counted
     }
 
-    /// Returns the operations that take off a user's reactions, if this operation is a mark that removes
-    /// what the user has sent. They have to precede it, as the next operations of the copy. As
-    /// ordinary changes they reach the readers and the archive like any other.
+    /// Returns the operations that take off a user's reactions, if this operation is a tombstone
+    /// that removes what the user has sent. They have to precede it, as the next operations of the
+    /// replica. As ordinary changes they reach the readers and the archive like any other.
     pub fn unreact_operations(&self, operation: &Operation, clock: Version) -> Vec<Operation> {
         let Operation::Put {
             stream,
             key: Key::MessagesFrom(user),
-            state: mark,
+            state: tombstone,
             ..
         } = operation
         else {
@@ -248,9 +260,9 @@ impl PartitionLog {
             .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
         {
             let (all, mut after) = (entry.reactions(), entry.last_change());
-            for reaction in all.of(user).filter(|own| own.stamp.version <= mark.version) {
+            for reaction in all.of(user).filter(|own| own.stamp.version <= tombstone.version) {
                 let change = unreaction(entry, reaction, version);
-                let Ok(Some(change)) = change.counted(all, (entry.offset, entry.version)) else {
+                let Ok(Some(change)) = change.counted(all, entry.offset, entry.version) else {
                     continue;
                 };
                 operations.push(Operation::Change {
@@ -267,9 +279,9 @@ impl PartitionLog {
         operations
     }
 
-    /// Returns the reactions that no mark of removal covers. `is_erased` knows the marks of other
+    /// Returns the reactions that no tombstone covers. `is_erased` knows the tombstones of other
     /// partitions.
-    pub(super) fn unerased(
+    pub(super) fn visible_reactions(
         &self,
         stream: &StreamKey,
         all: &Reactions,

@@ -1,4 +1,4 @@
-//! The reactions to one message. `reacting` has the rules by which they change.
+//! The set of reactions to one message. The rules for changing it are in `reacting`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use ringpost_base::id::UserId;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _, Serialize};
 
-use super::limits::{Author, INLINE_NAME_BYTES, NAME_BYTES};
+use super::limits::{Author, name_heap_bytes};
 use super::version::Version;
 
 /// Maximum length of the name of a reaction, in bytes.
@@ -17,9 +17,10 @@ pub const REACTION_NAME_BYTES_MAX: usize = 64;
 /// Maximum number of different names that a message has.
 const NAMES_MAX: usize = 20;
 /// Maximum number of reactions that one user has on a message.
-const OF_USER_MAX: usize = 5;
-/// Maximum number of all reactions to a message. They travel together, in a snapshot and to the archive.
-const ALL_MAX: usize = 20_000;
+const PER_USER_MAX: usize = 5;
+/// Maximum number of all reactions to a message. They travel together, in a snapshot and to the
+/// archive.
+const TOTAL_MAX: usize = 20_000;
 /// Number of users that readers get for each name.
 const SHOWN_USERS: usize = 20;
 /// Memory of a name without its text and its users, in bytes.
@@ -35,10 +36,10 @@ pub fn is_reaction_name(name: &str) -> bool {
 /// When a reaction was accepted, and from whom.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
-    /// A mark of removal covers the reactions up to its own version.
+    /// A tombstone covers the reactions up to its own version.
     pub version: Version,
-    /// A backend has sent it in the user's name, so it counts in no user's share.
-    pub is_of_backend: bool,
+    /// A backend has sent it in the user's name, so it counts in no user's quota.
+    pub is_from_backend: bool,
 }
 
 /// One user's reaction.
@@ -51,14 +52,13 @@ pub struct Reaction<'a> {
 
 impl Reaction<'_> {
     fn size(&self) -> usize {
-        let name = self.user.as_str().len();
-        REACTION_BYTES + usize::from(name > INLINE_NAME_BYTES) * (NAME_BYTES + name)
+        REACTION_BYTES + name_heap_bytes(self.user.as_str())
     }
 
     /// Returns the account of the reaction, and the bytes that it adds to that. They include the
     /// memory of its name, because each reaction may be the first one.
     pub(super) fn charge(&self) -> (Author, usize) {
-        let author = if self.stamp.is_of_backend {
+        let author = if self.stamp.is_from_backend {
             Author::BACKEND
         } else {
             Author::user(self.user.as_str())
@@ -142,8 +142,8 @@ impl Reactions {
         }
         let all: usize = self.groups().iter().map(|(_, users)| users.len()).sum();
         if (count == 0 && self.groups().len() >= NAMES_MAX)
-            || self.of(user).count() >= OF_USER_MAX
-            || all >= ALL_MAX
+            || self.of(user).count() >= PER_USER_MAX
+            || all >= TOTAL_MAX
         {
             return Err(Outcome::TooManyReactions);
         }
@@ -191,13 +191,13 @@ impl Reactions {
         self.0.take_if(|groups| groups.by_name.is_empty());
     }
 
-    /// Returns the reactions without those for which `goes` is true.
+    /// Returns the reactions without those for which `should_remove` is true.
     #[must_use]
-    pub(super) fn without(&self, goes: impl Fn(&Reaction<'_>) -> bool) -> Self {
-        if !self.iter().any(|reaction| goes(&reaction)) {
+    pub(super) fn without(&self, should_remove: impl Fn(&Reaction<'_>) -> bool) -> Self {
+        if !self.iter().any(|reaction| should_remove(&reaction)) {
             return self.clone();
         }
-        self.iter().filter(|reaction| !goes(reaction)).collect()
+        self.iter().filter(|reaction| !should_remove(reaction)).collect()
     }
 
     /// Returns the JSON that a reader gets: the first users of each name, and the reader if it is a
@@ -211,8 +211,8 @@ impl Reactions {
         self.json(usize::MAX, None)
     }
 
-    /// Reads what [`Self::to_json`] has written. `version_of` gives the version of a user's reactions. Returns `None`
-    /// if a name or a user is invalid, or a limit is exceeded.
+    /// Reads what [`Self::to_json`] has written. `version_of` gives the version of a user's
+    /// reactions. Returns `None` if a name or a user is invalid, or a limit is exceeded.
     pub fn from_json(json: &str, version_of: impl Fn(&str) -> Option<Version>) -> Option<Self> {
         let mut reader = serde_json::Deserializer::from_str(json);
         let groups = reader.deserialize_map(GroupsInOrder).ok()?;
@@ -221,12 +221,15 @@ impl Reactions {
             for user in users {
                 let stamp = Stamp {
                     version: version_of(user)?,
-                    is_of_backend: false,
+                    is_from_backend: false,
                 };
                 let user = &UserId::new(user).ok()?;
                 let is_valid =
                     is_reaction_name(name) && reactions.count_after(name, user, true).is_ok();
-                is_valid.then(|| reactions.insert(Reaction { name, user, stamp }))?;
+                if !is_valid {
+                    return None;
+                }
+                reactions.insert(Reaction { name, user, stamp });
             }
         }
         Some(reactions)
@@ -249,7 +252,7 @@ impl Reactions {
         });
         let mut json = Vec::new();
         serde::Serializer::collect_map(&mut serde_json::Serializer::new(&mut json), groups)
-            .expect("names and numbers have a JSON form");
+            .expect("strings and numbers serialize to JSON");
         String::from_utf8(json).expect("JSON is UTF-8")
     }
 }
@@ -266,7 +269,7 @@ impl<'de> Visitor<'de> for GroupsInOrder {
     type Value = Vec<(String, StoredGroup)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the users of each reaction")
+        f.write_str("a map from reaction names to users")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
@@ -296,7 +299,7 @@ mod tests {
     fn with(all: impl Iterator<Item = (String, usize)>) -> Reactions {
         let stamp = Stamp {
             version: Version(1),
-            is_of_backend: false,
+            is_from_backend: false,
         };
         let all: Vec<_> = all.map(|(name, number)| (name, user(number))).collect();
         all.iter()
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_sees_the_first_users_and_itself() {
+    fn summary_lists_the_first_users_and_the_reader() {
         let reactions = with((0..30).map(|number| ("👍".to_owned(), number)));
         let shown = |reader| {
             let json: Value =
@@ -319,8 +322,8 @@ mod tests {
     }
 
     #[test]
-    fn names_and_users_are_bounded_but_can_always_be_taken_off() {
-        let reactions = with((0..NAMES_MAX).map(|name| (name.to_string(), name / OF_USER_MAX)));
+    fn limits_apply_to_adding_but_not_to_removing() {
+        let reactions = with((0..NAMES_MAX).map(|name| (name.to_string(), name / PER_USER_MAX)));
         let count = |name, number, is_on| reactions.count_after(name, &user(number), is_on);
         assert_eq!(count("new", 9, true), Err(Outcome::TooManyReactions));
         assert_eq!(count("5", 0, true), Err(Outcome::TooManyReactions));
@@ -331,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_reactions_that_were_taken_off() {
+    fn removed_reactions_leave_no_state() {
         let mut reactions = with((0..9).map(|number| ((number % 2).to_string(), number)));
         let odd = with((1..9).step_by(2).map(|number| ("1".to_owned(), number)));
         (0..9).for_each(|number| reactions.remove("0", &user(number)));

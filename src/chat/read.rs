@@ -22,8 +22,8 @@ pub struct Viewer<'a> {
 /// A stream that this node serves to readers.
 #[derive(Debug, Clone, Copy)]
 pub struct Served<'a> {
-    /// The owner's copy of the stream's partition.
-    pub copy: &'a PartitionLog,
+    /// The owner's replica of the stream's partition.
+    pub replica: &'a PartitionLog,
     /// `None` if the stream has no messages.
     pub stream: Option<&'a Stream>,
     /// See [`PartitionLog::amendments`].
@@ -36,7 +36,7 @@ pub struct Served<'a> {
 impl Served<'_> {
     /// Returns the position that clients get for an offset.
     pub fn position(&self, offset: Offset) -> Position {
-        self.copy.history().position(offset)
+        self.replica.history().position(offset)
     }
 
     /// Returns the last committed message with this name.
@@ -50,8 +50,8 @@ impl Served<'_> {
     /// Returns true for a position in the present epoch that is after the last committed operation.
     pub fn is_ahead(&self, at: Position) -> bool {
         let last = self.position(self.committed);
-        let is_of_epoch = at.epoch == last.epoch || at == Position::in_any_epoch(at.offset);
-        is_of_epoch && at.offset > last.offset
+        let is_current_epoch = at.epoch == last.epoch || at == Position::in_any_epoch(at.offset);
+        is_current_epoch && at.offset > last.offset
     }
 
     /// Returns the offset of the last committed operation that added, changed or dropped a message
@@ -72,8 +72,9 @@ impl Served<'_> {
     }
 }
 
-/// Decides where a page around a message ends. `sizes` are those of the messages after that one. Returns how many of
-/// them the page has, and the limit of bytes with which a page that is filled from its end still reaches the message.
+/// Decides where a page around a message ends. `sizes` are those of the messages after that one.
+/// Returns how many of them the page has, and the limit of bytes with which a page that is filled
+/// from its end still reaches the message.
 ///
 /// The first of them is taken however large it is, or a reader could not read on past it.
 pub fn later_half(
@@ -174,7 +175,8 @@ pub fn next_messages(
             Some((.., change)) => Some(change.clone()),
             None => entry.for_reader(
                 offset,
-                (cursor, served.committed),
+                cursor,
+                served.committed,
                 exact_after,
                 served.viewer.user,
             ),

@@ -1,7 +1,7 @@
-//! Restores the copies of a node from its checkpoints and its journal.
+//! Rebuilds a node's replicas from its checkpoints and journal.
 //!
-//! Any records may be missing. Each partition then gets a state that it once had: its last whole
-//! checkpoint, and the changes after that up to the first one that is missing.
+//! Any record may be missing. Each partition is still restored to a state that it once had: its
+//! last complete checkpoint, plus the subsequent changes up to the first missing one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use ringpost_cluster::ring::PartitionId;
 
 use super::budget::Budget;
-use super::journal::{CopyChange, CopyId, Journal, JournalRecord, RecordLocation, Recorder};
+use super::journal::{ReplicaChange, ReplicaId, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
 use super::log::PartitionLog;
 
@@ -19,9 +19,9 @@ use super::log::PartitionLog;
 /// this process wrote.
 const SKIPPED_NUMBERS: u64 = 1 << 32;
 
-type Copies = BTreeMap<CopyId, PartitionLog>;
+type Replicas = BTreeMap<ReplicaId, PartitionLog>;
 
-/// Makes the copies again from their changes.
+/// Makes the replicas again from their changes.
 #[derive(Debug)]
 pub struct Replay {
     journal: Arc<Journal>,
@@ -34,8 +34,8 @@ pub struct Replay {
 /// A partition, as far as it is restored.
 #[derive(Debug, Default)]
 struct ReplayedPartition {
-    copies: Copies,
-    /// Number of changes that have led to `copies`.
+    replicas: Replicas,
+    /// Number of changes that have led to `replicas`.
     applied: u64,
     /// Highest number in any record of the journal. If it is above `applied`, changes are missing.
     seen: u64,
@@ -47,12 +47,12 @@ struct ReplayedPartition {
 struct PartialCheckpoint {
     after: u64,
     next_part: u32,
-    copies: Copies,
+    replicas: Replicas,
 }
 
 impl Replay {
-    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds
-    /// since the Unix epoch.
+    /// Begins with no replica. `clock` is the wall clock at the time 0 of this node, in
+    /// milliseconds since the Unix epoch.
     pub fn new(journal: &Arc<Journal>, budget: &Arc<Budget>, clock: u64) -> Self {
         Self {
             journal: Arc::clone(journal),
@@ -65,9 +65,9 @@ impl Replay {
 
     /// Applies a record. The caller gives a partition's checkpoint first, and then its later
     /// changes in their order.
-    pub fn repeat(&mut self, changes: JournalRecord) {
-        for (copy, _) in &changes.all {
-            self.journal.last_copy.fetch_max(*copy, Ordering::Relaxed);
+    pub fn apply(&mut self, changes: JournalRecord) {
+        for (replica, _) in &changes.all {
+            self.journal.last_replica_id.fetch_max(*replica, Ordering::Relaxed);
         }
         let now = |at: Millis| (at + changes.clock).saturating_sub(self.clock);
         let restored = self.partitions.entry(changes.partition).or_default();
@@ -80,7 +80,7 @@ impl Replay {
                 if (after..end).contains(&restored.applied) {
                     let numbered = (after..end).zip(changes.all);
                     for (_, change) in numbered.filter(|(at, _)| *at >= restored.applied) {
-                        apply(&mut restored.copies, &self.budget, now, change);
+                        apply_change(&mut restored.replicas, &self.budget, now, change);
                     }
                     restored.applied = end;
                 }
@@ -93,7 +93,7 @@ impl Replay {
                 let first = (part == 0).then(|| PartialCheckpoint {
                     after,
                     next_part: 0,
-                    copies: Copies::new(),
+                    replicas: Replicas::new(),
                 });
                 let loading = first.or(restored.loading.take());
                 let is_next = |loading: &PartialCheckpoint| {
@@ -103,11 +103,11 @@ impl Replay {
                     return;
                 };
                 for change in changes.all {
-                    apply(&mut loading.copies, &self.budget, now, change);
+                    apply_change(&mut loading.replicas, &self.budget, now, change);
                 }
                 // A checkpoint counts only if all its parts were read.
                 if is_last {
-                    (restored.copies, restored.applied) = (loading.copies, after);
+                    (restored.replicas, restored.applied) = (loading.replicas, after);
                 } else {
                     loading.next_part = part.saturating_add(1);
                     restored.loading = Some(loading);
@@ -141,24 +141,24 @@ impl Replay {
             .any(|restored| (1..restored.applied).contains(&restored.seen))
     }
 
-    /// Returns all copies that have not ended, the oldest first. Their next changes are recorded.
-    pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
-        let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;
+    /// Returns all replicas that have not ended, the oldest first. Their next changes are recorded.
+    pub fn finish(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
+        let skipped = if self.needs_checkpoints() { SKIPPED_NUMBERS } else { 0 };
         let numbers = self.partitions.iter();
         let numbers = numbers.map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
         self.journal.continue_after(numbers, skipped);
         let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
         for (partition, restored) in self.partitions {
-            for (id, mut copy) in restored.copies {
-                copy.recorder = Some(Recorder {
+            for (id, mut replica) in restored.replicas {
+                replica.recorder = Some(Recorder {
                     journal: Arc::clone(&self.journal),
                     partition,
-                    copy: id,
+                    replica: id,
                 });
-                // A copy without an epoch was written only in part. Dropping it here records its
+                // A replica without an epoch was written only in part. Dropping it here records its
                 // end in the journal.
-                if !copy.history().0.is_empty() {
-                    all.entry(partition).or_default().push(copy);
+                if !replica.history().0.is_empty() {
+                    all.entry(partition).or_default().push(replica);
                 }
             }
         }
@@ -167,33 +167,33 @@ impl Replay {
 }
 
 /// Repeats one change. `now` converts a time of the process that has written it.
-fn apply(
-    copies: &mut Copies,
+fn apply_change(
+    replicas: &mut Replicas,
     budget: &Arc<Budget>,
     now: impl Fn(Millis) -> Millis,
-    (id, change): (CopyId, CopyChange),
+    (id, change): (ReplicaId, ReplicaChange),
 ) {
-    if change == CopyChange::Begin {
-        copies.insert(id, PartitionLog::new(budget));
+    if change == ReplicaChange::Begin {
+        replicas.insert(id, PartitionLog::new(budget));
     }
-    let Some(copy) = copies.get_mut(&id) else {
+    let Some(replica) = replicas.get_mut(&id) else {
         return;
     };
     match change {
-        CopyChange::Head(extent) => copy.set_extent(extent),
-        CopyChange::Apply {
+        ReplicaChange::Head(extent) => replica.set_extent(extent),
+        ReplicaChange::Apply {
             now: at,
             operation,
             committed,
-        } if !copy.history().0.is_empty() => {
-            copy.commit(committed);
-            copy.apply(now(at), &operation);
+        } if !replica.history().0.is_empty() => {
+            replica.commit(committed);
+            replica.apply(now(at), &operation);
         }
-        // A copy without a history cannot have operations.
-        CopyChange::Begin | CopyChange::Apply { .. } => {}
-        CopyChange::Kept(all) => all.into_iter().for_each(|kept| copy.kept.push(kept)),
-        CopyChange::Add { now: at, chunk } => copy.add(now(at), chunk),
-        CopyChange::Part { now: at, chunk } => copy.add_part(now(at), chunk),
-        CopyChange::End => _ = copies.remove(&id),
+        // A replica without a history cannot have operations.
+        ReplicaChange::Begin | ReplicaChange::Apply { .. } => {}
+        ReplicaChange::Retained(all) => all.into_iter().for_each(|retained| replica.retained.push(retained)),
+        ReplicaChange::Add { now: at, chunk } => replica.add(now(at), chunk),
+        ReplicaChange::Part { now: at, chunk } => replica.add_part(now(at), chunk),
+        ReplicaChange::End => _ = replicas.remove(&id),
     }
 }

@@ -1,5 +1,11 @@
-//! Decides which operations add events to the feed, and keeps removed text out of the events that
-//! wait.
+//! Decides which operations produce feed events, and redacts removed text from pending events.
+//!
+//! The archive receives a message with all its reactions once per compaction, and before a message
+//! with uncompacted steps is dropped.
+//!
+//! A removal does not scan the feed, which can be very long. Instead, an event is *redacted*
+//! whenever it leaves the replica (for a consumer, a snapshot chunk or a checkpoint), and
+//! permanently before the tombstones that cover it expire.
 
 use std::sync::Arc;
 
@@ -15,7 +21,7 @@ use super::message::Message;
 use super::meta::{ChangeKind, MessageState};
 use super::operation::{Operation, Reported};
 use super::revision::ChangeStep;
-use super::sent::SentMarks;
+use super::sender_tombstones::SenderTombstones;
 use super::stream::{Entry, Stream};
 use super::version::Version;
 
@@ -62,7 +68,7 @@ impl PartitionLog {
                 let position = self.history().position(next);
                 EventKind::Reacted(MessageRecord::new(change.clone(), position, *version))
             }),
-            Operation::Fold { target, .. } if filter.serves(Consumer::Archive) => self
+            Operation::Compact { target, .. } if filter.serves(Consumer::Archive) => self
                 .record_of_reactions(self.stream(stream)?.entry(*target)?)
                 .map(EventKind::Changed),
             Operation::Change {
@@ -104,8 +110,8 @@ impl PartitionLog {
             version: state.version,
         };
         let Some(after) = membership(Some(state), self.erased(room)) else {
-            // The members of an erased room are reported one by one, as each gets a mark of its
-            // own.
+            // The members of an erased room are reported one by one, as each gets a tombstone of
+            // its own.
             return membership(old, None).map(|_| changed(None));
         };
         let data = |state| record(state, None).map(|(member, _)| &member.details.data);
@@ -122,8 +128,9 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the record that brings the archive the reactions which are not folded, if a message has
-    /// any. The archive gets one for each fold and not for each reaction, because a record has them all.
+    /// Returns the record that brings the archive the reactions which are not compacted, if a
+    /// message has any. The archive gets one for each compaction and not for each reaction, because
+    /// a record has them all.
     fn record_of_reactions(&self, entry: &Entry) -> Option<MessageRecord> {
         let last = entry.reaction_steps().last();
         let last = last.filter(|_| !entry.is_deleted_as_of(Offset::MAX))?;
@@ -133,9 +140,9 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operations that report the appends and reactions of messages, if this operation drops
-    /// them before a consumer has those. They have to precede it. An open message is reported as
-    /// cancelled.
+    /// Returns the operations that report the appends and reactions of messages, if this operation
+    /// drops them before a consumer has those. They have to precede it. An open message is reported
+    /// as cancelled.
     pub fn report_unfinished_operations(
         &self,
         operation: &Operation,
@@ -144,8 +151,8 @@ impl PartitionLog {
     ) -> Vec<Operation> {
         // Look only at the messages that are dropped, not at all open ones. A user may keep
         // thousands of messages open, and cause a drop with each new one.
-        let matters = |stream: &Stream| stream.is_changing() && filter != FeedFilter::default();
-        let Some((stream, dropped)) = self.dropped_by(operation, matters) else {
+        let is_relevant = |stream: &Stream| stream.is_changing() && filter != FeedFilter::default();
+        let Some((stream, dropped)) = self.dropped_by(operation, is_relevant) else {
             return Vec::new();
         };
         let cancelled = |entry: &Entry| {
@@ -183,20 +190,17 @@ impl PartitionLog {
         }
     }
 
-    // ---- removed text ---------------------------------------------------------------------------
-    //
-    // A removal does not search the feed, which may be very long. Events are *redacted* whenever
-    // they leave a copy: for a consumer, for another node and for the disk.
+    // ---- redaction ------------------------------------------------------------------------------
 
-    /// Returns the offset of a mark with this key, if that covers a message.
-    fn mark_on(&self, stream: &StreamKey, key: &Key, record: &MessageRecord) -> Option<Offset> {
-        let mark = self.keyed(stream, key)?;
-        (record.version <= mark.version).then(|| self.keyed_offset(stream, key))
+    /// Returns the offset of a tombstone with this key, if that covers a message.
+    fn covering_tombstone_offset(&self, stream: &StreamKey, key: &Key, record: &MessageRecord) -> Option<Offset> {
+        let tombstone = self.keyed(stream, key)?;
+        (record.version <= tombstone.version).then(|| self.keyed_offset(stream, key))
     }
 
-    /// Returns the offset of the first mark of its stream that removes or deletes a message.
+    /// Returns the offset of the first tombstone of its stream that removes or deletes a message.
     pub(super) fn erased_at(&self, stream: &StreamKey, record: &MessageRecord) -> Option<Offset> {
-        if self.marks() == 0 {
+        if self.tombstone_count() == 0 {
             return None;
         }
         let message = &record.message;
@@ -206,20 +210,21 @@ impl PartitionLog {
             Key::Message(MessageName::new(message.from(), message.id())),
         ];
         keys.iter()
-            .filter_map(|key| self.mark_on(stream, key, record))
+            .filter_map(|key| self.covering_tombstone_offset(stream, key, record))
             .min()
     }
 
-    /// Returns an event without the text and the reactions that a mark of this copy has removed.
+    /// Returns an event without the text and the reactions that a tombstone of this replica has
+    /// removed.
     pub(super) fn redacted(&self, event: &Arc<FeedEvent>) -> Arc<FeedEvent> {
-        let (stream, Some(record)) = (&event.stream, event.record().filter(|_| self.marks() > 0))
+        let (stream, Some(record)) = (&event.stream, event.record().filter(|_| self.tombstone_count() > 0))
         else {
             return Arc::clone(event);
         };
         if self.erased_at(stream, record).is_some() {
             return without_text(event);
         }
-        let reactions = self.unerased(stream, &record.reactions, |_, _| false);
+        let reactions = self.visible_reactions(stream, &record.reactions, |_, _| false);
         let is_erased = |cause: &Message| self.keyed.removes(stream, cause, record.revision);
         let has_erased_cause = record.cause.as_ref().is_some_and(is_erased);
         if reactions.size() == record.reactions.size() && !has_erased_cause {
@@ -230,7 +235,7 @@ impl PartitionLog {
             if has_erased_cause {
                 // The sender of the message must not pay in place of the erased user.
                 record.cause = None;
-                record.message.mark_of_backend();
+                record.message.set_from_backend();
             }
         }))
     }
@@ -239,9 +244,11 @@ impl PartitionLog {
     /// what is not committed.
     pub fn committed_event(
         &self,
-        (consumer, stream, offset): (Consumer, &StreamKey, Offset),
+        consumer: Consumer,
+        stream: &StreamKey,
+        offset: Offset,
         committed: Offset,
-        sent: &SentMarks,
+        sent: &SenderTombstones,
     ) -> Option<Arc<FeedEvent>> {
         let event = self.feed.event(consumer, stream, offset)?;
         let record = event.record();
@@ -257,9 +264,9 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the events that a copy may lack if it is whole up to `since`, redacted: all, or
-    /// those that follow `after`. Among them are older events that have lost their text, because
-    /// the mark of that delete may be forgotten.
+    /// Returns the events that a replica may lack if it is complete up to `since`, redacted: all,
+    /// or those that follow `after`. Among them are older events that have lost their text, because
+    /// the tombstone of that delete may be expired.
     pub fn feed_entries(
         &self,
         since: Offset,
@@ -275,27 +282,28 @@ impl PartitionLog {
         })
     }
 
-    /// Redacts the stored events themselves, because marks are about to be forgotten.
+    /// Redacts the stored events themselves, because tombstones are about to be expired.
     pub(super) fn redact_feed(&mut self) {
         let redacted = self.feed_entries(Offset::MAX, None).collect();
         self.feed.extend(redacted);
     }
 
-    /// Updates the events of the messages that a new mark spares, so that they have the same new
-    /// version as these messages; see [`Operation::Put`].
-    pub(super) fn spare_events(&mut self, mark: &KeyedEntry, through: Offset) {
-        let version = mark.state.version;
+    /// Updates the events of the messages that a new tombstone spares, so that they have the same
+    /// new version as these messages; see [`Operation::Put`].
+    pub(super) fn spare_events(&mut self, tombstone: &KeyedEntry, through: Offset) {
+        let version = tombstone.state.version;
         for consumer in Consumer::ALL {
-            let lane = self.feed.lane(consumer, &mark.stream).into_iter();
+            let lane = self.feed.lane(consumer, &tombstone.stream).into_iter();
             let spare = |(&offset, event): (&Offset, &Arc<FeedEvent>)| {
-                // The mark takes off all reactions up to its version, also those after `through`.
+                // The tombstone takes off all reactions up to its version, also those after
+                // `through`.
                 let record = event
                     .record()
                     .filter(|record| !record.message.is_reaction())?;
                 let is_new = |at: Position| {
                     at.offset > through && self.history().operation(at.offset) == Some(at)
                 };
-                let is_covered = mark.key.is_about(&record.message) && record.version <= version;
+                let is_covered = tombstone.key.applies_to(&record.message) && record.version <= version;
                 (is_covered && is_new(record.position)).then(|| FeedEntry {
                     consumer,
                     offset,

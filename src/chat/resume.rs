@@ -1,4 +1,4 @@
-//! Finds the offset from which a client reads on, and whether it has missed messages.
+//! Determines where a client resumes a stream, and whether it has missed any messages.
 
 use ringpost_base::id::StreamKey;
 
@@ -61,7 +61,7 @@ pub fn is_epoch(text: &str) -> bool {
 
 impl PartitionLog {
     /// Adds the epoch to a position that has [only an offset](Position::in_any_epoch). It stays
-    /// unknown if this copy has no such operation.
+    /// unknown if this replica has no such operation.
     pub fn with_epoch(&self, at: Position) -> Position {
         let completed = (at.epoch == EpochId::ANY).then(|| self.history().operation(at.offset));
         completed.flatten().unwrap_or(at)
@@ -70,7 +70,7 @@ impl PartitionLog {
     /// Returns the last committed offset that a client with this position has read, or `None` if
     /// the position is unknown.
     pub fn read_at(&self, at: Position, committed: Offset) -> Option<Offset> {
-        self.history().knows(at).then(|| at.offset.min(committed))
+        self.history().contains(at).then(|| at.offset.min(committed))
     }
 
     /// Returns the offset from which a client reads on. A client with an unknown position gets all
@@ -87,10 +87,10 @@ impl PartitionLog {
         let (after, recovered) = match from {
             Resume::Now => (committed, None),
             Resume::Unread => (stream.map_or(0, |stream| stream.read), None),
-            Resume::After(position) if history.knows(position) => {
-                // The common floor rises when any stream of the partition is forgotten. It must not
-                // report a gap to a client that asks for a new room from its start, or to one that
-                // has been subscribed all along.
+            Resume::After(position) if history.contains(position) => {
+                // The default low watermark rises when any stream of the partition is expired. It
+                // must not report a gap to a client that asks for a new room from its start, or to
+                // one that has been subscribed all along.
                 let low_watermark = if is_reader || position == Position::START {
                     self.last_dropped(key)
                 } else {

@@ -1,4 +1,11 @@
-//! Finds the messages, ids, floors, marks and epochs of a partition that are too old.
+//! Expires a partition's old messages, IDs, low watermarks, tombstones and epochs.
+//!
+//! The owner sweeps its replica periodically. While the partition has anything to expire, it also
+//! appends an [`Operation::Age`] every 10 minutes, or more often if retention is short. Each
+//! records the time elapsed since the previous one, so all replicas agree on the age of an offset.
+//!
+//! A conversation's last message does not keep its epoch from expiring. Only a partition with a
+//! tally retains epochs for `--conversation-age`.
 
 use std::collections::VecDeque;
 
@@ -15,24 +22,24 @@ const SWEEP_MAX_MS: Millis = 30_000;
 const SWEEP_MIN_MS: Millis = 100;
 /// Maximum interval at which an owner records that time has passed. A change of owner loses up to
 /// this much, and an idle cluster has 7 such operations a second while all partitions have
-/// something to forget.
+/// something to expire.
 const AGE_MAX_MS: Millis = 600_000;
 /// Minimum interval at which an owner records that time has passed.
 const AGE_MIN_MS: Millis = 250;
-/// Once half of a node's memory is used, floors of empty streams may take 1/8 of it, spread evenly
-/// over all partitions. Each evicted stream leaves a floor, so without a limit the floors would
-/// fill the memory that eviction frees.
+/// Once half of a node's memory is used, low watermarks of empty streams may take 1/8 of it, spread
+/// evenly over all partitions. Each evicted stream leaves a low watermark, so without a limit the
+/// low watermarks would fill the memory that eviction frees.
 const LOW_WATERMARKS_FRACTION: usize = 8;
 
 /// How long a node remembers what is not a message. The age of messages is a limit of each stream.
 #[derive(Debug, Clone, Copy)]
 pub struct RetentionPolicy {
-    /// Time for which repeats of a message are recognised.
+    /// Time for which duplicates of a message are recognized.
     pub ids_ms: Millis,
-    /// Time for which an empty stream has a floor of its own.
+    /// Time for which an empty stream has a low watermark of its own.
     pub low_watermarks_ms: Millis,
-    /// Time for which a mark of removal is kept.
-    pub marks_ms: Millis,
+    /// Time for which a tombstone is kept.
+    pub tombstones_ms: Millis,
     /// Time after which the messages of every stream have expired. Epochs are kept for so long.
     pub longest_ms: Millis,
     /// Shortest time after which anything expires. It sets the interval between two sweeps.
@@ -68,46 +75,46 @@ impl Retention {
         now >= self.due
     }
 
-    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still
-    /// has to fetch marks.
+    /// Finds what is too old in the owner's replica. `may_purge_tombstones` is false while a
+    /// replica still has to fetch tombstones.
     pub fn sweep(
         &mut self,
         now: Millis,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         committed: Offset,
         policy: &RetentionPolicy,
-        may_forget_marks: bool,
+        may_purge_tombstones: bool,
         limits: impl Fn(&StreamKey) -> StreamLimits,
     ) -> Sweep {
         self.due = now + (policy.shortest_ms / 16).clamp(SWEEP_MIN_MS, SWEEP_MAX_MS);
         let (mut operations, mut expired) = (Vec::new(), 0);
-        for (key, stream) in copy.streams() {
+        for (key, stream) in replica.streams() {
             if let Some(through) = stream.expired(now, &limits(key)) {
                 let unread = stream.read_by(through);
                 expired += if key.is_room() { 0 } else { unread.count() };
-                operations.extend(copy.drop_operation(key, through, committed));
+                operations.extend(replica.drop_operation(key, through, committed));
             }
         }
         // The order must not depend on the hash map: simulations with the same seed have to run
         // alike.
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let ids = self.ids.older_than(policy.ids_ms, now, committed);
-        // `ForgetIds` also ends the period in which streams count their recent messages. So a copy
-        // with streams needs it even if it has no ids.
+        // `ExpireIds` also ends the period in which streams count their recent messages. So a
+        // replica with streams needs it even if it has no IDs.
         let ids = ids.filter(|through| {
-            !copy.ids.is_empty()
-                || copy.streams().len() > 0
-                || copy.keyed.with_deletes(*through).next().is_some()
+            !replica.ids.is_empty()
+                || replica.streams().len() > 0
+                || replica.keyed.with_deletes(*through).next().is_some()
         });
-        operations.extend(ids.map(Operation::ForgetIds));
+        operations.extend(ids.map(Operation::ExpireIds));
         operations.extend(
-            old_low_watermarks(copy, committed, policy).map(Operation::ForgetLowWatermarks),
+            old_low_watermarks(replica, committed, policy).map(Operation::ExpireLowWatermarks),
         );
-        let marks = old_marks(copy, policy).filter(|_| may_forget_marks);
-        operations.extend(marks.map(Operation::ForgetMarks));
+        let tombstones = old_tombstones(replica, policy).filter(|_| may_purge_tombstones);
+        operations.extend(tombstones.map(Operation::ExpireTombstones));
         operations
-            .extend(copy.forget_tallies_operations(copy.timeline.older_than(policy.marks_ms)));
-        operations.extend(old_epochs(copy, policy).map(Operation::ForgetEpochs));
+            .extend(replica.expire_tallies_operations(replica.timeline.older_than(policy.tombstones_ms)));
+        operations.extend(old_epochs(replica, policy).map(Operation::ExpireEpochs));
         operations.extend(self.age(now, policy));
         Sweep {
             operations,
@@ -118,58 +125,59 @@ impl Retention {
     /// Returns the operation that records the time since the last one, if it is due.
     fn age(&mut self, now: Millis, policy: &RetentionPolicy) -> Option<Operation> {
         let interval =
-            (policy.low_watermarks_ms.min(policy.marks_ms) / 4).clamp(AGE_MIN_MS, AGE_MAX_MS);
+            (policy.low_watermarks_ms.min(policy.tombstones_ms) / 4).clamp(AGE_MIN_MS, AGE_MAX_MS);
         let by_ms = now.saturating_sub(*self.aged.get_or_insert(now));
         (by_ms >= interval).then(|| {
             self.aged = Some(now);
-            let longest_ms = policy.longest_ms.max(policy.marks_ms);
+            let longest_ms = policy.longest_ms.max(policy.tombstones_ms);
             Operation::Age { by_ms, longest_ms }
         })
     }
 }
 
-/// Returns the last floor of an empty stream to forget, because floors are too old or too many.
+/// Returns the last low watermark of an empty stream to expire, because low watermarks are too old
+/// or too many.
 fn old_low_watermarks(
-    copy: &PartitionLog,
+    replica: &PartitionLog,
     committed: Offset,
     policy: &RetentionPolicy,
 ) -> Option<Offset> {
-    let through = copy.timeline.older_than(policy.low_watermarks_ms);
-    let low_watermarks = copy.low_watermarks.values().copied();
+    let through = replica.timeline.older_than(policy.low_watermarks_ms);
+    let low_watermarks = replica.low_watermarks.values().copied();
     let old = low_watermarks
         .filter(|low_watermark| Some(*low_watermark) <= through)
         .max();
-    if copy.budget.usage().total() <= policy.node_bytes_max / 2 {
+    if replica.budget.usage().total() <= policy.node_bytes_max / 2 {
         return old;
     }
     let low_watermarks_max = policy.node_bytes_max / LOW_WATERMARKS_FRACTION / LOW_WATERMARK_BYTES;
-    let surplus = copy.surplus_low_watermarks(low_watermarks_max / policy.partitions);
+    let surplus = replica.surplus_low_watermarks(low_watermarks_max / policy.partitions);
     old.max(surplus.map(|through| through.min(committed)))
 }
 
-/// Returns the last mark of removal to forget.
-fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
-    let through = copy.timeline.older_than(policy.marks_ms);
-    let last = copy.keyed.last_mark(through?);
-    last.filter(|_| !copy.keyed.has_covered())
+/// Returns the last tombstone to expire.
+fn old_tombstones(replica: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
+    let through = replica.timeline.older_than(policy.tombstones_ms);
+    let last = replica.keyed.last_tombstone(through?);
+    last.filter(|_| !replica.keyed.has_covered())
 }
 
-/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages
-/// have expired, in any copy, and no stream has a message for which a client could resume from a
+/// Returns the offset up to which epochs can be expired, if there are any. All their messages have
+/// expired, in any replica, and no stream has a message for which a client could resume from a
 /// position in them.
-fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
-    let oldest = copy.history().past().first()?.last;
-    let through = copy.timeline.older_than(policy.longest_ms);
+fn old_epochs(replica: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
+    let oldest = replica.history().past().first()?.last;
+    let through = replica.timeline.older_than(policy.longest_ms);
     let through = through.filter(|through| *through >= oldest)?;
-    let before = copy.streams().filter_map(|(key, stream)| {
+    let before = replica.streams().filter_map(|(key, stream)| {
         let first = stream.entries.front()?.offset;
         // The last message of a conversation outlives its age, and so does the one that its lists
-        // show. They must not keep their epochs for ever.
+        // show. They must not keep their epochs forever.
         let last = stream.entries.back()?;
-        let is_kept = stream.entries.len() <= 1 + usize::from(last.message.is_silent())
+        let is_pinned = stream.entries.len() <= 1 + usize::from(last.message.is_silent())
             && last.offset <= through
-            && copy.is_conversation(key);
-        (!is_kept).then(|| stream.low_watermark.min(first).saturating_sub(1))
+            && replica.is_conversation(key);
+        (!is_pinned).then(|| stream.low_watermark.min(first).saturating_sub(1))
     });
     before
         .chain([through])
@@ -179,7 +187,7 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
 
 /// Samples of the time at which the owner had reached an offset, to find the operations that are
 /// older than a short age. Unlike the partition's [`super::Timeline`] they need no operations, and
-/// each owner begins anew.
+/// each owner starts over.
 #[derive(Debug, Default)]
 struct OffsetSamples(VecDeque<(Millis, Offset)>);
 

@@ -1,5 +1,4 @@
-//! What a stream stores about the changes of its messages. `changes` has the rules that make and
-//! fold them.
+//! The stored form of message changes. The rules for creating and compacting them are in `changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use super::preview::Excerpt;
 use super::reactions::Reactions;
 use super::version::Version;
 
-/// A change that is not folded into its target yet.
+/// A change that is not compacted into its target yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeStep {
     /// Offset of the operation that made the change.
@@ -44,7 +43,7 @@ impl ChangeStep {
         }
     }
 
-    /// Returns the sender's id for an edit or a delete, and an empty text for other changes. Only
+    /// Returns the sender's ID for an edit or a delete, and an empty text for other changes. Only
     /// these two kinds determine the whole new state of their target.
     pub(super) fn edit_or_delete_id(&self) -> &str {
         match self.kind() {
@@ -55,7 +54,7 @@ impl ChangeStep {
 
     /// Returns true if the step puts text into its target that no backend has sent.
     pub(super) fn is_text_of_user(&self) -> bool {
-        !self.change.is_of_backend()
+        !self.change.is_from_backend()
             && !matches!(self.kind(), Some(ChangeKind::Delete | ChangeKind::Cancel))
     }
 
@@ -76,14 +75,14 @@ pub(super) struct ParsedStep {
     pub excerpt: Option<Arc<Excerpt>>,
 }
 
-/// What is left of the last change that was folded into a message. The default stands for none.
+/// What is left of the last change that was compacted into a message. The default stands for none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Folded {
+pub struct Compacted {
     /// Readers with an earlier position get the message again. 0 if none needs that.
     pub offset: Offset,
     /// The version of that change. Every later change has a higher one.
     pub version: Version,
-    /// The sender's id for the change, if it was an edit or a delete. Else empty.
+    /// The sender's ID for the change, if it was an edit or a delete. Else empty.
     pub id: Box<str>,
 }
 
@@ -99,9 +98,9 @@ pub struct Ending {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReactionLog {
     /// The reactions before `steps`.
-    pub folded: Reactions,
-    /// The offset of the last change that is folded. Readers with an earlier position get the message
-    /// again. 0 if none needs that.
+    pub compacted: Reactions,
+    /// The offset of the last change that is compacted. Readers with an earlier position get the
+    /// message again. 0 if none needs that.
     pub offset: Offset,
     /// The version of that change.
     pub version: Version,
@@ -116,10 +115,10 @@ pub struct ReactionLog {
 /// The changes of one message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revision {
-    pub folded: Folded,
-    /// Set if the message was open, and is not any more. That change may be folded or a step.
+    pub compacted: Compacted,
+    /// Set if the message was open, and is not any more. That change may be compacted or a step.
     pub ending: Option<Ending>,
-    /// By rising offset, all after `folded`.
+    /// By rising offset, all after `compacted`.
     pub(super) steps: Vec<ChangeStep>,
     /// Sum of the sizes of the steps.
     pub(super) step_bytes: usize,
@@ -138,12 +137,12 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Returns the changes of the text that are not folded yet, the oldest first.
+    /// Returns the changes of the text that are not compacted yet, the oldest first.
     pub fn steps(&self) -> &[ChangeStep] {
         &self.steps
     }
 
-    /// Returns these, and then the reactions that are not folded yet.
+    /// Returns these, and then the reactions that are not compacted yet.
     pub fn all_steps(&self) -> impl Iterator<Item = &ChangeStep> {
         let reactions = self.reactions.iter().flat_map(|log| &log.steps);
         self.steps.iter().chain(reactions)
@@ -204,39 +203,39 @@ impl Revision {
 
     /// Returns the memory that the changes of the text take, in bytes.
     pub(super) fn text_size(&self) -> usize {
-        REVISION_BYTES + self.folded.id.len() + self.step_bytes + self.excerpt_bytes
+        REVISION_BYTES + self.compacted.id.len() + self.step_bytes + self.excerpt_bytes
     }
 
     /// Returns the memory that all changes take, in bytes.
     pub(super) fn size(&self) -> usize {
         let reactions = self.reactions.as_deref().map_or(0, |log| {
             // Without steps, both are the same memory.
-            let folded = usize::from(!log.steps.is_empty()) * log.folded.size();
-            size_of_val(log) + log.step_bytes + folded + log.latest.size()
+            let compacted = if log.steps.is_empty() { 0 } else { log.compacted.size() };
+            size_of_val(log) + log.step_bytes + compacted + log.latest.size()
         });
         self.text_size() + reactions
     }
 
     pub(super) fn offsets(&self) -> impl Iterator<Item = Offset> {
         let reacted = self.reactions.as_ref().map_or(0, |log| log.offset);
-        let folded = [self.folded.offset, reacted].into_iter();
-        folded
+        let compacted = [self.compacted.offset, reacted].into_iter();
+        compacted
             .filter(|offset| *offset > 0)
             .chain(self.all_steps().map(|step| step.offset))
     }
 }
 
-/// An index of the changes and the mentions of a stream's messages. It can be computed from the entries, so it is
-/// neither sent to other nodes nor written to disk.
+/// An index of the changes and the mentions of a stream's messages. It can be computed from the
+/// entries, so it is neither sent to other nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ChangeIndex {
-    /// The offset of each step and each last folded change, with that of its target.
+    /// The offset of each step and each last compacted change, with that of its target.
     pub(super) targets: BTreeMap<Offset, Offset>,
     /// The offset of each [`Ending`], with that of its message.
     pub(super) endings: BTreeMap<Offset, Offset>,
     /// The messages that are open or have steps.
     pub(super) active: BTreeSet<Offset>,
-    /// The messages that mention a user, also by an edit that is not folded or no longer do.
+    /// The messages that mention a user, also by an edit that is not compacted or no longer do.
     pub(super) mentions: BTreeSet<(Author, Offset)>,
     /// Memory of all revisions and mentions, in bytes.
     pub(super) bytes: usize,

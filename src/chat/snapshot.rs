@@ -1,10 +1,10 @@
-//! The content of a copy as plain data, for another node or for the disk.
+//! A replica's contents as plain data, for transfer to another node or to disk.
 
 use ringpost_base::id::StreamKey;
 
 use super::feed::{FeedEntry, FeedOffsets};
 use super::history::Offset;
-use super::keyed::{Forgotten, KeyedEntry};
+use super::keyed::{ExpiryState, KeyedEntry};
 use super::limits::Millis;
 use super::message::{MessageKey, StreamHash};
 use super::stream::Entry;
@@ -20,7 +20,7 @@ pub struct StreamState {
     pub now_ms: Millis,
     pub read: Offset,
     pub low_watermark: Offset,
-    pub whole_after: Offset,
+    pub complete_after: Offset,
     pub last: Offset,
     pub has_dropped: bool,
     /// The offset of the last `unread` for an inbox, or 0.
@@ -68,37 +68,37 @@ pub struct ResumePoint {
     pub end: Offset,
 }
 
-/// Everything in a copy except its streams, keyed entries, events and ids.
+/// Everything in a replica except its streams, keyed entries, events and IDs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
     /// All streams that have messages, sorted. The receiver removes its others.
     pub streams: Vec<StreamHash>,
-    /// Floors of empty streams, sorted.
+    /// Low watermarks of empty streams, sorted.
     pub low_watermarks: Vec<(StreamHash, Offset)>,
-    /// Floor of all other streams.
-    pub horizon: Offset,
-    /// The highest version that the copy has seen.
+    /// Low watermark of all other streams.
+    pub default_low_watermark: Offset,
+    /// The highest version that the replica has seen.
     pub clock: Version,
-    pub forgotten: Forgotten,
+    pub expired: ExpiryState,
     pub timeline: Timeline,
     /// All events of the feed. The receiver removes its others.
     pub feed: FeedOffsets,
 }
 
-/// A part of a copy.
+/// A part of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Chunk {
     pub streams: Vec<StreamState>,
     pub keyed: Vec<KeyedEntry>,
     pub feed: Vec<FeedEntry>,
-    /// Ids by which repeats are recognised, with the offsets of their messages.
+    /// IDs by which duplicates are recognized, with the offsets of their messages.
     pub ids: Vec<(MessageKey, Offset)>,
-    /// In the first and the last chunk of a copy.
+    /// In the first and the last chunk of a replica.
     pub meta: Option<SnapshotMeta>,
 }
 
 impl Chunk {
-    /// Approximate size of an id with its offset, in bytes.
+    /// Approximate size of an ID with its offset, in bytes.
     pub const ID_BYTES: usize = 24;
 
     /// Returns the approximate size in memory and on the wire, in bytes.

@@ -1,5 +1,4 @@
-//! A stream: the messages of one inbox or room in their order, with its read position and the
-//! checks of its limits.
+//! A stream: the ordered messages of one inbox or room, with its read position and limit checks.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,7 +22,7 @@ use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
 use super::version::Version;
 
-/// Number of messages up to which a search for a repeat compares each of them.
+/// Number of messages up to which a search for a duplicate compares each of them.
 const SHORT_MESSAGES: usize = 16;
 
 /// A message in a stream.
@@ -33,11 +32,11 @@ pub struct Entry {
     pub offset: Offset,
     /// Time when the message was accepted.
     pub at_ms: Millis,
-    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones,
+    /// The message with the changes that are compacted into it. [`Self::as_of`] has the later ones,
     /// too.
     pub message: Message,
-    /// Given by the owner that accepted the message. A mark of removal covers the messages up to
-    /// its own version.
+    /// Given by the owner that accepted the message. A tombstone covers the messages up to its own
+    /// version.
     pub version: Version,
     pub number: Number,
     rare: Option<Box<RareFields>>,
@@ -87,7 +86,7 @@ impl Entry {
         if self.offset <= history_end {
             (author, Usage::history(bytes))
         } else {
-            (author, Usage::promised(bytes))
+            (author, Usage::pinned(bytes))
         }
     }
 
@@ -102,8 +101,8 @@ impl Entry {
     }
 
     /// Returns the offset of the last operation that changed the entry in a way that readers do not
-    /// see, or 0. Such an operation folds changes into the message, or gives it another version. A
-    /// snapshot uses this to find the entries that a replica lacks.
+    /// see, or 0. Such an operation compacts changes into the message, or gives it another version.
+    /// A snapshot uses this to find the entries that a replica lacks.
     pub fn rewritten_at(&self) -> Offset {
         self.rare.as_ref().map_or(0, |rare| rare.rewritten_at)
     }
@@ -133,23 +132,25 @@ pub struct Stream {
     /// Offset up to which the user has read. In a room: up to which every node with members has the
     /// messages.
     pub read: Offset,
-    /// Last message or change that was dropped. If none is known, the common floor of all streams.
+    /// Last message or change that was dropped. If none is known, the default low watermark of all
+    /// streams.
     pub(super) low_watermark: Offset,
-    /// No message after this offset was dropped. It is below the floor if that is a change of an old message.
-    pub(super) whole_after: Offset,
+    /// No message after this offset was dropped. It is below the low watermark if that is a change
+    /// of an old message.
+    pub(super) complete_after: Offset,
     /// Last operation that changed this stream.
     pub last: Offset,
-    /// True if `floor` is a message of this stream, and not the common floor.
+    /// True if `low_watermark` is a message of this stream, and not the default low watermark.
     pub(super) has_dropped: bool,
-    /// The stream is a conversation, so its last message is promised. The copy keeps this in step
+    /// The stream is a conversation, so its last message is pinned. The replica keeps this in step
     /// with its keyed entries.
-    pub(super) keeps_last: bool,
+    pub(super) pins_last: bool,
     /// The offset of the last `unread` for this inbox, or 0.
     pub notice: Offset,
     bytes: u32,
     read_messages: u32,
     read_bytes: u32,
-    /// Counts the recent messages, for the limit on ids. `None` while the stream has few messages
+    /// Counts the recent messages, for the limit on IDs. `None` while the stream has few messages
     /// and has dropped none of them: then all stored messages count as recent.
     pub(super) recent: Option<Box<RecentCounts>>,
     /// `None` while no message is open, or has changes or mentions.
@@ -159,12 +160,12 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon`
-    /// the common floor.
-    pub(super) fn new(low_watermark: Option<Offset>, horizon: Offset) -> Self {
+    /// Creates an empty stream. `low_watermark` is the last dropped message, if one is known, and
+    /// `default_low_watermark` the default low watermark.
+    pub(super) fn new(low_watermark: Option<Offset>, default_low_watermark: Offset) -> Self {
         Self {
-            low_watermark: low_watermark.unwrap_or(horizon),
-            whole_after: low_watermark.unwrap_or(horizon),
+            low_watermark: low_watermark.unwrap_or(default_low_watermark),
+            complete_after: low_watermark.unwrap_or(default_low_watermark),
             has_dropped: low_watermark.is_some(),
             ..Self::default()
         }
@@ -215,8 +216,8 @@ impl Stream {
         })
     }
 
-    /// Returns the offset of a message up to `through` that has this sender and id. It is called for
-    /// each new message, so a short stream is searched without the memory of a lookup.
+    /// Returns the offset of a message up to `through` that has this sender and ID. It is called
+    /// for each new message, so a short stream is searched without the memory of a lookup.
     pub(super) fn find_through(&self, through: Offset, from: &str, id: &str) -> Option<Offset> {
         if self.entries.front()?.offset > through {
             return None;
@@ -230,8 +231,8 @@ impl Stream {
         found.map(|entry| entry.offset)
     }
 
-    /// Returns the messages with this sender and id, the last one first. There are several only if a
-    /// restore has brought a message whose id was used again.
+    /// Returns the messages with this sender and ID, the last one first. There are several only if
+    /// a restore has brought a message whose ID was used again.
     pub fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
         let entries = self
             .lookup()
@@ -273,7 +274,7 @@ impl Stream {
     }
 
     /// Returns the number and size of unread messages.
-    pub fn waiting(&self) -> Amount {
+    pub fn unread(&self) -> Amount {
         Amount {
             messages: self.entries.len() - self.read_messages as usize,
             bytes: (self.bytes - self.read_bytes) as usize,
@@ -281,7 +282,7 @@ impl Stream {
     }
 
     /// Returns the memory that the stream takes, in bytes, as the budget counts it.
-    pub fn taken(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let changes = self.changes.as_ref().map_or(0, |index| index.bytes);
         STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize + changes
     }
@@ -290,7 +291,7 @@ impl Stream {
     ///
     /// In a room all messages count as history, because only the owner knows which ones are
     /// delivered. The others will be delivered in a moment, and the owner does not evict them
-    /// before that. The exception is the [kept](Self::kept) message.
+    /// before that. The exception is the [pinned](Self::pinned_message) message.
     pub(super) fn history_end(&self, key: &StreamKey) -> Offset {
         if key.is_room() {
             Offset::MAX
@@ -305,37 +306,37 @@ impl Stream {
         let count = self
             .entries
             .len()
-            .saturating_sub(usize::from(self.keeps_last));
+            .saturating_sub(usize::from(self.pins_last));
         self.entries
             .range(..count)
             .take_while(move |entry| entry.offset <= end)
     }
 
     /// Returns the author and the memory of a conversation's last message, which is never evicted.
-    pub fn kept(&self) -> Option<(Author, usize)> {
-        let last = self.keeps_last.then(|| self.entries.back())??;
+    pub fn pinned_message(&self) -> Option<(Author, usize)> {
+        let last = self.pins_last.then(|| self.entries.back())??;
         let (author, usage) = last.charge(Offset::MAX);
         Some((author, usage.total()))
     }
 
-    /// Returns [`Self::taken`], divided into promised data and history.
+    /// Returns [`Self::memory_bytes`], divided into pinned data and history.
     pub(super) fn usage(&self, key: &StreamKey) -> Usage {
-        let waiting = self.waiting();
-        if key.is_room() || waiting.messages == 0 {
-            let kept = self.kept().map_or(0, |(_, bytes)| bytes);
-            return Usage::promised(kept) + Usage::history(self.taken() - kept);
+        let unread = self.unread();
+        if key.is_room() || unread.messages == 0 {
+            let last_bytes = self.pinned_message().map_or(0, |(_, bytes)| bytes);
+            return Usage::pinned(last_bytes) + Usage::history(self.memory_bytes() - last_bytes);
         }
-        let promised = STREAM_BYTES + waiting.messages * ENTRY_BYTES + waiting.bytes;
-        Usage::promised(promised) + Usage::history(self.taken() - promised)
+        let pinned = STREAM_BYTES + unread.messages * ENTRY_BYTES + unread.bytes;
+        Usage::pinned(pinned) + Usage::history(self.memory_bytes() - pinned)
     }
 
     /// Checks whether a new message fits. The limits hold for the messages of all users together,
     /// and separately for those of all backends, so that neither group can crowd out the other.
-    /// Each single user is limited to a share.
+    /// Each single user is limited to a quota.
     ///
     /// Returns the offsets of the unread messages that have to be dropped first. There are none
     /// unless the limits say [`WhenFull::DropOldest`]. In that case the user's own messages are
-    /// dropped until the new one fits into the user's share, and then anybody's until it fits into
+    /// dropped until the new one fits into the user's quota, and then anybody's until it fits into
     /// the stream.
     pub fn admit(
         &self,
@@ -344,11 +345,11 @@ impl Stream {
         limits: &StreamLimits,
         shares: Shares,
     ) -> Result<Vec<Offset>, Outcome> {
-        let (all, ids, bytes) = (self.waiting(), self.recent(None), message.size());
-        let of_user = limits.of_one_user(shares.user_of_inbox);
+        let (all, ids, bytes) = (self.unread(), self.recent(None), message.size());
+        let user_limits = limits.per_user(shares.user_of_inbox);
         let mut displaced = Vec::new();
-        if of_user.take(all, ids, bytes).is_ok() {
-            // The whole stream is below the share of one user, so nothing has to be added up.
+        if user_limits.check_capacity(all, ids, bytes).is_ok() {
+            // The whole stream is below the quota of one user, so nothing has to be added up.
             return Ok(displaced);
         }
         // Checks the limits against the unread messages that `counts` selects, and adds the oldest
@@ -357,45 +358,45 @@ impl Stream {
             let stays =
                 |entry: &&Entry| counts(entry) && displaced.binary_search(&entry.offset).is_err();
             let mut oldest = self.unread_entries().filter(stays);
-            let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
+            let (mut current, mut more) = (amount(oldest.clone()), Vec::new());
             while limits.when_full == WhenFull::DropOldest
-                && !limits.has_space(there, bytes)
+                && !limits.has_space(current, bytes)
                 && let Some(entry) = oldest.next()
             {
                 more.push(entry.offset);
-                there.subtract(entry.message.size());
+                current.subtract(entry.message.size());
             }
             displaced.append(&mut more);
             displaced.sort_unstable();
-            limits.take(there, ids, bytes)
+            limits.check_capacity(current, ids, bytes)
         };
-        let own = if message.is_of_backend() {
+        let own = if message.is_from_backend() {
             Ok(())
         } else {
             let is_own = |entry: &Entry| entry.message.author == message.author;
-            fit(&of_user, self.recent(Some(message.author)), &is_own)
+            fit(&user_limits, self.recent(Some(message.author)), &is_own)
         };
-        let rejection = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
-        if limits.take(all, ids, bytes).is_err() {
+        let rejection = |room_outcome, inbox_outcome| if is_room { room_outcome } else { inbox_outcome };
+        if limits.check_capacity(all, ids, bytes).is_err() {
             let backend_ids = self.recent(Some(Author::BACKEND));
-            let ids = if message.is_of_backend() {
+            let ids = if message.is_from_backend() {
                 backend_ids
             } else {
                 ids - backend_ids
             };
-            let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
-            fit(limits, ids, &is_alike)
-                .map_err(|of_room| rejection(of_room, Outcome::InboxFull))?;
+            let is_same_origin = |entry: &Entry| entry.message.is_from_backend() == message.is_from_backend();
+            fit(limits, ids, &is_same_origin)
+                .map_err(|room_outcome| rejection(room_outcome, Outcome::InboxFull))?;
         }
         // If both limits are exceeded, the sender has got the error of the full stream above.
-        own.map_err(|of_room| rejection(of_room, Outcome::OverInboxShare))?;
+        own.map_err(|room_outcome| rejection(room_outcome, Outcome::OverInboxShare))?;
         Ok(displaced)
     }
 
-    /// Checks whether a change of `target` fits. The id of the change counts like that of a
+    /// Checks whether a change of `target` fits. The ID of the change counts like that of a
     /// message. An unread message of an inbox may grow only as far as a new message would fit, and
     /// never displaces another one. If the change moves the message from a backend's account to a
-    /// user's, the whole message has to fit into that user's share.
+    /// user's, the whole message has to fit into that user's quota.
     pub fn admit_change(
         &self,
         key: &StreamKey,
@@ -406,14 +407,16 @@ impl Stream {
     ) -> Result<(), Outcome> {
         let is_unread = !key.is_room() && target.offset > self.read;
         let author_of = |entry: &Entry| entry.author_as_of(Offset::MAX);
-        let is_new = is_unread && !change.is_of_backend() && author_of(target) == Author::BACKEND;
-        let growth = if is_unread {
-            target.growth_by(change) + usize::from(is_new) * target.size_with_changes()
+        let is_new = is_unread && !change.is_from_backend() && author_of(target) == Author::BACKEND;
+        let growth = if is_new {
+            target.growth_by(change) + target.size_with_changes()
+        } else if is_unread {
+            target.growth_by(change)
         } else {
             0
         };
         let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(Author) -> bool| {
-            let waits = || {
+            let unread_sizes = || {
                 self.unread_entries()
                     .filter(|entry| counts(author_of(entry)))
                     .map(Entry::size_with_changes)
@@ -421,37 +424,37 @@ impl Stream {
             // The cheap upper bound of the size comes first, so that most changes need no pass over
             // the unread messages.
             ids < limits.ids_max
-                && (!is_new || waits().count() < limits.waiting_max)
+                && (!is_new || unread_sizes().count() < limits.unread_max)
                 && (growth == 0
-                    || self.waiting().bytes + self.step_bytes() + growth
-                        <= limits.waiting_bytes_max
-                    || waits().sum::<usize>() + growth <= limits.waiting_bytes_max)
+                    || self.unread().bytes + self.step_bytes() + growth
+                        <= limits.unread_bytes_max
+                    || unread_sizes().sum::<usize>() + growth <= limits.unread_bytes_max)
         };
-        let rejection = |of_inbox| {
+        let rejection = |inbox_outcome| {
             if key.is_room() {
                 Outcome::RateLimited
             } else {
-                of_inbox
+                inbox_outcome
             }
         };
-        let (is_of_backend, backend_ids) =
-            (change.is_of_backend(), self.recent(Some(Author::BACKEND)));
-        let ids = if is_of_backend {
+        let (is_from_backend, backend_ids) =
+            (change.is_from_backend(), self.recent(Some(Author::BACKEND)));
+        let ids = if is_from_backend {
             backend_ids
         } else {
             self.recent(None) - backend_ids
         };
-        let stays_backends = is_of_backend && author_of(target) == Author::BACKEND;
+        let remains_backend_owned = is_from_backend && author_of(target) == Author::BACKEND;
         if !fits(limits, ids, &|author| {
-            (author == Author::BACKEND) == stays_backends
+            (author == Author::BACKEND) == remains_backend_owned
         }) {
             return Err(rejection(Outcome::InboxFull));
         }
-        let (of_user, ids) = (
-            limits.of_one_user(shares.user_of_inbox),
+        let (user_limits, ids) = (
+            limits.per_user(shares.user_of_inbox),
             self.recent(Some(change.author)),
         );
-        if !is_of_backend && !fits(&of_user, ids, &|author| author == change.author) {
+        if !is_from_backend && !fits(&user_limits, ids, &|author| author == change.author) {
             return Err(rejection(Outcome::OverInboxShare));
         }
         Ok(())
@@ -467,8 +470,8 @@ impl Stream {
         if let Some(recent) = &self.recent {
             return recent.of(author);
         }
-        let is_theirs = |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
-        self.entries.iter().filter(is_theirs).count()
+        let is_by_author = |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
+        self.entries.iter().filter(is_by_author).count()
     }
 
     /// Adds a new message, and counts it as recent.
@@ -530,11 +533,11 @@ impl Stream {
     /// Marks everything up to `through` as read. Returns the number of messages that were unread
     /// before.
     pub(super) fn mark_read(&mut self, through: Offset) -> usize {
-        let news = amount(self.read_by(through));
+        let newly_read = amount(self.read_by(through));
         self.read = self.read.max(through);
-        self.read_messages += count(news.messages);
-        self.read_bytes += count(news.bytes);
-        news.messages
+        self.read_messages += count(newly_read.messages);
+        self.read_bytes += count(newly_read.bytes);
+        newly_read.messages
     }
 
     /// Moves the read position, also backwards. Returns the indexes of the messages that it has
@@ -574,60 +577,62 @@ impl Stream {
     /// the most. But that user may have only two recent messages, and dropping one would keep all
     /// clients from resuming at any earlier position.
     ///
-    /// An answer is as old as its end, and [some open messages](Self::open_to_keep) go last. Otherwise
-    /// the talk in a busy room would push out an answer that waits for a tool.
+    /// A streaming response is as old as its end, and [some open messages](Self::open_to_keep) go
+    /// last. Otherwise the talk in a busy room would push out a streaming response that waits for a
+    /// tool.
     pub(crate) fn surplus(
         &self,
         limits: &StreamLimits,
         user_percent: u8,
-        (droppable, spared): (Offset, Option<Offset>),
+        droppable: Offset,
+        spared: Option<Offset>,
     ) -> Vec<Offset> {
         let read = self.entries.range(..self.read_messages as usize);
-        let mut of_users = ByAuthor::<Amount>::default();
-        for entry in read.filter(|entry| !entry.message.is_of_backend()) {
-            let own = of_users.entry(entry.message.author).or_default();
+        let mut by_user = ByAuthor::<Amount>::default();
+        for entry in read.filter(|entry| !entry.message.is_from_backend()) {
+            let own = by_user.entry(entry.message.author).or_default();
             own.add(entry.message.size());
         }
-        let share = limits.of_one_user(user_percent);
-        let is_too_much =
+        let quota = limits.per_user(user_percent);
+        let exceeds_limits =
             |all: &Amount| all.messages > limits.read_max || all.bytes > limits.read_bytes_max;
-        let exceeds_share = |own: &Amount, all: &Amount| {
-            (all.messages > limits.read_max && own.messages > share.read_max)
-                || (all.bytes > limits.read_bytes_max && own.bytes > share.read_bytes_max)
+        let exceeds_quota = |own: &Amount, all: &Amount| {
+            (all.messages > limits.read_max && own.messages > quota.read_max)
+                || (all.bytes > limits.read_bytes_max && own.bytes > quota.read_bytes_max)
         };
         let mut left = Amount {
             messages: self.read_messages as usize,
             bytes: self.read_bytes as usize,
         };
-        of_users.retain(|_, own| exceeds_share(own, &left));
+        by_user.retain(|_, own| exceeds_quota(own, &left));
         let last = self.open_to_keep(limits);
         let oldest = || {
             let others = self.in_order_of_ending(0).map(|arrival| arrival.entry);
             let others = others.filter(|entry| !last.contains_key(&entry.offset));
-            let may_go = |entry: &&Entry| {
+            let is_droppable = |entry: &&Entry| {
                 entry.offset <= droppable.min(self.read) && Some(entry.offset) != spared
             };
-            others.chain(last.values().copied()).filter(may_go)
+            others.chain(last.values().copied()).filter(is_droppable)
         };
         let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
         for entry in oldest() {
-            if of_users.is_empty() {
+            if by_user.is_empty() {
                 break;
             }
-            if let Some(own) = of_users.get_mut(&entry.message.author) {
+            if let Some(own) = by_user.get_mut(&entry.message.author) {
                 offsets.push(entry.offset);
                 own.subtract(entry.message.size());
                 left.subtract(entry.message.size());
-                of_users.retain(|_, own| exceeds_share(own, &left));
+                by_user.retain(|_, own| exceeds_quota(own, &left));
             }
         }
         offsets.sort_unstable();
-        let over_share = offsets.len();
+        let over_quota = offsets.len();
         for entry in oldest() {
-            if !is_too_much(&left) {
+            if !exceeds_limits(&left) {
                 break;
             }
-            if offsets[..over_share].binary_search(&entry.offset).is_err() {
+            if offsets[..over_quota].binary_search(&entry.offset).is_err() {
                 offsets.push(entry.offset);
                 left.subtract(entry.message.size());
             }
@@ -636,11 +641,12 @@ impl Stream {
         offsets
     }
 
-    /// Returns the open messages that are dropped after all others: as many as fit into half of the limits,
-    /// first those of backends, and then the oldest. So users cannot fill the history by leaving messages open.
+    /// Returns the open messages that are dropped after all others: as many as fit into half of the
+    /// limits, first those of backends, and then the oldest. So users cannot fill the history by
+    /// leaving messages open.
     fn open_to_keep(&self, limits: &StreamLimits) -> BTreeMap<Offset, &Entry> {
         let mut open: Vec<_> = self.changing().filter(|entry| entry.is_open()).collect();
-        open.sort_by_key(|entry| !entry.message.is_of_backend());
+        open.sort_by_key(|entry| !entry.message.is_from_backend());
         let mut all = Amount::default();
         let fitting = open.into_iter().take_while(|entry| {
             all.add(entry.message.size());
@@ -656,19 +662,19 @@ impl Stream {
         last.map(|entry| entry.offset)
     }
 
-    /// Removes and returns those of the messages up to an offset for which `goes` is true.
-    pub(super) fn remove(&mut self, through: Offset, goes: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+    /// Removes and returns those of the messages up to an offset for which `should_remove` is true.
+    pub(super) fn remove(&mut self, through: Offset, should_remove: impl Fn(&Entry) -> bool) -> Vec<Entry> {
         let end = self.index_after(through);
         // The stream outlives this removal, so its stored messages no longer show how many were
         // recent.
-        if end < self.entries.len() || !self.entries.iter().all(&goes) {
+        if end < self.entries.len() || !self.entries.iter().all(&should_remove) {
             self.count_recent();
         }
         if let Some(lookup) = self.lookup.get_mut() {
             let first = self.entries.front().map_or(0, |entry| entry.offset);
-            lookup.remove(self.entries.range(..end).map(&goes), first);
+            lookup.remove(self.entries.range(..end).map(&should_remove), first);
         }
-        let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);
+        let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(should_remove);
         for entry in left.into_iter().rev() {
             self.entries.push_front(entry);
         }
@@ -676,7 +682,7 @@ impl Stream {
             self.uncount(entry);
             // A reader before the last change has missed that.
             self.low_watermark = self.low_watermark.max(entry.last_change());
-            self.whole_after = self.whole_after.max(entry.offset);
+            self.complete_after = self.complete_after.max(entry.offset);
             self.has_dropped = true;
         }
         self.shrink();

@@ -1,14 +1,19 @@
-//! Counts the messages of a conversation, including dropped ones, so that each member's number of
-//! unread messages is known.
+//! The tally, which counts a conversation's messages so that unread counts survive dropped
+//! messages.
 //!
-//! Each message of a room has a [`Number`], which is one more than that of the message before it.
-//! Numbers are valid only within one history of the partition. A restore keeps them, unless the
-//! room has given them to other messages meanwhile.
+//! Each message in a room has a sequence [`Number`]; changes and silent messages have none. The
+//! [`Tally`] is a keyed entry that stores the last number and its offset, the numbers of deleted
+//! messages, and a *trail* that maps the offsets of dropped messages to numbers. A room without a
+//! tally restarts at 1 when it is empty.
+//!
+//! Numbers are valid only within one history of the partition. A restore preserves them, unless the
+//! room has since assigned them to other messages.
 
 use super::history::Offset;
 use super::version::Version;
 
-/// The sequence number of a message in its room, from 1. Silent messages, and those of inboxes, have 0.
+/// The sequence number of a message in its room, from 1. Silent messages, and those of inboxes,
+/// have 0.
 pub type Number = u64;
 
 /// Maximum number of [`Tally::trail`] points. Beyond it the older half is thinned out.
@@ -33,7 +38,8 @@ pub enum Sender {
     Unchanged,
     /// The member has nothing unread. Its read position moves to the message.
     CaughtUp,
-    /// The member has unread messages. Its read position stays, and the message is noted as its own.
+    /// The member has unread messages. Its read position stays, and the message is noted as its
+    /// own.
     Behind,
 }
 
@@ -56,7 +62,8 @@ pub struct Milestone {
 }
 
 /// The keyed entry that counts the messages of a conversation. Its version is that of its creation,
-/// so two copies with the same version have the same numbers as far as they have the same history.
+/// so two replicas with the same version have the same numbers as far as they have the same
+/// history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tally {
     /// The last number that was given.
@@ -116,10 +123,10 @@ impl Tally {
         }
         let counted_through = move |number: Number| {
             let before = runs.partition_point(|run| run.last <= number);
-            let begun = runs
+            let partial = runs
                 .get(before)
                 .map_or(0, |run| (number + 1).saturating_sub(run.first));
-            number.saturating_sub(sums[before] + begun)
+            number.saturating_sub(sums[before] + partial)
         };
         move |read, last| counted_through(last).saturating_sub(counted_through(read))
     }
@@ -228,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_message_stops_counting_once() {
+    fn deleted_message_is_uncounted_only_once() {
         let mut tally = Tally::default();
         uncount(&mut tally, [3, 4, 9, 4, 5].into_iter(), 1);
         assert_eq!(tally.uncounted.len(), 2);
@@ -238,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_counter_for_many_members_agrees_with_the_count_for_one() {
+    fn bulk_counter_matches_the_single_member_count() {
         for deleted in 0..256 {
             let mut tally = Tally::default();
             uncount(
@@ -254,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recount_is_undone_by_the_messages_that_counted_before_it() {
+    fn recount_can_be_undone() {
         for (first, last) in (1..12).flat_map(|first| (first..12).map(move |last| (first, last))) {
             let mut before = Tally::default();
             uncount(&mut before, [2, 3, 6, 9].into_iter(), 1);
@@ -266,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn only_deleted_messages_that_are_no_longer_stored_count_again() {
+    fn only_unstored_deleted_messages_count_again() {
         let mut tally = Tally::default();
         uncount(&mut tally, (1..=2000).step_by(2), 1);
         assert_eq!(tally.unread(0, 2000), 1000);
@@ -276,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trail_is_bounded_and_keeps_its_first_and_its_latest_points() {
+    fn trail_is_bounded_and_keeps_its_first_and_latest_points() {
         let point = |number| Milestone {
             number,
             offset: 2 * number,

@@ -1,10 +1,10 @@
-//! The ages of a partition's operations, counted in the time in which the partition had an owner.
+//! Tracks the age of a partition's operations, counting only time during which it had an owner.
 
 use super::history::Offset;
 use super::limits::Millis;
 
-/// Neighbouring points are at most 1/4 of their age apart, unless the owner has added them at
-/// longer intervals.
+/// Neighboring points are at most 1/4 of their age apart, unless the owner has added them at longer
+/// intervals.
 const PRECISION: Millis = 4;
 
 /// The operations up to `offset` are at least `age_ms` old.
@@ -16,10 +16,10 @@ pub struct AgePoint {
 
 /// Points in a partition's operations, the oldest first.
 ///
-/// The ages grow only by operations. So all copies agree on them, they survive restarts and changes
-/// of owner, and no wall clock has a part in them. Old points are further apart than young ones, as
-/// in an exponential histogram (Datar et al., 2002): a month in steps of ten minutes takes fewer
-/// than 60.
+/// The ages grow only by operations. So all replicas agree on them, they survive restarts and
+/// changes of owner, and no wall clock has a part in them. Old points are further apart than young
+/// ones, as in an exponential histogram (Datar et al., 2002): a month in steps of ten minutes takes
+/// fewer than 60.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Timeline(pub Vec<AgePoint>);
 
@@ -34,7 +34,7 @@ impl Timeline {
         points.push(AgePoint { age_ms: 0, offset });
         let older = points.partition_point(|point| point.age_ms >= longest_ms);
         points.drain(..older.saturating_sub(1));
-        // Remove each point whose neighbours are close enough to each other.
+        // Remove each point whose neighbors are close enough to each other.
         let mut index = 1;
         while let Some([before, _, after]) = points.get(index - 1..index + 2) {
             if before.age_ms.saturating_sub(after.age_ms) <= after.age_ms / PRECISION {
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_are_never_too_high_and_at_most_a_quarter_too_low() {
+    fn ages_are_underestimated_by_at_most_a_quarter() {
         const MONTH: u64 = 30 * 24 * 6;
         let mut timeline = Timeline::default();
         // The operation at offset n is from the time n.

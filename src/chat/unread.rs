@@ -1,17 +1,20 @@
-//! Finds the users who have not read a message in time, for the event `unread`.
+//! Generates `unread` events for users who have not read a message in time.
 //!
-//! An inbox and a membership each have the offset of their user's last event, its *notice*. A notice
-//! has the newest unread message, and stands for all before it. The next one is due when a message
-//! that arrived after it is overdue. So a user gets at most one in that time, and any owner can tell
-//! from its copy alone which are due.
+//! An inbox or membership stores the offset of its user's last event, called the *notice*. A notice
+//! carries the newest unread message and stands for all earlier ones. The next notice is due when a
+//! message that arrived after it becomes overdue. This limits how often a user is notified, and
+//! lets any owner determine from its replica alone which notices are due. Timers are not
+//! replicated, so a new owner scans all its streams.
 //!
-//! In a *large* room only mentions cause notices, and a scan reads only the mentioned members.
+//! One event covers all users with the same newest unread message. The consumer receives one *part*
+//! per user, and the event is settled after the last part. In a *large* room, only mentions trigger
+//! notices, and a scan reads only the mentioned members.
 //!
-//! A notice is an operation after all that it tells of. So it may rely on what is not committed.
+//! A notice is ordered after every operation that it reports, so it can rely on uncommitted state.
 //!
-//! *Invariant:* a scan reads each message and each member a few times. A sender chooses the number of
-//! messages, and how many of them are deleted, so the work must not grow with messages times
-//! members.
+//! *Invariant:* a scan visits each message and each member only a few times. A sender controls how
+//! many messages there are and how many are deleted, so the work must not grow with the product of
+//! messages and members.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,8 +64,9 @@ pub struct NoticeContext {
 }
 
 impl Message {
-    /// Returns true for a change that can make an earlier message worth a notice: an edit with mentions, or new settings.
-    pub fn may_alert_anew(&self) -> bool {
+    /// Returns true for a change that can make an earlier message worth a notice: an edit with
+    /// mentions, or new settings.
+    pub fn may_trigger_notice(&self) -> bool {
         match self.kind() {
             Some(ChangeKind::Edit) => self.mentions().is_some(),
             kind => kind == Some(ChangeKind::Prefs),
@@ -81,7 +85,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn of_inbox(user: &'a UserId, stream: &Stream) -> Self {
+    fn for_inbox(user: &'a UserId, stream: &Stream) -> Self {
         Self {
             user,
             read: stream.read,
@@ -91,7 +95,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn of_room(user: &'a UserId, (member, version): (&'a MembershipRecord, Version)) -> Self {
+    fn for_room(user: &'a UserId, (member, version): (&'a MembershipRecord, Version)) -> Self {
         Self {
             user,
             read: member.read,
@@ -116,8 +120,8 @@ impl<'a> Reader<'a> {
                 .is_none_or(|(member, _)| arrival.is_for(self.user, member))
     }
 
-    /// Returns the newest of these arrivals after an offset that the user has not read, and wants to be
-    /// told of.
+    /// Returns the newest of these arrivals after an offset that the user has not read, and wants
+    /// to be told of.
     fn newest<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
         match self.alerts {
             Alerts::All => {
@@ -152,16 +156,18 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Some arrivals of a stream that have something to show. A notice with a deleted message or an empty answer would hide
-/// the messages before it.
+/// Some arrivals of a stream that have something to show. A notice with a deleted message or an
+/// empty response would hide the messages before it.
 #[derive(Debug)]
 struct Arrivals<'a> {
     stream: &'a Stream,
     /// The oldest first.
     list: Vec<Arrival<'a>>,
-    /// For each of them, the offset of the first message that arrives there or later. An answer arrives after later messages.
+    /// For each of them, the offset of the first message that arrives there or later. A streaming
+    /// response arrives after later messages.
     firsts: Vec<Offset>,
-    /// The number of these arrivals, and of the mentions that were read for them. A sender chooses both.
+    /// The number of these arrivals, and of the mentions that were read for them. A sender chooses
+    /// both.
     reads: Cell<usize>,
 }
 
@@ -172,7 +178,7 @@ impl<'a> Arrivals<'a> {
             .arrivals(after)
             .take_while(|arrival| arrival.offset <= through);
         let list: Vec<_> = all
-            .filter(|arrival| !arrival.is_deleted(Offset::MAX) && !arrival.is_empty_answer())
+            .filter(|arrival| !arrival.is_deleted(Offset::MAX) && !arrival.is_empty_response())
             .collect();
         let mut firsts: Vec<_> = list.iter().map(|arrival| arrival.entry.offset).collect();
         for index in (1..firsts.len()).rev() {
@@ -218,7 +224,7 @@ fn mentioned_users(stream: &Stream) -> (Vec<UserId>, usize) {
 /// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
 pub struct UnreadScan {
-    /// They must be the next operations of the copy.
+    /// They must be the next operations of the replica.
     pub operations: Vec<Operation>,
     /// Number of members, messages and mentions that were read.
     pub reads: usize,
@@ -239,12 +245,12 @@ impl PartitionLog {
     /// Returns the user of an inbox, or all members of a room.
     fn readers<'a>(&'a self, key: &'a StreamKey, stream: &Stream) -> Vec<Reader<'a>> {
         if let StreamKey::Inbox(user) = key {
-            return vec![Reader::of_inbox(user, stream)];
+            return vec![Reader::for_inbox(user, stream)];
         }
         let (erased, mut readers) = (self.erased(key), Vec::new());
         for (name, state, _) in self.keyed_of(key, Some(&Key::Members)) {
             let Key::Member(user) = name else { break };
-            readers.extend(record(Some(state), erased).map(|member| Reader::of_room(user, member)));
+            readers.extend(record(Some(state), erased).map(|member| Reader::for_room(user, member)));
         }
         readers
     }
@@ -253,9 +259,9 @@ impl PartitionLog {
     fn reader<'a>(&'a self, key: &StreamKey, user: &'a UserId) -> Option<Reader<'a>> {
         if key.is_room() {
             let member = self.member_record(key, &Key::Member(user.clone()))?;
-            Some(Reader::of_room(user, member))
+            Some(Reader::for_room(user, member))
         } else {
-            Some(Reader::of_inbox(user, self.stream(key)?))
+            Some(Reader::for_inbox(user, self.stream(key)?))
         }
     }
 
@@ -286,7 +292,8 @@ impl PartitionLog {
         let Some(stream) = self.stream(key).filter(|_| self.reports_unread(key)) else {
             return UnreadScan::default();
         };
-        // Earlier scans do not count: an edit or other settings may have made their messages worth a notice since.
+        // Earlier scans do not count: an edit or other settings may have made their messages worth
+        // a notice since.
         let (mentioned, mut reads);
         let readers = if self.is_large_room(key) {
             (mentioned, reads) = mentioned_users(stream);
@@ -299,10 +306,10 @@ impl PartitionLog {
         let listening = readers
             .iter()
             .filter(|reader| reader.alerts != Alerts::None);
-        let told = listening.map(|reader| reader.read.max(reader.notice)).min();
-        let untold = |through| Arrivals::between(stream, told.unwrap_or(Offset::MAX), through);
-        let late = untold(overdue.through);
-        let displacing = untold(if overdue.is_displaced { Offset::MAX } else { 0 });
+        let notified_through = listening.map(|reader| reader.read.max(reader.notice)).min();
+        let unnotified = |through| Arrivals::between(stream, notified_through.unwrap_or(Offset::MAX), through);
+        let late = unnotified(overdue.through);
+        let displacing = unnotified(if overdue.is_displaced { Offset::MAX } else { 0 });
         let is_due = |reader: &Reader<'_>| {
             reader.newest(&late, reader.notice).is_some()
                 || overdue.is_displaced
@@ -330,9 +337,10 @@ impl PartitionLog {
         }
         let mut due: Vec<_> = due.into_values().collect();
         if !replaced.is_empty() {
-            // A slow receiver may take only the first parts before each replacement. So these must not always be the same.
-            let turn = usize::try_from(context.clock.0 % due.len() as u64).unwrap_or(0);
-            due.rotate_left(turn);
+            // A slow receiver may take only the first parts before each replacement. So these must
+            // not always be the same.
+            let rotation = usize::try_from(context.clock.0 % due.len() as u64).unwrap_or(0);
+            due.rotate_left(rotation);
         }
         for reader in due
             .iter_mut()
@@ -343,11 +351,13 @@ impl PartitionLog {
         }
         let all = Arrivals::of(stream, &due, Offset::MAX);
         let mut operations = self.notice_operations(key, &all, due, context);
-        operations.extend((!replaced.is_empty()).then(|| Operation::Settle {
-            consumer: Consumer::Webhook,
-            stream: key.clone(),
-            offsets: replaced.into_iter().collect(),
-        }));
+        if !replaced.is_empty() {
+            operations.push(Operation::Settle {
+                consumer: Consumer::Webhook,
+                stream: key.clone(),
+                offsets: replaced.into_iter().collect(),
+            });
+        }
         reads += late.reads.get() + displacing.reads.get() + all.reads.get();
         UnreadScan {
             operations,
@@ -356,13 +366,14 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that make up for an `unread` at this offset that is given up: its users
-    /// get one for their newest message from another sender. Otherwise a sender whose events are given
-    /// up could keep its recipients from hearing of anybody's messages. They must be the next
-    /// operations of the copy.
+    /// Returns the operations that make up for an `unread` at this offset that is dropped: its
+    /// users get one for their newest message from another sender. Otherwise a sender whose events
+    /// are dropped could keep its recipients from hearing of anybody's messages. They must be the
+    /// next operations of the replica.
     pub fn substitute_notice_operations(
         &self,
-        (notice, lost): (Offset, &FeedEvent),
+        notice: Offset,
+        lost: &FeedEvent,
         context: NoticeContext,
     ) -> Vec<Operation> {
         let (EventKind::Unread { record, .. }, Some(stream)) =
@@ -374,20 +385,21 @@ impl PartitionLog {
         let arrived = ending.map_or(record.position.offset, |ending| ending.offset);
         let mut readers = self.recipients(notice, lost);
         let all = Arrivals::of(stream, &readers, notice);
-        let mut of_others = Arrivals::of(stream, &readers, Offset::MAX);
-        of_others
+        let mut from_others = Arrivals::of(stream, &readers, Offset::MAX);
+        from_others
             .list
             .retain(|arrival| arrival.entry.message.from() != record.message.from());
-        // If the event had not the newest message, it was a substitute itself. It gets none, or a full feed would never shrink.
+        // If the event had not the newest message, it was a substitute itself. It gets none, or a
+        // full feed would never shrink.
         readers.retain(|reader| reader.newest(&all, arrived).is_none());
         for reader in &mut readers {
             reader.notice = 0;
         }
-        self.notice_operations(&lost.stream, &of_others, readers, context)
+        self.notice_operations(&lost.stream, &from_others, readers, context)
     }
 
     /// Returns one event for each of these arrivals that is the newest one for some of the readers.
-    /// Their memberships follow, so no copy has the offset of a notice without its event.
+    /// Their memberships follow, so no replica has the offset of a notice without its event.
     fn notice_operations(
         &self,
         key: &StreamKey,

@@ -1,10 +1,10 @@
-//! Versions, which order changes that different owners have made.
+//! Versions, which order changes made by different owners.
 
 /// A reading of a hybrid logical clock (Kulkarni et al., *Logical Physical Clocks*, 2014), packed
 /// into one number: microseconds since the Unix epoch, and one more than the version before where
 /// the clock has not moved on.
 ///
-/// A change that an owner makes has a higher version than everything in its copy, whatever its
+/// A change that an owner makes has a higher version than everything in its replica, whatever its
 /// clock says. Changes that their owners could not both see, such as those in a backup or in
 /// different partitions, are ordered by the clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,13 +1,12 @@
-//! Saves and restores tallies and memberships.
+//! Backup and restore of tallies and memberships.
 //!
-//! A restored message keeps its number. So the counts of members stay valid, and a restore computes
-//! their read positions from the counts. The indexes of users are not saved: restored memberships
-//! are pending, so the owner writes them to the indexes again.
+//! A restored message keeps its sequence number, so each member's read count stays valid and the
+//! restore derives the read position from it. Users' room indexes are not saved. Instead,
+//! memberships are restored as pending, which makes the owner index them again.
 //!
-//! A backup has the members of a room after its messages. Until they are restored,
-//! [`Tally::awaits_members`] gives the room the limits of a conversation. The members may be
-//! removed before the backup reaches them, so the backup ends each room with an empty tally, which
-//! clears that flag in any case.
+//! A room's members follow its messages in a backup. Until they arrive, [`Tally::awaits_members`]
+//! applies conversation limits to the room. Because the members may be removed before the backup
+//! reaches them, each room ends with an empty tally that clears the flag regardless.
 
 use std::sync::Arc;
 
@@ -27,7 +26,7 @@ fn state_of(version: Version, tally: Tally) -> Versioned {
     Versioned { version, value }
 }
 
-/// Returns the state of a membership after a restore: of the copy's own state and the saved one,
+/// Returns the state of a membership after a restore: of the replica's own state and the saved one,
 /// that with the higher version. A saved membership becomes pending and loses its read position,
 /// because offsets from another cluster mean nothing here.
 fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
@@ -56,9 +55,11 @@ impl PartitionLog {
         match (&entry.key, &mut entry.state.value) {
             (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
             (Key::Member(user), Value::Member(member)) => {
-                // A backup has no endings. So the count goes back before the answers whose end the member has not read.
+                // A backup has no endings. So the count goes back before the streaming responses
+                // whose end the member has not read.
                 self.rewind_to_unread_endings(&entry.stream, user, member);
-                // A restore needs to know only whether a notice has told the member of all messages.
+                // A restore needs to know only whether a notice has told the member of all
+                // messages.
                 let is_notified = member.notice > self.last_offset(&entry.stream);
                 (member.read, member.notice) = (0, is_notified.into());
             }
@@ -111,18 +112,18 @@ impl PartitionLog {
         room: &StreamKey,
         saved: &Versioned,
     ) -> Option<Operation> {
-        let Value::Tally(theirs) = &saved.value else {
+        let Value::Tally(saved_tally) = &saved.value else {
             return None;
         };
         let own = self.tally(room).zip(self.keyed(room, &Key::Tally));
         let version = own.map_or(saved.version, |(_, state)| state.version);
         let first = self.first_tally(room, self.clock);
         let mut tally = own.map_or(&first, |(tally, _)| tally).clone();
-        if theirs.number > tally.number {
-            (tally.number, tally.offset) = (theirs.number, self.end() + 1);
+        if saved_tally.number > tally.number {
+            (tally.number, tally.offset) = (saved_tally.number, self.end() + 1);
         }
         // A room that has got members meanwhile may have given these numbers to other messages.
-        let uncounted = theirs.uncounted.iter().filter(|_| version == saved.version);
+        let uncounted = saved_tally.uncounted.iter().filter(|_| version == saved.version);
         tally.recount(&Recount {
             uncounted: uncounted.copied().collect(),
             dropped: if tally.trail.is_empty() {
@@ -132,7 +133,7 @@ impl PartitionLog {
             },
             stored_from: 0,
         });
-        tally.awaits_members = theirs.awaits_members && self.count_live(room) == 0;
+        tally.awaits_members = saved_tally.awaits_members && self.count_live(room) == 0;
         let is_new = own.is_none_or(|(own, _)| *own != tally);
         is_new.then(|| Self::put_operation(room, Key::Tally, state_of(version, tally)))
     }
@@ -146,7 +147,7 @@ impl PartitionLog {
         saved: &Versioned,
     ) -> Vec<Operation> {
         let own = self.keyed(room, &key);
-        let is_taken = own.is_none_or(|own| own.version < saved.version);
+        let is_saved_newer = own.is_none_or(|own| own.version < saved.version);
         let (mut state, mut operations) = (restored(own, saved), Vec::new());
         if let (Value::Member(member), Some((saved, _))) =
             (&mut state.value, record(Some(saved), None))
@@ -157,7 +158,7 @@ impl PartitionLog {
                 (member.count, member.has_read) = (count, saved.has_read);
                 member.read = member.read.max(self.offset_of(room, count));
             }
-            if is_taken {
+            if is_saved_newer {
                 member.details = saved.details.between(member.count, self.last_number(room));
                 // The restored messages must not cause the same push again.
                 member.notice = if saved.notice > 0 { self.end() } else { 0 };

@@ -18,7 +18,7 @@ const BUDGET: usize = 160_000;
 struct Node {
     now: Millis,
     budget: Arc<Budget>,
-    copies: Vec<PartitionLog>,
+    replicas: Vec<PartitionLog>,
     evictor: Evictor,
     /// A partition whose owner gets no requests.
     unreachable: Option<PartitionId>,
@@ -28,13 +28,13 @@ impl Node {
     fn new(user_percent: u8) -> Self {
         let budget = Arc::new(Budget::new(BUDGET, user_percent));
         let open = |_| {
-            let mut copy = PartitionLog::new(&budget);
-            copy.open(EpochId::numbered(1), false);
-            copy
+            let mut replica = PartitionLog::new(&budget);
+            replica.open(EpochId::numbered(1), false);
+            replica
         };
         Self {
             now: 0,
-            copies: (0..3).map(open).collect(),
+            replicas: (0..3).map(open).collect(),
             budget,
             evictor: Evictor::default(),
             unreachable: None,
@@ -43,7 +43,7 @@ impl Node {
 
     fn apply(&mut self, partition: usize, operation: &Operation) -> Offset {
         self.now += 1;
-        self.copies[partition].apply(self.now, operation)
+        self.replicas[partition].apply(self.now, operation)
     }
 
     fn append(&mut self, partition: usize, stream: &StreamKey, message: Message) -> Offset {
@@ -72,22 +72,22 @@ impl Node {
         let surveys = self.evictor.begin(self.now, &self.budget.shortages());
         let count = surveys.len();
         for mut survey in surveys {
-            for (id, copy) in (0..).zip(&self.copies) {
-                survey.read(PartitionId(id), copy);
+            for (id, replica) in (0..).zip(&self.replicas) {
+                survey.read(PartitionId(id), replica);
             }
             let EvictionPlan {
                 mut through, user, ..
             } = self.evictor.finish(self.now, survey);
             through.retain(|partition, _| Some(*partition) != self.unreachable);
             for (partition, offset) in through {
-                let copy = &self.copies[partition.get()];
+                let replica = &self.replicas[partition.get()];
                 let eviction = Eviction {
-                    of_conversations: false,
+                    for_conversations: false,
                     partition,
-                    through: copy.history().position(offset),
+                    through: replica.history().position(offset),
                     user: user.clone(),
                 };
-                for operation in eviction.operations(copy, |_, stream| stream.read) {
+                for operation in eviction.operations(replica, |_, stream| stream.read) {
                     self.apply(partition.get(), &operation);
                 }
             }
@@ -97,7 +97,7 @@ impl Node {
 
     /// Returns the numbers of the stored messages, in order.
     fn stored(&self) -> Vec<usize> {
-        let streams = self.copies.iter().flat_map(PartitionLog::streams);
+        let streams = self.replicas.iter().flat_map(PartitionLog::streams);
         let entries = streams.flat_map(|(_, stream)| stream.after(0));
         let messages = entries.map(|entry| &entry.message);
         let mut numbers: Vec<usize> = messages
@@ -112,24 +112,24 @@ fn inbox(number: usize) -> StreamKey {
     StreamKey::Inbox(UserId::new(&format!("u{number}")).unwrap())
 }
 
-/// Returns a message of about 1 KB, whose id is `number`.
+/// Returns a message of about 1 KB, whose ID is `number`.
 fn message(from: &str, number: usize) -> Message {
     let (from, body) = (UserId::new(from).unwrap(), "1".repeat(800));
     Message::new(&from, &number.to_string(), &body, 0, false)
 }
 
-fn of_backend(from: &str, number: usize) -> Message {
+fn from_backend(from: &str, number: usize) -> Message {
     let mut message = message(from, number);
-    message.mark_of_backend();
+    message.set_from_backend();
     message
 }
 
 #[test]
-fn the_oldest_history_of_all_partitions_goes_first_and_unread_messages_stay() {
+fn evicts_the_oldest_history_first_and_keeps_unread_messages() {
     let mut node = Node::new(100);
-    node.append(0, &inbox(99), of_backend("shop", 0));
+    node.append(0, &inbox(99), from_backend("shop", 0));
     for number in 1..=400 {
-        let next = of_backend("shop", number);
+        let next = from_backend("shop", number);
         assert_eq!(node.budget.check_fits(next.charge()), Ok(()), "{number}");
         node.deliver(number % 3, &inbox(number % 6), next);
         node.tick();
@@ -137,15 +137,15 @@ fn the_oldest_history_of_all_partitions_goes_first_and_unread_messages_stay() {
     let stored = node.stored();
     assert_eq!(stored[0], 0, "the unread message");
     assert_eq!(stored[1..], (stored[1]..=400).collect::<Vec<_>>());
-    let taken = node.budget.usage().total();
-    assert!((BUDGET * 5 / 6..BUDGET).contains(&taken), "{taken}");
+    let used = node.budget.usage().total();
+    assert!((BUDGET * 5 / 6..BUDGET).contains(&used), "{used}");
 }
 
 #[test]
-fn a_full_share_evicts_only_the_history_of_that_user() {
+fn full_quota_evicts_only_that_users_history() {
     let mut node = Node::new(25);
     node.deliver(0, &inbox(0), message("alice", 0));
-    node.deliver(0, &inbox(0), of_backend("eve", 1));
+    node.deliver(0, &inbox(0), from_backend("eve", 1));
     node.append(0, &inbox(1), message("eve", 2));
     for number in 3..200 {
         let next = message("eve", number);
@@ -157,19 +157,19 @@ fn a_full_share_evicts_only_the_history_of_that_user() {
     assert_eq!(stored[..3], [0, 1, 2]);
     assert_eq!(stored[3..], (stored[3]..200).collect::<Vec<_>>());
     assert!(node.budget.usage_of(Author::user("eve")).total() <= BUDGET / 4);
-    let low_watermark = node.copies[0].low_watermark(&inbox(0));
+    let low_watermark = node.replicas[0].low_watermark(&inbox(0));
     assert!(
         low_watermark > 100,
-        "readers learn of the gap: {low_watermark}"
+        "readers must see the gap: {low_watermark}"
     );
 }
 
 #[test]
-fn only_promised_data_rejects_a_message_and_history_makes_it_wait() {
+fn pinned_data_rejects_messages_but_history_only_delays_them() {
     let mut node = Node::new(100);
     let mut fill = |is_read: bool, first: usize| {
         for number in first.. {
-            let next = of_backend("shop", number);
+            let next = from_backend("shop", number);
             if let Err(outcome) = node.budget.check_fits(next.charge()) {
                 node.tick();
                 let again = node.budget.check_fits(next.charge());
@@ -183,7 +183,7 @@ fn only_promised_data_rejects_a_message_and_history_makes_it_wait() {
             }
             node.now += PAUSE_MS;
         }
-        unreachable!("the budget has an end")
+        unreachable!("the budget is finite")
     };
     assert!(matches!(fill(true, 0), (Outcome::Busy, Ok(()), 1..)));
     let rejection = Outcome::NodeFull;
@@ -191,12 +191,12 @@ fn only_promised_data_rejects_a_message_and_history_makes_it_wait() {
 }
 
 #[test]
-fn younger_history_goes_if_the_oldest_cannot() {
+fn evicts_newer_history_if_the_oldest_is_stuck() {
     let mut node = Node::new(100);
     node.unreachable = Some(PartitionId(0));
     for number in 0..145 {
         let partition = usize::from(number >= 50);
-        node.deliver(partition, &inbox(partition), of_backend("shop", number));
+        node.deliver(partition, &inbox(partition), from_backend("shop", number));
     }
     assert_eq!(node.tick(), 1);
     assert_eq!(node.tick(), 1);
@@ -210,16 +210,16 @@ fn younger_history_goes_if_the_oldest_cannot() {
 }
 
 #[test]
-fn an_account_with_little_history_is_seldom_surveyed() {
+fn rarely_surveys_an_account_with_little_history() {
     let mut node = Node::new(100);
     for number in 0..147 {
-        node.append(0, &inbox(0), of_backend("shop", number));
+        node.append(0, &inbox(0), from_backend("shop", number));
     }
     let mut surveys = 0;
     for number in 1000..1020 {
         let shop = UserId::new("shop").unwrap();
         let mut small = Message::new(&shop, &number.to_string(), "1", 0, false);
-        small.mark_of_backend();
+        small.set_from_backend();
         node.deliver(1, &inbox(1), small);
         node.now += PAUSE_MS / 10;
         surveys += node.tick() + node.tick();
@@ -228,7 +228,7 @@ fn an_account_with_little_history_is_seldom_surveyed() {
 }
 
 #[test]
-fn a_user_with_a_full_share_cannot_cause_a_survey_with_each_message() {
+fn user_at_quota_cannot_trigger_a_survey_per_message() {
     let mut node = Node::new(50);
     for number in 0..56 {
         node.append(0, &inbox(0), message("eve", number));
@@ -241,26 +241,26 @@ fn a_user_with_a_full_share_cannot_cause_a_survey_with_each_message() {
 }
 
 #[test]
-fn a_request_about_another_history_removes_nothing() {
+fn ignores_requests_from_another_history() {
     let mut node = Node::new(100);
     node.deliver(0, &inbox(0), message("alice", 0));
-    let copy = &node.copies[0];
+    let replica = &node.replicas[0];
     let mut eviction = Eviction {
-        of_conversations: false,
+        for_conversations: false,
         partition: PartitionId(0),
-        through: copy.history().position(copy.end()),
+        through: replica.history().position(replica.end()),
         user: None,
     };
-    assert_eq!(eviction.operations(copy, |_, stream| stream.read).len(), 1);
+    assert_eq!(eviction.operations(replica, |_, stream| stream.read).len(), 1);
     eviction.through.epoch.number += 1;
-    assert_eq!(eviction.operations(copy, |_, stream| stream.read), []);
+    assert_eq!(eviction.operations(replica, |_, stream| stream.read), []);
 }
 
 proptest! {
-    /// An error in these sums would stay for the life of the process, and refuse messages in the
+    /// An error in these sums would stay for the life of the process, and reject messages in the
     /// end.
     #[test]
-    fn the_accounts_match_the_messages_after_any_operations(
+    fn accounts_match_stored_messages_after_any_operations(
         steps in prop::collection::vec((0..6_u8, 0..3_usize, 0..60_u64), 1..60),
     ) {
         let mut node = Node::new(100);
@@ -280,16 +280,16 @@ proptest! {
             };
             node.apply(0, &operation);
         }
-        let mut expected = Usage::promised(ids);
-        for (key, stream) in node.copies[0].streams() {
+        let mut expected = Usage::pinned(ids);
+        for (key, stream) in node.replicas[0].streams() {
             for entry in stream.after(0) {
                 let is_history = key.is_room() || entry.offset <= stream.read;
-                let part = if is_history { &mut expected.history } else { &mut expected.promised };
+                let part = if is_history { &mut expected.history } else { &mut expected.pinned };
                 *part += entry.message.charge().1;
             }
         }
         prop_assert_eq!(node.budget.usage_of(Author::user("eve")), expected);
-        node.copies.clear();
+        node.replicas.clear();
         prop_assert_eq!(node.budget.usage(), Usage::NONE);
         prop_assert_eq!(node.budget.usage_of(Author::user("eve")), Usage::NONE);
     }

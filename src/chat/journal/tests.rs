@@ -1,5 +1,4 @@
-//! The pure half of the disk: what the journal lets in, and what records restore if some of them
-//! are missing.
+//! Tests of journal backpressure, and of replay with missing records. None of them touches a disk.
 
 use proptest::prelude::*;
 use ringpost_base::id::{StreamKey, UserId};
@@ -21,72 +20,72 @@ fn inbox(number: u64) -> StreamKey {
     StreamKey::Inbox(UserId::new(&format!("user{number}")).unwrap())
 }
 
-fn append(copy: &mut PartitionLog, to: u64, bytes: usize) {
-    let (stream, message) = (inbox(to), message("alice", copy.end(), bytes));
+fn append(replica: &mut PartitionLog, to: u64, bytes: usize) {
+    let (stream, message) = (inbox(to), message("alice", replica.end(), bytes));
     let operation = Operation::Append {
         reactions: crate::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,
-        version: copy.next_version(Version::default()),
+        version: replica.next_version(Version::default()),
         age_ms: 0,
         count: Count::default(),
         is_restored: false,
     };
-    copy.apply(copy.end(), &operation);
+    replica.apply(replica.end(), &operation);
 }
 
 fn opened(journal: &Arc<Journal>) -> PartitionLog {
-    let mut copy = PartitionLog::new(&Arc::default());
-    copy.record(0, journal, PARTITION);
-    copy.open(EpochId::numbered(1), false);
-    copy
+    let mut replica = PartitionLog::new(&Arc::default());
+    replica.record(0, journal, PARTITION);
+    replica.open(EpochId::numbered(1), false);
+    replica
 }
 
-/// Everything that a copy has and claims.
+/// Everything that a replica has and claims.
 #[derive(Debug, PartialEq)]
 struct State {
-    extent: CopyExtent,
+    extent: ReplicaExtent,
     streams: Vec<StreamState>,
     keyed: Vec<KeyedEntry>,
     ids: Vec<(crate::MessageKey, crate::Offset)>,
     meta: SnapshotMeta,
 }
 
-fn state(copy: &PartitionLog) -> State {
-    let keys = copy.changed_after(0);
+fn state(replica: &PartitionLog) -> State {
+    let keys = replica.changed_after(0);
     State {
-        extent: copy.extent.clone(),
+        extent: replica.extent.clone(),
         streams: keys
             .iter()
-            .filter_map(|key| copy.state_of(0, key))
+            .filter_map(|key| replica.state_of(0, key))
             .collect(),
-        keyed: copy.keyed_entries(None).collect(),
-        ids: copy.first_ids(usize::MAX, |_| true),
-        meta: copy.snapshot_meta(),
+        keyed: replica.keyed_entries(None).collect(),
+        ids: replica.first_ids(usize::MAX, |_| true),
+        meta: replica.snapshot_meta(),
     }
 }
 
 fn restore(records: impl IntoIterator<Item = JournalRecord>) -> Option<PartitionLog> {
     let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
-    records.into_iter().for_each(|record| replay.repeat(record));
-    replay.end().remove(&PARTITION)?.pop()
+    records.into_iter().for_each(|record| replay.apply(record));
+    replay.finish().remove(&PARTITION)?.pop()
 }
 
-fn fill(copy: &mut PartitionLog, until: impl Fn() -> bool) {
+fn fill(replica: &mut PartitionLog, until: impl Fn() -> bool) {
     while !until() {
-        append(copy, 0, 60_000);
+        append(replica, 0, 60_000);
     }
 }
 
 #[test]
-fn a_writer_that_is_behind_slows_the_sender_of_a_flood_and_no_other() {
+fn slow_writer_throttles_only_the_flooding_sender() {
     let journal = Arc::new(Journal::new(false));
-    let mut copy = opened(&journal);
+    let mut replica = opened(&journal);
     let (large, small) = (message("loud", 0, 65_536), message("quiet", 0, 100));
     assert!((0..100).all(|_| journal.admits(&large)));
-    fill(&mut copy, || journal.is_behind());
-    append(&mut copy, 0, 60_000);
+    fill(&mut replica, || journal.is_behind());
+    append(&mut replica, 0, 60_000);
     assert!(journal.admits(&large));
     assert!(!journal.admits(&large));
     assert!((0..50).all(|_| journal.admits(&small)));
@@ -94,7 +93,7 @@ fn a_writer_that_is_behind_slows_the_sender_of_a_flood_and_no_other() {
     assert!(journal.is_behind() && journal.admits(&large));
     assert!(!journal.delays_transfers() && !journal.delays_acks());
 
-    fill(&mut copy, || journal.is_full());
+    fill(&mut replica, || journal.is_full());
     assert!(journal.delays_acks() && !journal.admits(&small));
     let all = journal.take(usize::MAX, 0);
     assert_eq!((all.count, all.has_more), (journal.count(), false));
@@ -102,65 +101,65 @@ fn a_writer_that_is_behind_slows_the_sender_of_a_flood_and_no_other() {
 }
 
 #[test]
-fn transfers_get_a_share_of_each_write_until_the_journal_is_full() {
+fn transfers_get_a_quota_per_write_until_the_journal_is_full() {
     let journal = Arc::new(Journal::new(false));
-    let mut copy = opened(&journal);
-    fill(&mut copy, || journal.delays_acks());
+    let mut replica = opened(&journal);
+    fill(&mut replica, || journal.delays_acks());
     for _ in 0..3 {
         assert!(!journal.delays_transfers());
         journal.count_chunk(TRANSFER_BYTES);
         assert!(journal.delays_transfers());
         journal.take(1, 0);
     }
-    fill(&mut copy, || journal.is_full());
+    fill(&mut replica, || journal.is_full());
     assert!(journal.delays_transfers());
 }
 
 #[test]
-fn dropped_changes_are_not_taken_and_do_not_count() {
+fn dropped_changes_never_count_as_written() {
     let journal = Arc::new(Journal::new(true));
-    let mut copy = opened(&journal);
+    let mut replica = opened(&journal);
     let before = journal.take(usize::MAX, 0).count;
     journal.take_changed();
-    append(&mut copy, 0, 1);
+    append(&mut replica, 0, 1);
     journal.suspend();
-    append(&mut copy, 0, 1);
+    append(&mut replica, 0, 1);
     let taken = journal.take(usize::MAX, 0);
     assert_eq!((taken.records, taken.count), (Vec::new(), before));
     assert!(journal.resume());
     assert_eq!(journal.take_changed(), [PARTITION]);
 
     journal.close();
-    append(&mut copy, 0, 1);
+    append(&mut replica, 0, 1);
     assert_eq!(journal.take(usize::MAX, 0).count, journal.count() - 1);
 }
 
 #[test]
-fn one_large_stream_is_cut_into_bounded_parts_and_counts_in_the_budget_as_before() {
+fn checkpoint_splits_a_large_stream_and_preserves_its_memory_usage() {
     let journal = Arc::new(Journal::new(false));
-    let mut copy = opened(&journal);
-    (0..2000).for_each(|_| append(&mut copy, 0, 100));
-    copy.commit(copy.end());
-    let records = journal.checkpoint(PARTITION, [&copy].into_iter(), 5000, 0, 4096);
+    let mut replica = opened(&journal);
+    (0..2000).for_each(|_| append(&mut replica, 0, 100));
+    replica.commit(replica.end());
+    let records = journal.checkpoint(PARTITION, [&replica].into_iter(), 5000, 0, 4096);
     for record in &records {
         let bytes: usize = record.all.iter().map(|(_, change)| change.size()).sum();
         assert!(bytes < 2 * 4096, "{bytes}");
     }
     let restored = restore(records).unwrap();
-    assert_eq!(state(&restored), state(&copy));
-    assert_eq!(restored.budget.usage(), copy.budget.usage());
+    assert_eq!(state(&restored), state(&replica));
+    assert_eq!(restored.budget.usage(), replica.budget.usage());
     let budget = Arc::clone(&restored.budget);
     drop(restored);
     assert_eq!(budget.usage(), Budget::default().usage());
 }
 
 #[test]
-fn a_new_copy_claims_nothing_until_all_of_it_is_written() {
-    let mut copy = opened(&Arc::default());
-    (0..20).for_each(|to| append(&mut copy, to, 60_000));
-    copy.commit(copy.end());
+fn does_not_restore_a_partially_written_replica() {
+    let mut replica = opened(&Arc::default());
+    (0..20).for_each(|to| append(&mut replica, to, 60_000));
+    replica.commit(replica.end());
     let journal = Arc::new(Journal::new(false));
-    copy.record(100, &journal, PARTITION);
+    replica.record(100, &journal, PARTITION);
     let mut records = Vec::new();
     loop {
         assert!(restore(records.clone()).is_none());
@@ -171,91 +170,91 @@ fn a_new_copy_claims_nothing_until_all_of_it_is_written() {
         }
     }
     assert!(records.len() > 5);
-    assert_eq!(state(&restore(records).unwrap()), state(&copy));
+    assert_eq!(state(&restore(records).unwrap()), state(&replica));
 }
 
-fn kept(copy: &PartitionLog) -> Vec<KeptOperation> {
-    copy.kept_after(0).cloned().collect()
+fn retained(replica: &PartitionLog) -> Vec<RetainedOperation> {
+    replica.retained_after(0).cloned().collect()
 }
 
 #[test]
-fn a_replayed_copy_keeps_the_same_operations_with_or_without_a_checkpoint() {
+fn replay_retains_the_same_operations_with_or_without_a_checkpoint() {
     let mut owner = opened(&Arc::default());
     (0..3).for_each(|to| append(&mut owner, to, 1));
-    for (has_gap, kept_from) in [(false, 7), (true, 3)] {
+    for (has_gap, retained_from) in [(false, 7), (true, 3)] {
         for checkpoint_after in [None, Some(5), Some(9)] {
             let journal = Arc::new(Journal::new(false));
-            let mut copy = PartitionLog::new(&Arc::default());
-            copy.record(0, &journal, PARTITION);
+            let mut replica = PartitionLog::new(&Arc::default());
+            replica.record(0, &journal, PARTITION);
             if has_gap {
-                copy.skip_to(owner.history(), 3);
+                replica.skip_to(owner.history(), 3);
             } else {
-                copy.continue_with(0, owner.history(), &kept(&owner));
+                replica.continue_with(0, owner.history(), &retained(&owner));
             }
             let mut records = Vec::new();
-            while copy.end() < 9 {
-                copy.commit(copy.end() - 1);
-                append(&mut copy, 0, 1);
-                if checkpoint_after == Some(copy.end()) {
+            while replica.end() < 9 {
+                replica.commit(replica.end() - 1);
+                append(&mut replica, 0, 1);
+                if checkpoint_after == Some(replica.end()) {
                     // The checkpoint replaces all records so far.
                     journal.take(usize::MAX, 0);
-                    records = journal.checkpoint(PARTITION, [&copy].into_iter(), 100, 0, 200);
+                    records = journal.checkpoint(PARTITION, [&replica].into_iter(), 100, 0, 200);
                 }
             }
             records.extend(journal.take(usize::MAX, 0).records);
             let restored = restore(records).unwrap();
-            assert_eq!(restored.kept_from(), kept_from, "{checkpoint_after:?}");
-            assert_eq!(kept(&restored), kept(&copy), "{checkpoint_after:?}");
-            assert_eq!(state(&restored), state(&copy), "{checkpoint_after:?}");
+            assert_eq!(restored.retained_from(), retained_from, "{checkpoint_after:?}");
+            assert_eq!(retained(&restored), retained(&replica), "{checkpoint_after:?}");
+            assert_eq!(state(&restored), state(&replica), "{checkpoint_after:?}");
         }
     }
 }
 
 #[test]
-fn a_commit_that_no_operation_has_followed_is_forgotten_in_a_replay() {
+fn replay_loses_a_commit_with_no_later_operation() {
     let journal = Arc::new(Journal::new(false));
-    let mut copy = opened(&journal);
-    append(&mut copy, 0, 1);
-    copy.commit(1);
+    let mut replica = opened(&journal);
+    append(&mut replica, 0, 1);
+    replica.commit(1);
     let restored = restore(journal.take(usize::MAX, 0).records).unwrap();
-    assert_eq!((copy.kept_from(), restored.kept_from()), (1, 0));
+    assert_eq!((replica.retained_from(), restored.retained_from()), (1, 0));
 }
 
 proptest! {
     #[test]
-    fn whichever_records_are_missing_a_copy_gets_a_state_that_it_once_had(
+    fn replay_with_missing_records_restores_an_earlier_state(
         steps in prop::collection::vec((0..10_u8, 0..4_u64), 1..60),
         missing in prop::collection::vec(any::<prop::sample::Index>(), 0..3),
     ) {
         let journal = Arc::new(Journal::new(false));
-        let mut copy = opened(&journal);
-        let mut states = vec![state(&copy)];
+        let mut replica = opened(&journal);
+        let mut states = vec![state(&replica)];
         let (mut checkpoint, mut changes) = (Vec::new(), Vec::new());
         for (kind, to) in steps {
-            let (stream, through) = (inbox(to), copy.end().saturating_sub(to));
+            let (stream, through) = (inbox(to), replica.end().saturating_sub(to));
             match kind {
-                0 => checkpoint = journal.checkpoint(PARTITION, [&copy].into_iter(), 100, 0, 200),
+                0 => checkpoint = journal.checkpoint(PARTITION, [&replica].into_iter(), 100, 0, 200),
                 1 => changes.extend(journal.take(1000, 0).records),
-                2 => _ = copy.apply(0, &Operation::Read { stream, through }),
+                2 => _ = replica.apply(0, &Operation::Read { stream, through }),
                 3 => {
                     let offsets = (1..=through).collect();
-                    copy.apply(0, &Operation::Evict { stream, offsets });
+                    replica.apply(0, &Operation::Evict { stream, offsets });
                 }
                 4 => {
-                    let state = Versioned::removed(copy.next_version(Version::default()));
-                    copy.apply(0, &Operation::Put { stream, key: Key::Messages, state, through });
+                    let state = Versioned::removed(replica.next_version(Version::default()));
+                    replica.apply(0, &Operation::Put { stream, key: Key::Messages, state, through });
                 }
-                5 => _ = copy.apply(0, &Operation::Age { by_ms: 10, longest_ms: 100 }),
-                _ => append(&mut copy, to, 50),
+                5 => _ = replica.apply(0, &Operation::Age { by_ms: 10, longest_ms: 100 }),
+                _ => append(&mut replica, to, 50),
             }
-            states.push(state(&copy));
+            states.push(state(&replica));
         }
         changes.extend(journal.take(usize::MAX, 0).records);
         let mut records = [checkpoint, changes].concat();
-        prop_assert_eq!(state(&restore(records.clone()).unwrap()), state(&copy));
-        for place in missing {
+        prop_assert_eq!(state(&restore(records.clone()).unwrap()), state(&replica));
+        for position in missing {
             if !records.is_empty() {
-                records.remove(place.index(records.len()));
+                records.remove(position.index(records.len()));
             }
         }
         if let Some(restored) = restore(records) {

@@ -4,8 +4,8 @@ use super::*;
 use crate::limits::PERIODS;
 
 const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 100,
-    waiting_bytes_max: 1 << 20,
+    unread_max: 100,
+    unread_bytes_max: 1 << 20,
     read_max: 2,
     read_bytes_max: 1 << 20,
     age_max_ms: 1000,
@@ -20,7 +20,7 @@ const SHARES: Shares = Shares {
 fn message_from(from: &str) -> Message {
     let mut message = Message::new(&UserId::new(from).unwrap(), "m", "1", 0, false);
     if from == "backend" {
-        message.mark_of_backend();
+        message.set_from_backend();
     }
     message
 }
@@ -34,8 +34,8 @@ fn append_to(stream: &mut Stream, from: &str) -> Offset {
     offset
 }
 
-/// Appends messages from this sender until the stream refuses one. Returns their number and the
-/// refusal.
+/// Appends messages from this sender until the stream rejects one. Returns their number and the
+/// rejection.
 fn fill(stream: &mut Stream, from: &str) -> (usize, Outcome) {
     let mut count = 0;
     loop {
@@ -52,34 +52,34 @@ fn offsets<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<Offset> {
 }
 
 #[test]
-fn each_user_has_a_share_of_an_inbox_and_backends_may_fill_it() {
+fn users_have_an_inbox_quota_but_backends_do_not() {
     let mut stream = Stream::new(None, 0);
     for user in ["alice", "bob", "carol"] {
         assert_eq!(fill(&mut stream, user), (30, Outcome::OverInboxShare));
     }
     assert_eq!(fill(&mut stream, "dave"), (10, Outcome::InboxFull));
     assert_eq!(fill(&mut stream, "backend"), (100, Outcome::InboxFull));
-    let of_room = stream.admit(&message_from("dave"), true, &LIMITS, SHARES);
-    assert_eq!(of_room, Err(Outcome::Busy));
+    let room_outcome = stream.admit(&message_from("dave"), true, &LIMITS, SHARES);
+    assert_eq!(room_outcome, Err(Outcome::Busy));
 }
 
 #[test]
-fn messages_that_are_read_at_once_are_bounded_by_their_remembered_ids() {
+fn id_limit_bounds_messages_that_are_read_immediately() {
     let mut stream = Stream::new(None, 0);
-    let takes = |stream: &Stream| stream.admit(&message_from("backend"), false, &LIMITS, SHARES);
+    let admit = |stream: &Stream| stream.admit(&message_from("backend"), false, &LIMITS, SHARES);
     for _ in 0..LIMITS.ids_max {
-        assert_eq!(takes(&stream), Ok(Vec::new()));
+        assert_eq!(admit(&stream), Ok(Vec::new()));
         let offset = append_to(&mut stream, "backend");
         stream.mark_read(offset);
     }
-    assert_eq!(takes(&stream), Err(Outcome::InboxFull));
+    assert_eq!(admit(&stream), Err(Outcome::InboxFull));
     let recent = stream.recent.as_mut().unwrap();
     (0..PERIODS).for_each(|_| recent.next_period());
-    assert_eq!(takes(&stream), Ok(Vec::new()));
+    assert_eq!(admit(&stream), Ok(Vec::new()));
 }
 
 #[test]
-fn a_new_message_displaces_the_oldest_of_its_own_share_or_else_of_its_kind() {
+fn displaces_own_messages_at_quota_and_otherwise_the_oldest_of_the_same_origin() {
     let mut stream = Stream::new(None, 0);
     for from in ["backend", "alice", "bob", "carol", "dave"] {
         fill(&mut stream, from);
@@ -90,18 +90,18 @@ fn a_new_message_displaces_the_oldest_of_its_own_share_or_else_of_its_kind() {
     };
     let displaced = |from| stream.admit(&message_from(from), false, &limits, SHARES);
     assert_eq!(displaced("backend"), Ok(vec![1]));
-    assert_eq!(displaced("dave"), Ok(vec![101]), "below the share");
-    assert_eq!(displaced("bob"), Ok(vec![131]), "at the share");
+    assert_eq!(displaced("dave"), Ok(vec![101]), "below the quota");
+    assert_eq!(displaced("bob"), Ok(vec![131]), "at the quota");
 }
 
 #[test]
-fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
+fn removes_surplus_read_messages_and_expired_messages() {
     let mut stream = Stream::new(None, 0);
     (0..5).for_each(|_| _ = append_to(&mut stream, "alice"));
     assert!(!stream.has_surplus(&LIMITS));
     assert_eq!(stream.mark_read(4), 4);
     assert!(stream.has_surplus(&LIMITS));
-    assert_eq!(stream.surplus(&LIMITS, 30, (Offset::MAX, None)), [1, 2]);
+    assert_eq!(stream.surplus(&LIMITS, 30, Offset::MAX, None), [1, 2]);
     assert_eq!(offsets(&stream.remove(2, |_| true)), [1, 2]);
     assert_eq!(
         (stream.has_surplus(&LIMITS), stream.low_watermark),
@@ -112,7 +112,7 @@ fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
 }
 
 #[test]
-fn history_gives_way_from_a_user_over_its_share_first_and_then_from_its_beginning() {
+fn trims_users_over_quota_first_then_the_oldest_messages() {
     let limits = StreamLimits {
         read_max: 100,
         ..LIMITS
@@ -123,7 +123,7 @@ fn history_gives_way_from_a_user_over_its_share_first_and_then_from_its_beginnin
             (0..*count).for_each(|_| _ = append_to(&mut stream, from));
         }
         stream.mark_read(Offset::MAX);
-        stream.surplus(&limits, 50, (Offset::MAX, None))
+        stream.surplus(&limits, 50, Offset::MAX, None)
     };
     assert_eq!(surplus(&[("ann", 10), ("eve", 93)]), [11, 12, 13]);
     assert_eq!(
@@ -135,17 +135,17 @@ fn history_gives_way_from_a_user_over_its_share_first_and_then_from_its_beginnin
 }
 
 #[test]
-fn the_messages_of_one_sender_can_be_removed() {
+fn removes_messages_by_sender() {
     let mut stream = Stream::new(None, 0);
     for from in ["alice", "bob", "alice", "bob", "alice"] {
         append_to(&mut stream, from);
     }
     stream.mark_read(2);
-    let is_of_alice = |entry: &Entry| entry.message.from() == "alice";
-    assert_eq!(offsets(&stream.remove(4, is_of_alice)), [1, 3]);
+    let is_from_alice = |entry: &Entry| entry.message.from() == "alice";
+    assert_eq!(offsets(&stream.remove(4, is_from_alice)), [1, 3]);
     assert_eq!(offsets(stream.after(0)), [2, 4, 5]);
     assert_eq!(stream.low_watermark, 3);
-    assert_eq!(stream.waiting().messages, 2);
+    assert_eq!(stream.unread().messages, 2);
 }
 
 fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
@@ -160,7 +160,7 @@ fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
 }
 
 #[test]
-fn a_search_in_a_long_stream_looks_at_few_messages() {
+fn lookup_in_a_long_stream_checks_few_messages() {
     let mut stream = Stream::default();
     (1..=10_000).for_each(|number| stream.push(entry_of(number, &number.to_string(), number)));
     for id in ["unknown", "1"] {
@@ -172,7 +172,7 @@ fn a_search_in_a_long_stream_looks_at_few_messages() {
 
 proptest::proptest! {
     #[test]
-    fn a_search_finds_what_a_scan_finds(
+    fn lookup_matches_a_linear_scan(
         steps in proptest::collection::vec((0..8_u8, 0..12_u64), 1..400),
     ) {
         let mut stream = Stream::default();
