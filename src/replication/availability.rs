@@ -1,5 +1,7 @@
-//! How many partitions are unavailable or being copied. One node computes this for operators, from
-//! its map and its view alone.
+//! Counts unavailable and under-replicated partitions for status reports.
+//!
+//! Any node can compute these counts from its own partition map and gossip view, without contacting
+//! its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +21,8 @@ pub struct Availability {
     /// For each node, the number of unavailable partitions that wait for it or for its missing data
     /// directory. A partition may wait for several nodes.
     pub waiting_for: BTreeMap<NodeId, usize>,
-    /// For each live member, the number of available partitions of which the ring gives it a copy
-    /// that is not in sync yet.
+    /// For each live member, the number of available partitions of which the ring gives it a
+    /// replica that is not in sync yet.
     pub copying: BTreeMap<NodeId, usize>,
 }
 
@@ -34,13 +36,13 @@ impl Availability {
             counts.total += 1;
             if !is_served(entry, members) {
                 counts.unavailable += 1;
-                for node in awaited(entry, members, map) {
+                for node in blocking_nodes(entry, members, map) {
                     *counts.waiting_for.entry(node.clone()).or_default() += 1;
                 }
                 continue;
             }
-            let wanted = placement.preference(view, partition);
-            for process in wanted.iter().take(placement.replicas) {
+            let desired = placement.preference(view, partition);
+            for process in desired.iter().take(placement.replicas) {
                 let member = members.iter().find(|member| member.process == *process);
                 if let Some(member) = member.filter(|member| !entry.is_in_sync(member.incarnation))
                 {
@@ -63,7 +65,7 @@ fn is_served(entry: &Entry, members: &[IncarnationStatus]) -> bool {
 
 /// Returns the nodes for which an unavailable partition waits. There are none if it only waits for
 /// an election.
-fn awaited<'a>(
+fn blocking_nodes<'a>(
     entry: &Entry,
     members: &'a [IncarnationStatus],
     map: &'a PartitionMap,

@@ -1,5 +1,7 @@
-//! A cache of the streams that running backups have not reached yet. If an entry is lost, the owner
-//! lists the streams again.
+//! Caches stream listings between the requests of a running backup.
+//!
+//! A listing records the streams that a backup has yet to visit in one partition. It is only a
+//! cache: if a listing is evicted, the owner lists the streams again.
 
 use std::collections::VecDeque;
 
@@ -30,21 +32,21 @@ struct CachedListing {
 pub(super) struct Listings(VecDeque<CachedListing>);
 
 impl Listings {
-    /// Returns the part of a copy at a cursor.
+    /// Returns the part of a replica at a cursor.
     ///
     /// # Errors
     /// [`Outcome::Busy`] if the next entry is not committed.
     pub fn read(
         &mut self,
         ctx: &Context<'_>,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         committed: Offset,
         cursor: &Cursor,
     ) -> Result<Part, Outcome> {
         let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
         let mut listing = self.take(cursor);
         let now = ClockReading { own_ms, unix_ms };
-        let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);
+        let (streams, next) = replica.save(now, committed, cursor.place.clone(), &mut listing);
         let next = next.map(|place| Cursor { place, ..*cursor });
         if let Some(next) = &next {
             if next == cursor {

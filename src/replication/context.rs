@@ -1,4 +1,5 @@
-//! The settings of partitions, and the state of the node on which they depend.
+//! Partition configuration, and the snapshot of node state that is passed to each
+//! [`PartitionSet`](crate::PartitionSet) call.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use super::step::{IncarnationStatus, LocalDisk};
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
-    /// Number of copies below which new messages are refused. `Context::min_copies` has the number
-    /// in force.
+    /// Number of replicas below which new messages are refused. `Context::min_copies` has the
+    /// number in force.
     pub min_copies: MinCopies,
     /// Limits of an inbox.
     pub inboxes: StreamLimits,
@@ -29,7 +30,7 @@ pub struct PartitionConfig {
     pub conversations: StreamLimits,
     /// Maximum number of members of a room.
     pub room_members_max: usize,
-    /// Time for which repeats of a message are recognised.
+    /// Time for which repeats of a message are recognized.
     pub ids_ms: Millis,
     /// Time for which a node may be absent and still count as a part of the cluster.
     pub absence_ms: Millis,
@@ -50,7 +51,7 @@ pub struct PartitionConfig {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FeedConfig {
     pub filter: FeedFilter,
-    /// Memory for the expendable events in all copies of the node, in bytes.
+    /// Memory for the expendable events in all replicas of the node, in bytes.
     pub bytes_max: usize,
     /// Time after which a message that is not read causes an event.
     pub unread_after_ms: Millis,
@@ -64,10 +65,10 @@ impl PartitionConfig {
         defaults.max(rules.longest_age_ms())
     }
 
-    /// Returns the time for which a node's index keeps a mark about a sender. Only the partition of
+    /// Returns the time for which a node's index keeps a sender tombstone. Only the partition of
     /// the sender's inbox knows when it is forgotten, so in the others it has to outlast the
     /// messages.
-    pub fn sent_marks_ms(&self, rules: &dyn LimitRules) -> Millis {
+    pub fn sender_tombstones_ms(&self, rules: &dyn LimitRules) -> Millis {
         let age_ms = self.age_max_ms(rules).max(self.conversations.age_max_ms);
         self.absence_ms.max(age_ms)
     }
@@ -81,7 +82,7 @@ pub struct Context<'a> {
     /// The wall clock, in microseconds since the Unix epoch. Only this orders the messages of
     /// different partitions.
     pub unix_us: u64,
-    /// The node's index of the marks that remove all messages of a sender.
+    /// The node's index of the tombstones that remove all messages of a sender.
     pub sent: &'a SentMarks,
     /// The members and the ring.
     pub view: &'a View,
@@ -100,7 +101,7 @@ pub struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    /// Returns the number of copies that a message needs now.
+    /// Returns the number of replicas that a message needs now.
     pub fn min_copies(&self) -> usize {
         self.placement.min_copies(self.config.min_copies)
     }
@@ -111,8 +112,8 @@ impl<'a> Context<'a> {
     }
 
     /// Returns true if a partition is unavailable and a failover will not help. That is so if this
-    /// node has lost its majority, if the in-sync copies are absent, or if they are gone and a
-    /// member or a directory that may have a copy is absent.
+    /// node has lost its majority, if the in-sync replicas are absent, or if they are gone and a
+    /// member or a directory that may have a replica is absent.
     pub fn is_waiting(&self, partition: PartitionId) -> bool {
         let (entry, incarnations) = (self.map.entries.of(partition), &self.placement.incarnations);
         let in_sync = || {
@@ -172,10 +173,10 @@ impl<'a> Context<'a> {
     }
 
     /// Returns how long a partition remembers what is not a message.
-    pub(super) fn retention_policy(&self, copy: &PartitionLog) -> RetentionPolicy {
+    pub(super) fn retention_policy(&self, replica: &PartitionLog) -> RetentionPolicy {
         let config = self.config;
         let (inbox_ms, room_ms) = (config.inboxes.age_max_ms, config.rooms.age_max_ms);
-        let conversation_ms = copy
+        let conversation_ms = replica
             .has_tallies()
             .then_some(config.conversations.age_max_ms);
         RetentionPolicy {
@@ -209,14 +210,14 @@ impl<'a> Context<'a> {
     }
 
     /// Returns the owner of a partition, unless that is this node; see [`Placement::owner`].
-    pub fn owner_elsewhere(&self, partition: PartitionId) -> Option<&'a Member> {
+    pub fn remote_owner(&self, partition: PartitionId) -> Option<&'a Member> {
         let owner = self.placement.owner(self.view, self.owners, partition);
         owner.filter(|owner| owner.id != self.view.me)
     }
 
     /// Returns the nodes that know the members of a room: its owner, and the next nodes on the
     /// ring.
-    pub fn holders(&self, name: &str) -> impl Iterator<Item = &'a Member> {
+    pub fn roster_nodes(&self, name: &str) -> impl Iterator<Item = &'a Member> {
         let partition = self.view.partition(name);
         let owner = self.placement.owner(self.view, self.owners, partition);
         let others = self.view.preference(name);
@@ -228,7 +229,7 @@ impl<'a> Context<'a> {
     /// Returns true if this node owns the stream, or is the ring's first node while the map gives
     /// no owner that lives.
     pub fn is_mine(&self, key: &StreamKey) -> bool {
-        self.owner_elsewhere(self.partition(key)).is_none()
+        self.remote_owner(self.partition(key)).is_none()
     }
 
     /// Returns true if this node owns the stream and knows its readers on all other nodes.

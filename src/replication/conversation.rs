@@ -1,4 +1,7 @@
-//! The committed state of a room's members, as its owner shows it.
+//! A read-only view of a room's committed membership state, served by the room's owner.
+//!
+//! A replica applies operations before they commit, so the view consults the member log for the
+//! values that uncommitted operations have overwritten.
 
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::{
@@ -11,12 +14,12 @@ use super::member_log::{MemberChange, MemberLog};
 /// A room that this node serves. It may have no members.
 ///
 /// It shows only committed messages, changes and memberships. The exception is a removal of
-/// messages: its mark takes them from the stream at once, so the last message of a summary may be
-/// an older one, or none, before the mark is committed.
+/// messages: its tombstone takes them from the stream at once, so the last message of a summary may
+/// be an older one, or none, before the tombstone is committed.
 #[derive(Debug, Clone)]
 pub struct Conversation<'a> {
     pub(super) room: StreamKey,
-    pub(super) copy: &'a PartitionLog,
+    pub(super) replica: &'a PartitionLog,
     pub(super) log: &'a MemberLog,
     /// Last offset that readers may see.
     pub committed: Offset,
@@ -25,33 +28,33 @@ pub struct Conversation<'a> {
 impl Conversation<'_> {
     /// Returns the position that clients get for an offset.
     pub fn position(&self, offset: Offset) -> Position {
-        self.copy.history().position(offset)
+        self.replica.history().position(offset)
     }
 
-    /// Returns the committed state of a keyed entry. If the copy has an uncommitted one, the member
-    /// log has the state before it.
+    /// Returns the committed state of a keyed entry. If the replica has an uncommitted one, the
+    /// member log has the state before it.
     fn state(&self, key: &Key) -> Option<&Versioned> {
-        if self.copy.keyed_offset(&self.room, key) <= self.committed {
-            self.copy.keyed(&self.room, key)
+        if self.replica.keyed_offset(&self.room, key) <= self.committed {
+            self.replica.keyed(&self.room, key)
         } else {
             self.log.committed(&self.room, key)
         }
     }
 
     fn erased(&self) -> Option<Version> {
-        self.state(&Key::Members).map(|mark| mark.version)
+        self.state(&Key::Members).map(|tombstone| tombstone.version)
     }
 
     /// Returns the version of the last stored message up to an offset, or 0.
     pub fn version_at(&self, offset: Offset) -> Version {
-        let last = self.copy.last_message(&self.room, offset);
+        let last = self.replica.last_message(&self.room, offset);
         last.map_or_else(Version::default, |entry| entry.version)
     }
 
     /// Returns the number of members.
     pub fn count(&self) -> usize {
         let committed = self.log.committed_members(&self.room);
-        committed.unwrap_or_else(|| self.copy.count_live(&self.room))
+        committed.unwrap_or_else(|| self.replica.count_live(&self.room))
     }
 
     /// Returns a user's membership.
@@ -76,8 +79,8 @@ impl Conversation<'_> {
         (state.version > version && !state.value.is_mark()).then(|| self.data())
     }
 
-    /// Returns true if a mark says that the user is no member. A missing membership alone does not
-    /// prove that, because the owner may have lost it.
+    /// Returns true if a tombstone says that the user is no member. A missing membership alone does
+    /// not prove that, because the owner may have lost it.
     pub fn is_removed(&self, user: &UserId) -> bool {
         let state = self.state(&Key::Member(user.clone()));
         (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
@@ -86,7 +89,7 @@ impl Conversation<'_> {
     /// Returns the position before the first message whose version is after this one, or the last
     /// position.
     pub fn start_after(&self, version: Version) -> Position {
-        let entries = self.copy.stream(&self.room).into_iter();
+        let entries = self.replica.stream(&self.room).into_iter();
         let newest_first = entries
             .flat_map(|stream| stream.through(self.committed))
             .rev();
@@ -101,7 +104,7 @@ impl Conversation<'_> {
     /// versions of dropped messages are not kept, so this is a guess: the room has later messages,
     /// and has dropped one after the last earlier message.
     pub fn may_have_dropped_after(&self, version: Version) -> bool {
-        let entries = self.copy.stream(&self.room).into_iter();
+        let entries = self.replica.stream(&self.room).into_iter();
         let mut newest_first = entries
             .flat_map(|stream| stream.through(self.committed))
             .rev()
@@ -110,13 +113,16 @@ impl Conversation<'_> {
             .peek()
             .is_some_and(|entry| entry.version > version);
         let earlier = newest_first.find(|entry| entry.version <= version);
-        has_later && self.copy.last_dropped(&self.room) > earlier.map_or(0, |entry| entry.offset)
+        has_later && self.replica.last_dropped(&self.room) > earlier.map_or(0, |entry| entry.offset)
     }
 
     /// Returns the members by name, from the first one or from the one that follows `after`.
     pub fn members(&self, after: Option<&UserId>) -> impl Iterator<Item = (&UserId, Membership)> {
         let after = after.map_or(Key::Members, |user| Key::Member(user.clone()));
-        let (entries, erased) = (self.copy.keyed_of(&self.room, Some(&after)), self.erased());
+        let (entries, erased) = (
+            self.replica.keyed_of(&self.room, Some(&after)),
+            self.erased(),
+        );
         entries.filter_map(move |(key, state, offset)| {
             let Key::Member(user) = key else {
                 return None;
@@ -127,9 +133,10 @@ impl Conversation<'_> {
         })
     }
 
-    /// Returns the number of committed messages that a member has not read, and of those that mention it.
+    /// Returns the number of committed messages that a member has not read, and of those that
+    /// mention it.
     fn unread(&self, user: &UserId, member: &MembershipRecord) -> (u64, u64) {
-        let Some(tally) = self.copy.tally(&self.room) else {
+        let Some(tally) = self.replica.tally(&self.room) else {
             return (0, 0);
         };
         // Messages whose delete is not committed yet still count.
@@ -137,13 +144,14 @@ impl Conversation<'_> {
         let before = (!runs.is_empty()).then(|| tally.with_counted_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
         let counter = self
-            .copy
+            .replica
             .counter_for_one(tally, &self.room, member, self.committed);
         let unread = counter.unread(user, member);
-        // The stream loses a message before its drop is committed. Only the latest membership has that mention then.
-        // But a read that is not committed has taken mentions out of it, which only the committed one still has.
+        // The stream loses a message before its drop is committed. Only the latest membership has
+        // that mention then. But a read that is not committed has taken mentions out of it, which
+        // only the committed one still has.
         let latest = self
-            .copy
+            .replica
             .member_record(&self.room, &Key::Member(user.clone()));
         let latest = latest.map_or(member, |(latest, _)| latest);
         let dropped = member.details.mentioned.union(&latest.details.mentioned);
@@ -156,7 +164,7 @@ impl Conversation<'_> {
         let state = self.state(&Key::Member(user.clone()));
         let (record, _) = record(state, self.erased())?;
         let visible_from = membership(state, None)?.visible_from();
-        let stream = self.copy.stream(&self.room);
+        let stream = self.replica.stream(&self.room);
         let last = stream.and_then(|stream| {
             stream
                 .visible(visible_from, self.committed)
@@ -164,9 +172,9 @@ impl Conversation<'_> {
         });
         let (unread, mentions) = self.unread(user, record);
         let served = Served {
-            copy: self.copy,
+            replica: self.replica,
             stream,
-            amendments: self.copy.amendments(&self.room),
+            amendments: self.replica.amendments(&self.room),
             committed: self.committed,
             viewer: Viewer::default(),
         };
@@ -195,7 +203,7 @@ impl Conversation<'_> {
     /// s, after thousands of other changes, or if an earlier owner made them. The caller then has
     /// to check all its members again.
     pub fn changes(&self, after: Offset, through: Offset) -> Option<Vec<MemberChange>> {
-        if self.copy.members_changed(&self.room) <= after {
+        if self.replica.members_changed(&self.room) <= after {
             return Some(Vec::new());
         }
         self.log

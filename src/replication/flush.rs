@@ -1,5 +1,7 @@
-//! Lets a request wait until its operation is on enough disks, whatever `--sync` says. Removals
-//! need that, because a crash must not bring removed data back.
+//! Holds back a response until its operation has been synced to enough disks, regardless of
+//! `--sync`.
+//!
+//! Removals need this, because a crash must not resurrect removed data.
 
 use ringpost_base::error::Outcome;
 use ringpost_chat::{Millis, Offset, Process};
@@ -17,7 +19,7 @@ struct FlushWaiter<T> {
     since: Millis,
     /// The nodes that were asked, each with the attempt under which it follows. `None` is the
     /// owner.
-    asked: Vec<(Option<Process>, Attempt)>,
+    requested: Vec<(Option<Process>, Attempt)>,
     /// The nodes that have the operation on disk.
     flushed: Vec<Option<Process>>,
 }
@@ -54,7 +56,7 @@ impl<T> Flushes<T> {
             offset,
             to,
             since: now,
-            asked: Vec::new(),
+            requested: Vec::new(),
             flushed: Vec::new(),
         });
     }
@@ -62,23 +64,25 @@ impl<T> Flushes<T> {
     /// Handles [`ReplicaMessage::Flushed`]. `from` is `None` for the owner itself.
     pub fn flushed(&mut self, from: Option<Process>, attempt: Attempt, offset: Offset) {
         for waiter in self.0.iter_mut().filter(|waiter| waiter.offset == offset) {
-            if waiter.asked.contains(&(from, attempt)) && !waiter.flushed.contains(&from) {
+            if waiter.requested.contains(&(from, attempt)) && !waiter.flushed.contains(&from) {
                 waiter.flushed.push(from);
             }
         }
     }
 
-    /// Stops counting the disk of a node whose copy the owner removes.
-    pub fn forget(&mut self, node: Process) {
+    /// Stops counting the disk of a node whose replica the owner removes.
+    pub fn remove_node(&mut self, node: Process) {
         for waiter in &mut self.0 {
-            waiter.asked.retain(|(asked, _)| *asked != Some(node));
+            waiter
+                .requested
+                .retain(|(requested, _)| *requested != Some(node));
             waiter.flushed.retain(|flushed| *flushed != Some(node));
         }
     }
 
     /// Sends `Flush` to the nodes that have not got it yet, and answers the requests that are done
-    /// or have timed out. `replicas` returns the replicas that get the operation at an offset, with
-    /// their attempts.
+    /// or have timed out. `replicas` returns the followers that get the operation at an offset,
+    /// with their attempts.
     pub fn advance(
         &mut self,
         step: &mut Step<'_, T>,
@@ -99,12 +103,12 @@ impl<T> Flushes<T> {
                 .into_iter()
                 .map(|(node, attempt)| (Some(node), attempt));
             for (to, attempt) in replicas.chain([(None, 0)]) {
-                // A replica that follows under a new attempt is asked again, because it ignores
-                // requests of the old one.
-                if waiter.asked.contains(&(to, attempt)) {
+                // A follower with a new attempt is asked again, because it ignores requests of the
+                // old one.
+                if waiter.requested.contains(&(to, attempt)) {
                     continue;
                 }
-                waiter.asked.push((to, attempt));
+                waiter.requested.push((to, attempt));
                 match to {
                     Some(replica) => step.send(replica, ReplicaMessage::Flush { attempt, offset }),
                     None => step.out.push(Output::Flush {

@@ -1,4 +1,4 @@
-//! A replica as its owner knows it: how far it is, and whether it still answers.
+//! The owner's record of one follower: its replication progress and whether it is still responding.
 
 use ringpost_chat::{KeptOperation, Millis, Offset, Process};
 use ringpost_cluster::map::Incarnation;
@@ -7,25 +7,25 @@ use super::message::{Attempt, ReplicaMessage};
 use super::snapshot::OutgoingSnapshot;
 use super::step::{Members, Output, Step};
 
-/// A replica is replaced if it owes an answer for longer than this.
-const SILENT_MS: Millis = 1500;
-/// Maximum number of operations in one message to a replica.
+/// A follower is replaced if it owes an answer for longer than this.
+const RESPONSE_TIMEOUT_MS: Millis = 1500;
+/// Maximum number of operations in one message to a follower.
 const APPEND_OPERATIONS_MAX: usize = 64;
 /// An operation of this size, in bytes, begins a new message.
 const OWN_APPEND_BYTES: usize = 4096;
 
-/// How a replica has responded to its owner's last `Follow`.
+/// How a follower has responded to its owner's last `Follow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     /// It has not answered yet.
-    Asked,
+    Pending,
     /// It has refused for now, or messages were lost. It gets nothing before the next `Follow`.
-    Broken,
-    /// Its copy cannot continue the owner's history, but the owner still awaits it. It has to be
+    NeedsFollow,
+    /// Its replica cannot continue the owner's history, but it is still required. It has to be
     /// taken out of the entry before it may be reset (rule 6).
-    Unfit,
-    /// It has applied the operations up to `offset`. `tail` is 0 if its copy is whole. Otherwise
-    /// the copy has all operations only from `tail` on.
+    Incompatible,
+    /// It has applied the operations up to `offset`. `tail` is 0 if its replica is complete.
+    /// Otherwise the replica has all operations only from `tail` on.
     Acked { offset: Offset, tail: Offset },
 }
 
@@ -37,17 +37,17 @@ pub(super) struct Follower {
     pub(super) attempt: Attempt,
     pub(super) progress: Progress,
     /// Time of the last `Follow`.
-    pub(super) ordered_ms: Millis,
-    /// Last time when the replica answered or owed no answer.
-    pub(super) heard_ms: Millis,
-    /// The number of the owner's last `Confirm` when it sent `Follow`. An acknowledgement of that
-    /// `Follow` proves that the replica still obeys this owner, and so counts as the answer.
-    pub(super) asked_before: u64,
-    /// The number of the last `Confirm` that the replica has answered.
+    pub(super) follow_sent_ms: Millis,
+    /// Last time when the follower answered or owed no answer.
+    pub(super) last_response_ms: Millis,
+    /// The number of the owner's last `Confirm` when it sent `Follow`. An acknowledgment of that
+    /// `Follow` proves that the follower still accepts this owner, and so counts as the answer.
+    pub(super) round_at_follow: u64,
+    /// The number of the last `Confirm` that the follower has answered.
     pub(super) confirmed: u64,
-    /// The last commit of which the replica was told.
-    pub(super) told_committed: Offset,
-    /// The owner has reported that the replica is silent.
+    /// The last commit of which the follower was told.
+    pub(super) sent_committed: Offset,
+    /// The owner has reported that the follower is unresponsive.
     pub(super) is_reported: bool,
     /// The transfer of old data to it.
     pub(super) transfer: Option<Box<OutgoingSnapshot>>,
@@ -60,18 +60,18 @@ impl Follower {
             incarnation,
             process,
             attempt: 0,
-            progress: Progress::Broken,
-            ordered_ms: 0,
-            heard_ms: now,
-            asked_before: 0,
+            progress: Progress::NeedsFollow,
+            follow_sent_ms: 0,
+            last_response_ms: now,
+            round_at_follow: 0,
             confirmed: 0,
-            told_committed: 0,
+            sent_committed: 0,
             is_reported: false,
             transfer: None,
         }
     }
 
-    /// Returns the last operation that the replica has acknowledged under the present attempt.
+    /// Returns the last operation that the follower has acknowledged under the present attempt.
     pub(super) fn acked(&self) -> Option<Offset> {
         match self.progress {
             Progress::Acked { offset, .. } => Some(offset),
@@ -79,7 +79,7 @@ impl Follower {
         }
     }
 
-    /// Returns the offset from which the replica has all operations: 0 if its copy is whole.
+    /// Returns the offset from which the follower has all operations: 0 if its replica is complete.
     pub(super) fn tail(&self) -> Option<Offset> {
         match self.progress {
             Progress::Acked { tail, .. } => Some(tail),
@@ -87,56 +87,56 @@ impl Follower {
         }
     }
 
-    /// Returns true if the replica has the operation at this offset, or gets it before any later
+    /// Returns true if the follower has the operation at this offset, or gets it before any later
     /// message.
-    pub(super) fn gets(&self, offset: Offset) -> bool {
+    pub(super) fn covers(&self, offset: Offset) -> bool {
         self.tail().is_some_and(|tail| offset >= tail)
     }
 
-    /// Returns true if the replica takes operations and questions.
-    pub(super) fn is_listening(&self) -> bool {
-        matches!(self.progress, Progress::Asked | Progress::Acked { .. })
+    /// Returns true if the follower takes operations and `Confirm` requests.
+    pub(super) fn is_replicating(&self) -> bool {
+        matches!(self.progress, Progress::Pending | Progress::Acked { .. })
     }
 
-    /// Restarts the replica's timeout if it owes no answer: it has all operations up to `end`, and
-    /// has confirmed `question`. Otherwise an idle replica would count as silent as soon as the
-    /// next operation is sent.
-    pub(super) fn reset_timeout_if_idle(&mut self, now: Millis, end: Offset, question: u64) {
-        if self.acked() == Some(end) && self.confirmed == question {
-            self.heard_ms = now;
+    /// Restarts the follower's timeout if it owes no answer: it has all operations up to `end`, and
+    /// has confirmed `round`. Otherwise an idle follower would count as silent as soon as the next
+    /// operation is sent.
+    pub(super) fn reset_timeout_if_idle(&mut self, now: Millis, end: Offset, round: u64) {
+        if self.acked() == Some(end) && self.confirmed == round {
+            self.last_response_ms = now;
         }
     }
 
     /// Returns true if another node should take the place of this one. Call
     /// [`Self::reset_timeout_if_idle`] first.
     pub(super) fn is_failing(&self, members: &Members<'_>) -> bool {
-        self.progress == Progress::Unfit
-            || members.is_silent(self.process, self.heard_ms, SILENT_MS)
+        self.progress == Progress::Incompatible
+            || members.is_unresponsive(self.process, self.last_response_ms, RESPONSE_TIMEOUT_MS)
     }
 
-    /// Sends an operation. It is added to the last `Append` that this step has for the replica, if
+    /// Sends an operation. It is added to the last `Append` that this step has for the follower, if
     /// there is space, so that a batch of operations travels in one message.
     pub(super) fn send<T>(
         &mut self,
         step: &mut Step<'_, T>,
-        kept: &KeptOperation,
+        retained: &KeptOperation,
         committed: Offset,
     ) {
-        let KeptOperation { before, operation } = kept;
-        self.told_committed = committed;
+        let KeptOperation { before, operation } = retained;
+        self.sent_committed = committed;
         if let Some(Output::Send { message, .. }) = step
             .out
             .iter_mut()
             .rfind(|output| matches!(output, Output::Send { to, .. } if *to == self.process))
             && let ReplicaMessage::Append {
                 operations,
-                committed: told,
+                committed: sent,
                 ..
             } = message
             && operations.len() < APPEND_OPERATIONS_MAX
             && operation.size() < OWN_APPEND_BYTES
         {
-            *told = committed;
+            *sent = committed;
             return operations.push(operation.clone());
         }
         let message = ReplicaMessage::Append {

@@ -1,22 +1,43 @@
-//! Replication: how the partitions are copied, taken over and handed over.
+//! Primary-backup replication for partitions.
 //!
-//! The ring is cut into equal arcs. All inboxes and rooms on one arc are a *partition*: they have
-//! one owner, one order of operations and one set of copies. `docs/concepts/replication.md` describes the
-//! protocol, its invariants, and the reasons. The data of a copy is in [`ringpost_chat`].
+//! Every inbox and room belongs to a *partition*. One node, the partition's *owner*, assigns a
+//! total order to its operations and replicates them to its *followers*. The partition map, which
+//! is maintained through Raft in [`ringpost_cluster`], records the owner and the replicas. The data
+//! in a replica is a [`ringpost_chat::PartitionLog`].
 //!
-//! | | |
-//! | --- | --- |
-//! | `message`, `step` | what nodes send each other; the input and output of the state machine |
-//! | `machine`, `orders` | [`Partition`], the state machine: the role that the map gives a node, and which owner it obeys |
-//! | `replica` | the copies of a node, and how they follow an owner |
-//! | `owner`, `follower`, `naming` | the owner's work; its replicas; which of them the map should name |
-//! | `waiters`, `flush` | the owner's wait for commits and confirmations; for disks |
-//! | `rebuild` | how a partition goes on when no in-sync copy lives |
-//! | `repair`, `snapshot`, `transfers` | when a copy begins to fetch old data; how that is cut into chunks; when a node asks for the next one |
-//! | `conversation`, `member_log` | the committed state of a room's members; their recent changes |
-//! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
-//! | `placement`, `owner_table`, `context` | which node owns which partition; the settings and the state of the node |
-//! | `availability` | how many partitions wait or are being copied, for operators |
+//! `docs/concepts/replication.md` specifies the protocol and gives its safety argument. Comments in
+//! this crate refer to its rules by number.
+//!
+//! # Design
+//!
+//! This crate performs no network or disk I/O and reads no clock, which allows it to be simulated
+//! deterministically. It has two layers:
+//!
+//! - [`Partition`] is one node's state machine for one partition. Its methods take a [`Step`],
+//!   which supplies the time and the cluster membership, and collects [`Output`]s for the caller to
+//!   execute. State machines communicate by exchanging [`ReplicaMessage`]s.
+//! - [`PartitionSet`] holds the state machines of one shard and is the interface that the router
+//!   uses. It validates client requests, turns them into operations, and queues the resulting
+//!   [`Effect`]s.
+//!
+//! [`Placement`] and [`Owners`] determine where requests are routed, and [`Transfers`] applies flow
+//! control to all of a node's backfills.
+//!
+//! # Terminology
+//!
+//! - The *listed* replicas are those in the partition's map entry: the in-sync replicas and any
+//!   temporary replicas.
+//! - The *required* replicas are the listed replicas plus any that the owner has proposed adding.
+//!   An operation commits once all of them have acknowledged it.
+//! - The *desired* replicas are the nodes to which the hash ring assigns the partition.
+//! - A replica is *complete* if it is not missing any older data. An incomplete replica is
+//!   *backfilled* from a snapshot.
+//! - A *temporary replica* stores new operations in place of an absent replica, but lacks older
+//!   data.
+//! - A *former replica* is the one that a node held before it was reset. The node keeps it until
+//!   its current replica is complete.
+//! - A [`Command`] is the numbered fencing token with which an owner starts every exchange with
+//!   another node.
 
 // Time and random seeds are arguments in this crate; see clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -52,13 +73,13 @@ pub use self::conversation::Conversation;
 pub use self::machine::Partition;
 pub use self::member_log::{MemberChange, MemberChangeKind};
 pub use self::message::{
-    Attempt, Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+    Attempt, Command, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 pub use self::owner_table::OwnerTable;
 pub use self::placement::{Owners, Placement};
 pub use self::set::StreamCounts;
 pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
-pub use self::set::removal::MarkScope;
+pub use self::set::removal::TombstoneScope;
 pub use self::set::targets::Lookup;
 pub use self::set::{Effect, PartitionSet, Registered, Shortfall};
 pub use self::step::{IncarnationStatus, LocalDisk, Members, Output, Step};

@@ -1,5 +1,8 @@
-//! A node's part in one partition. The partition's entry in the map gives it its role: replica,
-//! owner, or rebuilding owner.
+//! The replication state machine for one partition on one node.
+//!
+//! The partition's map entry determines whether the node is a follower, the owner, or a rebuilding
+//! owner. This module handles transitions between these roles, dispatches incoming messages, and
+//! retries proposals until the entry changes.
 
 use std::sync::Arc;
 
@@ -13,24 +16,24 @@ use ringpost_cluster::map::{Entry, EntryChangeKind};
 use ringpost_cluster::ring::PartitionId;
 
 use super::member_log::MemberLog;
-use super::message::{Order, ReplicaMessage};
-use super::orders::Orders;
+use super::message::{Command, ReplicaMessage};
+use super::orders::Fencing;
 use super::owner::Owner;
 use super::rebuild::Rebuild;
-use super::replica::Replica;
+use super::replica::LocalReplicas;
 use super::step::{Members, Output, Step};
 use super::waiters::Waiter;
 
 /// Interval at which a proposal is repeated until the entry has changed.
 const PROPOSE_MS: Millis = 500;
-/// Interval at which a node reminds the owner that it has a copy which is no longer needed.
+/// Interval at which a node reminds the owner that it has a replica which is no longer needed.
 const LEFTOVER_MS: Millis = 2000;
 
 /// What a node is for a partition.
 #[derive(Debug)]
 enum Role<T> {
-    /// Follows the owner or waits for one, with or without a copy.
-    Replica,
+    /// Follows the owner or waits for one, with or without a replica.
+    Follower,
     /// Owns the partition without being in sync, and looks for what is left of it.
     Rebuilding(Box<Rebuild>),
     /// Orders the operations, and serves readers.
@@ -38,7 +41,7 @@ enum Role<T> {
 }
 
 /// A change of the entry that this node has asked for. The map may apply it at any time until the
-/// entry has another version, so the owner must keep awaiting the proposed copies until then.
+/// entry has another version, so the owner must treat the proposed replicas as required until then.
 #[derive(Debug)]
 struct Proposal {
     kind: EntryChangeKind,
@@ -56,36 +59,39 @@ pub struct Partition<T> {
     me: Process,
     /// What this node's map says about the partition.
     entry: Arc<Entry>,
-    orders: Orders,
+    fencing: Fencing,
     role: Role<T>,
     proposal: Option<Proposal>,
-    replica: Replica,
-    /// When this node has last told the owner of its leftover copy.
-    reminded_ms: Option<Millis>,
+    local: LocalReplicas,
+    /// When this node has last told the owner of its leftover replica.
+    leftover_reported_ms: Option<Millis>,
 }
 
 impl<T> Partition<T> {
-    /// Creates a partition about which this node knows nothing. Its copies count against `budget`.
+    /// Creates a partition about which this node knows nothing. Its replicas count against
+    /// `budget`.
     pub fn new(id: PartitionId, me: Process, budget: Arc<Budget>) -> Self {
         Self {
             id,
             me,
             entry: Arc::default(),
-            orders: Orders::default(),
-            role: Role::Replica,
+            fencing: Fencing::default(),
+            role: Role::Follower,
             proposal: None,
-            replica: Replica::new(budget),
-            reminded_ms: None,
+            local: LocalReplicas::new(budget),
+            leftover_reported_ms: None,
         }
     }
 
-    /// Keeps all copies on disk from now on. `copies` are those of an earlier process, the oldest
-    /// first.
-    pub fn attach_journal(&mut self, journal: &Arc<Journal>, mut copies: Vec<PartitionLog>) {
-        self.replica.journal = Some((Arc::clone(journal), self.id));
-        self.replica.copy = copies.pop().map(Box::new);
-        let former = copies.into_iter().max_by_key(|copy| copy.extent.rank());
-        self.replica.former = former.map(Box::new);
+    /// Keeps all replicas on disk from now on. `replicas` are those of an earlier process, the
+    /// oldest first.
+    pub fn attach_journal(&mut self, journal: &Arc<Journal>, mut replicas: Vec<PartitionLog>) {
+        self.local.journal = Some((Arc::clone(journal), self.id));
+        self.local.current = replicas.pop().map(Box::new);
+        let former = replicas
+            .into_iter()
+            .max_by_key(|replica| replica.extent.rank());
+        self.local.former = former.map(Box::new);
     }
 
     /// Reports that the disk now has all changes that were in the journal when this partition gave
@@ -97,17 +103,17 @@ impl<T> Partition<T> {
                 rebuild.written(through);
                 self.advance(step);
             }
-            Role::Replica => {}
+            Role::Follower => {}
         }
     }
 
-    /// Returns the partition's copies as records of about `part_bytes` each, which replace all its
-    /// earlier records; see [`Journal::checkpoint`].
+    /// Returns the partition's replicas as records of about `part_bytes` each, which replace all
+    /// its earlier records; see [`Journal::checkpoint`].
     pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<JournalRecord> {
-        let Some((journal, id)) = &self.replica.journal else {
+        let Some((journal, id)) = &self.local.journal else {
             return Vec::new();
         };
-        journal.checkpoint(*id, self.all_copies(), now, clock, part_bytes)
+        journal.checkpoint(*id, self.all_replicas(), now, clock, part_bytes)
     }
 
     // ---- state ---------------------------------------------------------------------------------
@@ -117,17 +123,17 @@ impl<T> Partition<T> {
         &self.entry
     }
 
-    /// Returns this node's copy, in whichever role the node is.
-    pub fn copy(&self) -> Option<&PartitionLog> {
-        let owned = self.as_owner().map(|owner| &*owner.copy);
-        owned.or(self.replica.copy.as_deref())
+    /// Returns this node's replica, in whichever role the node is.
+    pub fn replica(&self) -> Option<&PartitionLog> {
+        let owned = self.as_owner().map(|owner| &*owner.replica);
+        owned.or(self.local.current.as_deref())
     }
 
-    /// Returns this node's copy, and the former one that stays until that is whole.
-    pub fn all_copies(&self) -> impl Iterator<Item = &PartitionLog> {
-        self.copy()
+    /// Returns this node's replica, and the former one that stays until that is complete.
+    pub fn all_replicas(&self) -> impl Iterator<Item = &PartitionLog> {
+        self.replica()
             .into_iter()
-            .chain(self.replica.former.as_deref())
+            .chain(self.local.former.as_deref())
     }
 
     fn as_owner(&self) -> Option<&Owner<T>> {
@@ -150,12 +156,12 @@ impl<T> Partition<T> {
             .filter(|owner| owner.committed.is_some())
     }
 
-    /// Returns the copy and the last offset that readers may see, if this node has opened the
+    /// Returns the replica and the last offset that readers may see, if this node has opened the
     /// partition. Another node may have become the owner without this one knowing, so an answer
     /// that has to be up to date needs [`Self::confirm`].
     pub fn served(&self) -> Option<(&PartitionLog, Offset)> {
         let owner = self.as_owner()?;
-        Some((&owner.copy, owner.committed?))
+        Some((&owner.replica, owner.committed?))
     }
 
     /// Returns true if this node is in sync and owns the partition, as far as it knows.
@@ -165,7 +171,7 @@ impl<T> Partition<T> {
 
     /// Returns true if this node has asked the map for another owner, and has not seen the result
     /// yet.
-    pub fn has_proposed_hand_over(&self) -> bool {
+    pub fn has_proposed_handoff(&self) -> bool {
         let kind = self.proposal.as_ref().map(|proposal| &proposal.kind);
         matches!(kind, Some(EntryChangeKind::HandOver(_)))
     }
@@ -176,13 +182,13 @@ impl<T> Partition<T> {
     }
 
     /// Returns true if the partition has no live owner that is in sync, or this node owns it and
-    /// lacks in-sync copies.
-    pub fn lacks_copies(&self, members: &Members<'_>) -> bool {
+    /// lacks in-sync replicas.
+    pub fn is_under_replicated(&self, members: &Members<'_>) -> bool {
         let live = self
             .entry
             .in_sync()
-            .filter(|copy| members.is_incarnation_live(copy.incarnation));
-        !self.has_owner(members) || (self.is_owner() && live.count() < members.wanted().len())
+            .filter(|replica| members.is_incarnation_live(replica.incarnation));
+        !self.has_owner(members) || (self.is_owner() && live.count() < members.desired().len())
     }
 
     /// Returns true if the map gives an owner that lives and is in sync.
@@ -198,47 +204,48 @@ impl<T> Partition<T> {
         match &self.role {
             Role::Owner(owner) => self.proposal.is_none() && owner.is_settled(members, &self.entry),
             Role::Rebuilding(_) => false,
-            Role::Replica => {
-                !self.replica.is_filling()
-                    && self.has_wanted_role(members)
-                    && (self.copy().is_none() || self.has_owner(members))
+            Role::Follower => {
+                !self.local.is_backfilling()
+                    && self.has_desired_role(members)
+                    && (self.replica().is_none() || self.has_owner(members))
             }
         }
     }
 
-    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no
-    /// copy. A node that drains for a restart keeps its copies as they are, and need not complete
-    /// any.
-    pub fn has_wanted_role(&self, members: &Members<'_>) -> bool {
+    /// Returns true if this node has the role that the ring gives it: owner, in-sync follower, or
+    /// no replica. A node that drains for a restart keeps its replicas as they are, and need not
+    /// complete any.
+    pub fn has_desired_role(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
-        match members.wanted().iter().position(|node| *node == self.me) {
+        match members.desired().iter().position(|node| *node == self.me) {
             None if members.is_restarting() => !self.is_owner(),
-            None => self.all_copies().next().is_none(),
+            None => self.all_replicas().next().is_none(),
             Some(0) => self.served().is_some(),
             Some(_) => is_in_sync || members.is_restarting(),
         }
     }
 
-    /// Returns true if the partition is served with a stand-in, and this node has nothing to catch
-    /// up on now.
+    /// Returns true if the partition is served with a temporary replica, and this node has nothing
+    /// to catch up on now.
     pub fn awaits_repair(&self, members: &Members<'_>) -> bool {
-        let has_done_its_part = if members.me.is_some_and(|me| self.entry.is_in_sync(me)) {
+        let is_caught_up = if members.me.is_some_and(|me| self.entry.is_in_sync(me)) {
             !self.is_owner() || self.served().is_some()
         } else {
-            self.replica.is_put_off() || !members.wanted().contains(&self.me)
+            self.local.is_backfill_delayed() || !members.desired().contains(&self.me)
         };
-        has_done_its_part && self.has_owner(members) && self.entry.temp_replicas().next().is_some()
+        is_caught_up && self.has_owner(members) && self.entry.temp_replicas().next().is_some()
     }
 
-    /// Returns true if this node cannot stop yet: it owns the partition, or has a copy that others
-    /// still have to take over.
+    /// Returns true if this node cannot stop yet: it owns the partition, or has a replica that
+    /// others still have to take over.
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
-        let is_named = members.me.is_some_and(|me| self.entry.names(me));
-        // Too few nodes stay for `--min-copies`, so the map keeps naming this copy.
-        let stays_named = members.are_wanted_in_sync(&self.entry)
-            && members.wanted().len() < members.min_copies.min(2);
-        let has_data = !members.is_restarting() && self.all_copies().any(|copy| !copy.is_empty());
-        self.is_owner() || if is_named { !stays_named } else { has_data }
+        let is_listed = members.me.is_some_and(|me| self.entry.names(me));
+        // Too few nodes stay for `--min-copies`, so the map keeps listing this replica.
+        let stays_listed = members.are_desired_in_sync(&self.entry)
+            && members.desired().len() < members.min_copies.min(2);
+        let has_data =
+            !members.is_restarting() && self.all_replicas().any(|replica| !replica.is_empty());
+        self.is_owner() || if is_listed { !stays_listed } else { has_data }
     }
 
     // ---- clients -------------------------------------------------------------------------------
@@ -252,10 +259,10 @@ impl<T> Partition<T> {
         from: Resume,
         is_reader: bool,
     ) -> Option<Resumed> {
-        let (copy, committed) = self.served()?;
+        let (replica, committed) = self.served()?;
         // An uncommitted removal may be undone by a failover. A reader that began now would then
         // have skipped these messages.
-        if copy
+        if replica
             .uncommitted_removals(committed)
             .any(|(of, _)| of == stream)
         {
@@ -263,39 +270,39 @@ impl<T> Partition<T> {
         }
         let from = from
             .position()
-            .map_or(from, |at| Resume::After(copy.with_epoch(at)));
+            .map_or(from, |at| Resume::After(replica.with_epoch(at)));
         let is_ahead = |at: Position| {
-            if copy.history().knows(at) {
+            if replica.history().knows(at) {
                 return at.offset > committed;
             }
             // An unknown position with a later epoch is either from another cluster, or from an
             // owner that has replaced this one without its knowledge. Only a recent confirmation by
-            // the replicas rules out the second case.
+            // the followers rules out the second case.
             at.epoch > self.entry.epoch && !self.as_owner().is_some_and(|owner| owner.is_fresh(now))
         };
         (!from.position().is_some_and(is_ahead))
-            .then(|| copy.resume(stream, from, committed, is_reader))
+            .then(|| replica.resume(stream, from, committed, is_reader))
     }
 
-    /// Asks the replicas whether this node is still the owner, so that [`Self::subscribe`] can soon
-    /// judge a position of a later epoch.
+    /// Asks the followers whether this node is still the owner, so that [`Self::subscribe`] can
+    /// soon judge a position of a later epoch.
     pub fn refresh(&mut self, step: &mut Step<'_, T>) {
         if let Some(owner) = self
             .as_owner_mut()
-            .filter(|owner| owner.is_answering() && !owner.is_fresh(step.now))
+            .filter(|owner| owner.is_available() && !owner.is_fresh(step.now))
         {
-            owner.ask_replicas(step);
+            owner.request_confirmation(step);
         }
     }
 
-    /// Returns the copy and the number of copies that a new message will have, if this node accepts
-    /// messages now.
+    /// Returns the replica and the number of replicas that a new message will have, if this node
+    /// accepts messages now.
     pub fn accepting(&self) -> Option<(&PartitionLog, usize)> {
         let owner = self.as_owner()?;
-        Some((&owner.copy, owner.accepting()?))
+        Some((&owner.replica, owner.accepting()?))
     }
 
-    /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this
+    /// Applies an operation and sends it to the followers. Returns its offset, or `None` if this
     /// node does not serve the partition.
     pub fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Option<Offset> {
         let owner = self.opened_mut()?;
@@ -329,7 +336,7 @@ impl<T> Partition<T> {
 
     /// Tells a sender the outcomes of its messages, once the accepted ones are committed. Each
     /// outcome comes with the offset of its message, or with 0 if that was refused. A final refusal
-    /// may depend on any operation so far, so it waits until all are committed and the replicas
+    /// may depend on any operation so far, so it waits until all are committed and the followers
     /// have confirmed this owner (rule 7).
     pub fn wait(&mut self, step: &mut Step<'_, T>, to: T, outcomes: Vec<(Offset, Outcome)>) {
         self.wait_with(step, to, outcomes, false);
@@ -349,14 +356,15 @@ impl<T> Partition<T> {
             .any(|(_, outcome)| outcome.is_lasting_rejection());
         let mut waiter = Waiter {
             last: last.unwrap_or_default(),
-            question: u64::from(is_final),
+            round: u64::from(is_final),
             to,
             outcomes,
             wants_positions,
         };
         match self.opened_mut() {
             Some(owner) if is_final => {
-                (waiter.last, waiter.question) = (owner.copy.end(), owner.ask_replicas(step));
+                (waiter.last, waiter.round) =
+                    (owner.replica.end(), owner.request_confirmation(step));
                 owner.wait(step, waiter);
             }
             Some(owner) if waiter.last > 0 => owner.wait(step, waiter),
@@ -364,33 +372,33 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Tells `to` one outcome: [`Outcome::Done`] once all awaited copies have said that they know
-    /// no later owner, or else [`Outcome::Busy`]. After `Done`, the state that this node has served
-    /// at any time since this call was up to date (rule 7).
+    /// Tells `to` one outcome: [`Outcome::Done`] once all required replicas have said that they
+    /// know no later owner, or else [`Outcome::Busy`]. After `Done`, the state that this node has
+    /// served at any time since this call was up to date (rule 7).
     pub fn confirm(&mut self, step: &mut Step<'_, T>, to: T) {
         let mut waiter = Waiter {
             last: 0,
-            question: 1,
+            round: 1,
             to,
             outcomes: vec![(0, Outcome::Done)],
             wants_positions: false,
         };
-        match self.as_owner_mut().filter(|owner| owner.is_answering()) {
+        match self.as_owner_mut().filter(|owner| owner.is_available()) {
             Some(owner) => {
                 let removals = owner
-                    .copy
+                    .replica
                     .uncommitted_removals(owner.committed.unwrap_or_default());
                 waiter.last = removals.last().map_or(0, |(_, offset)| offset);
-                waiter.question = owner.ask_replicas(step);
+                waiter.round = owner.request_confirmation(step);
                 owner.wait(step, waiter);
             }
             None => step.out.push(waiter.abandon()),
         }
     }
 
-    /// Changes a keyed entry under a new version. A mark also removes the committed messages that
-    /// it is about. Returns the offset of the operation and the version, or `None` if this node
-    /// does not serve the partition.
+    /// Changes a keyed entry under a new version. A tombstone also removes the committed messages
+    /// that it is about. Returns the offset of the operation and the version, or `None` if this
+    /// node does not serve the partition.
     pub fn put(
         &mut self,
         step: &mut Step<'_, T>,
@@ -398,8 +406,8 @@ impl<T> Partition<T> {
         key: Key,
         value: Value,
     ) -> Option<(Offset, Version)> {
-        let (copy, committed) = self.served()?;
-        let version = copy.next_version(step.clock);
+        let (replica, committed) = self.served()?;
+        let version = replica.next_version(step.clock);
         let operation = Operation::Put {
             stream: stream.clone(),
             key,
@@ -415,15 +423,15 @@ impl<T> Partition<T> {
     pub fn wait_for_disks(&mut self, step: &mut Step<'_, T>, to: T, offset: Offset) {
         if let Some(owner) = self.opened_mut() {
             owner.flushes.add(step.now, to, offset);
-            owner.demand_copies(step, offset);
+            owner.expedite_backfill(step, offset);
             owner.commit(step);
         } else {
             self.wait(step, to, vec![(offset, Outcome::Unknown)]);
         }
     }
 
-    /// Returns true if this node is the owner, and no replica still has to fetch marks.
-    pub fn may_forget_marks(&self) -> bool {
+    /// Returns true if this node is the owner, and no follower still has to fetch tombstones.
+    pub fn may_purge_tombstones(&self) -> bool {
         self.as_owner().is_some_and(Owner::are_replicas_complete)
     }
 
@@ -431,7 +439,7 @@ impl<T> Partition<T> {
     /// true if this is new.
     pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let owner = self.as_owner_mut();
-        owner.is_some_and(|owner| owner.copy.mark_delivered(room, through))
+        owner.is_some_and(|owner| owner.replica.mark_delivered(room, through))
     }
 
     // ---- the map, time and members -------------------------------------------------------------
@@ -446,39 +454,39 @@ impl<T> Partition<T> {
         }
         self.entry = Arc::clone(entry);
         // A newer epoch ends both the following of the old owner and this node's own epoch.
-        if self.orders.note(step, entry.epoch) {
-            self.replica.stop_following();
+        if self.fencing.observe_epoch(step, entry.epoch) {
+            self.local.stop_following();
             self.stop_owning(step);
         }
-        // The map may still name this node as the owner after an order has shown it a newer epoch.
+        // The map may still name this node as the owner after a command has shown it a newer epoch.
         let is_me = |owner: &ringpost_cluster::map::Owner| {
-            owner.process == self.me && self.orders.is_latest(entry.epoch)
+            owner.process == self.me && self.fencing.is_latest(entry.epoch)
         };
         let Some(me) = entry.owner.filter(is_me).map(|owner| owner.incarnation) else {
             self.stop_owning(step);
             return self.tick(step);
         };
         match self.role {
-            // The node was removed and has joined again as a new holder. The entry names its old
-            // holder.
+            // The node was removed and has joined again as a new incarnation. The entry names its
+            // old incarnation.
             _ if step.me.is_some_and(|incarnation| incarnation != me) => self.stop_owning(step),
             // A process takes no role before it has joined the map (rule 5).
-            Role::Replica | Role::Rebuilding(_) if step.me.is_none() => {}
-            Role::Replica | Role::Rebuilding(_) if entry.is_in_sync(me) => {
+            Role::Follower | Role::Rebuilding(_) if step.me.is_none() => {}
+            Role::Follower | Role::Rebuilding(_) if entry.is_in_sync(me) => {
                 let is_loss = entry.loss == Some(entry.epoch);
-                let copy = self.replica.take_for_owner(step.now, is_loss);
+                let replica = self.local.take_for_owner(step.now, is_loss);
                 let is_strict = self
-                    .replica
+                    .local
                     .journal
                     .iter()
                     .any(|(journal, _)| journal.is_strict);
-                self.role = Role::Owner(Box::new(Owner::new(me, entry, copy, is_strict)));
+                self.role = Role::Owner(Box::new(Owner::new(me, entry, replica, is_strict)));
             }
-            Role::Replica => self.role = Role::Rebuilding(Box::new(Rebuild::new())),
+            Role::Follower => self.role = Role::Rebuilding(Box::new(Rebuild::new())),
             Role::Rebuilding(_) | Role::Owner(_) => {}
         }
         if let Role::Owner(owner) = &mut self.role {
-            owner.await_copies(entry, self.proposal.as_ref().map(|proposal| &proposal.kind));
+            owner.set_required(entry, self.proposal.as_ref().map(|proposal| &proposal.kind));
         }
         self.tick(step);
     }
@@ -494,15 +502,15 @@ impl<T> Partition<T> {
     /// compared with theirs. A node with a disk does that only if they are empty.
     pub(super) fn leave_cluster(&mut self, step: &mut Step<'_, T>) {
         self.stop_owning(step);
-        self.replica.stop_following();
-        (self.replica.copy, self.replica.former) = (None, None);
+        self.local.stop_following();
+        (self.local.current, self.local.former) = (None, None);
     }
 
     /// Does the work that is due. Call it every 250 ms, unless the partition [is
     /// settled](Self::is_settled).
     pub fn tick(&mut self, step: &mut Step<'_, T>) {
-        if matches!(self.role, Role::Replica) {
-            self.replica.fetch_missing(step, &self.entry);
+        if matches!(self.role, Role::Follower) {
+            self.local.schedule_backfill(step, &self.entry);
             self.report_leftover(step);
         }
         self.advance(step);
@@ -511,47 +519,47 @@ impl<T> Partition<T> {
     /// Handles a new connection to a node. Messages on the old connection may be lost.
     pub fn connected(&mut self, step: &mut Step<'_, T>, node: Process) {
         match &mut self.role {
-            Role::Replica => _ = self.replica.end_transfer(node),
+            Role::Follower => _ = self.local.end_transfer(node),
             Role::Rebuilding(rebuild) => rebuild.connected(node),
             Role::Owner(owner) => owner.connected(step.now, node),
         }
         self.advance(step);
     }
 
-    /// Requests the next chunk of what the copy lacks. Returns false if none is wanted from this
+    /// Requests the next chunk of what the replica lacks. Returns false if none is wanted from this
     /// node any more.
     pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
-        self.replica.next_chunk(step, from)
+        self.local.next_chunk(step, from)
     }
 
     /// Ends the transfer from a node that sends no chunks. A later tick begins another one if it is
     /// still needed.
-    pub fn give_up_transfer(&mut self, from: Process) {
-        self.replica.give_up_transfer(from);
+    pub fn abort_transfer(&mut self, from: Process) {
+        self.local.abort_transfer(from);
     }
 
-    /// Becomes a replica that follows nobody yet.
+    /// Becomes a follower without an owner.
     fn stop_owning(&mut self, step: &mut Step<'_, T>) {
-        if let Role::Owner(owner) = std::mem::replace(&mut self.role, Role::Replica) {
-            self.replica.copy = Some(owner.stop(step));
+        if let Role::Owner(owner) = std::mem::replace(&mut self.role, Role::Follower) {
+            self.local.current = Some(owner.stop(step));
         }
         self.proposal = None;
     }
 
-    /// Asks the owner whether this node may drop its copy, if neither the entry nor the ring wants
-    /// it.
+    /// Asks the owner whether this node may drop its replica, if neither the entry nor the ring
+    /// wants it.
     fn report_leftover(&mut self, step: &mut Step<'_, T>) {
-        let is_unnamed = step.me.is_some_and(|me| !self.entry.names(me));
+        let is_unlisted = step.me.is_some_and(|me| !self.entry.names(me));
         let is_leftover =
-            is_unnamed && !step.wanted().contains(&self.me) && !self.has_wanted_role(step);
+            is_unlisted && !step.desired().contains(&self.me) && !self.has_desired_role(step);
         let is_due = self
-            .reminded_ms
+            .leftover_reported_ms
             .is_none_or(|last| step.now >= last + LEFTOVER_MS);
         if let Some(owner) = self
             .owner()
-            .filter(|_| is_leftover && is_due && step.are_wanted_in_sync(&self.entry))
+            .filter(|_| is_leftover && is_due && step.are_desired_in_sync(&self.entry))
         {
-            self.reminded_ms = Some(step.now);
+            self.leftover_reported_ms = Some(step.now);
             step.send(owner, ReplicaMessage::Leftover);
         }
     }
@@ -560,14 +568,14 @@ impl<T> Partition<T> {
     /// that results.
     fn advance(&mut self, step: &mut Step<'_, T>) {
         let new_kind = match &mut self.role {
-            Role::Replica => return,
-            // While its proposal is open, a rebuilding owner must not change the copy that it has
-            // proposed.
+            Role::Follower => return,
+            // While its proposal is open, a rebuilding owner must not change the replica that it
+            // has proposed.
             Role::Rebuilding(_) if self.proposal.is_some() => None,
             Role::Rebuilding(rebuild) => {
-                rebuild.advance(step, &self.entry, &mut self.orders, &mut self.replica)
+                rebuild.advance(step, &self.entry, &mut self.fencing, &mut self.local)
             }
-            Role::Owner(owner) => owner.advance(step, &self.entry, &mut self.orders),
+            Role::Owner(owner) => owner.advance(step, &self.entry, &mut self.fencing),
         };
         self.propose(step, new_kind);
     }
@@ -583,7 +591,7 @@ impl<T> Partition<T> {
             _ => return,
         };
         if let Role::Owner(owner) = &mut self.role {
-            owner.await_copies(&self.entry, Some(&kind));
+            owner.set_required(&self.entry, Some(&kind));
         }
         step.out
             .push(Output::Propose(self.entry.change(self.id, kind.clone())));
@@ -598,22 +606,22 @@ impl<T> Partition<T> {
     pub fn receive(&mut self, step: &mut Step<'_, T>, from: Process, message: ReplicaMessage) {
         match message {
             ReplicaMessage::Follow(follow) => {
-                if self.obey(step, from, follow.order) {
-                    self.replica.follow(step, from, &follow);
-                    self.replica.fetch_missing(step, &self.entry);
+                if self.accept_command(step, from, follow.command) {
+                    self.local.follow(step, from, &follow);
+                    self.local.schedule_backfill(step, &self.entry);
                 }
             }
-            ReplicaMessage::Query { order, after } => {
-                if self.obey(step, from, order) {
-                    let report = self.replica.report(order.attempt, after);
+            ReplicaMessage::Query { command, after } => {
+                if self.accept_command(step, from, command) {
+                    let report = self.local.report(command.attempt, after);
                     step.send(from, ReplicaMessage::Report(Box::new(report)));
                 }
             }
-            ReplicaMessage::Drop(order) => {
-                // A node that drains for a restart keeps its copies, because the ring wants them
+            ReplicaMessage::Drop(command) => {
+                // A node that drains for a restart keeps its replicas, because the ring wants them
                 // again when it is back.
-                if self.obey(step, from, order) && !step.is_restarting() {
-                    (self.replica.copy, self.replica.former) = (None, None);
+                if self.accept_command(step, from, command) && !step.is_restarting() {
+                    (self.local.current, self.local.former) = (None, None);
                 }
             }
             ReplicaMessage::Append {
@@ -623,24 +631,24 @@ impl<T> Partition<T> {
                 operations,
             } => {
                 if !self
-                    .replica
-                    .append(step, (from, attempt), (before, committed), &operations)
+                    .local
+                    .append(step, from, attempt, before, committed, &operations)
                 {
                     step.send(from, ReplicaMessage::Rejected { attempt });
                 }
             }
-            ReplicaMessage::Confirm { attempt, question } => {
-                let answer = match self.replica.followed(from, attempt) {
-                    Some(_) => ReplicaMessage::Confirmed { attempt, question },
+            ReplicaMessage::Confirm { attempt, round } => {
+                let response = match self.local.followed(from, attempt) {
+                    Some(_) => ReplicaMessage::Confirmed { attempt, round },
                     None => ReplicaMessage::Rejected { attempt },
                 };
-                step.send(from, answer);
+                step.send(from, response);
             }
             ReplicaMessage::Flush { attempt, offset } => {
                 if self
-                    .replica
+                    .local
                     .followed(from, attempt)
-                    .is_some_and(|copy| copy.end() >= offset)
+                    .is_some_and(|replica| replica.end() >= offset)
                 {
                     let to = Some(from);
                     step.out.push(Output::Flush {
@@ -650,40 +658,40 @@ impl<T> Partition<T> {
                     });
                 }
             }
-            ReplicaMessage::Snapshot(Some(chunk)) => self.replica.add_chunk(step, from, *chunk),
-            ReplicaMessage::Snapshot(None) => _ = self.replica.end_transfer(from),
-            ReplicaMessage::FillNow { attempt } => {
-                self.replica.fill_now(from, attempt);
-                self.replica.fetch_missing(step, &self.entry);
+            ReplicaMessage::Snapshot(Some(chunk)) => self.local.add_chunk(step, from, *chunk),
+            ReplicaMessage::Snapshot(None) => _ = self.local.end_transfer(from),
+            ReplicaMessage::BackfillNow { attempt } => {
+                self.local.backfill_now(from, attempt);
+                self.local.schedule_backfill(step, &self.entry);
             }
             ReplicaMessage::Recall {
                 id,
                 after,
                 is_first,
             } => {
-                let report = self.replica.recall(step, id, after, is_first);
+                let report = self.local.recall(step, id, after, is_first);
                 step.send(from, ReplicaMessage::Recalled(Box::new(report)));
             }
             ReplicaMessage::Recalled(report) => {
-                self.replica.add_recalled(step, from, &report);
-                self.replica.fetch_missing(step, &self.entry);
+                self.local.add_recalled(step, from, &report);
+                self.local.schedule_backfill(step, &self.entry);
             }
-            ReplicaMessage::Fetch { attempt, id, begin } => match self.as_owner_mut() {
-                Some(owner) => owner.send_chunk(step, (from, attempt), id, begin),
+            ReplicaMessage::Fetch { attempt, id, start } => match self.as_owner_mut() {
+                Some(owner) => owner.send_chunk(step, from, attempt, id, start),
                 None => step.send(from, ReplicaMessage::Snapshot(None)),
             },
-            answer @ (ReplicaMessage::Acked { .. }
+            response @ (ReplicaMessage::Acked { .. }
             | ReplicaMessage::Confirmed { .. }
             | ReplicaMessage::Flushed { .. }
             | ReplicaMessage::Rejected { .. }
             | ReplicaMessage::Report(_)
-            | ReplicaMessage::Leftover) => self.receive_answer(step, from, answer),
+            | ReplicaMessage::Leftover) => self.handle_response(step, from, response),
         }
     }
 
     /// Handles a message to the owner. A node that no longer owns the partition ignores it.
-    fn receive_answer(&mut self, step: &mut Step<'_, T>, from: Process, answer: ReplicaMessage) {
-        match (&mut self.role, answer) {
+    fn handle_response(&mut self, step: &mut Step<'_, T>, from: Process, response: ReplicaMessage) {
+        match (&mut self.role, response) {
             (
                 Role::Owner(owner),
                 ReplicaMessage::Acked {
@@ -692,12 +700,12 @@ impl<T> Partition<T> {
                     tail,
                 },
             ) => {
-                if owner.handle_ack(step.now, (from, attempt), offset, tail) {
+                if owner.handle_ack(step.now, from, attempt, offset, tail) {
                     return owner.commit(step);
                 }
             }
-            (Role::Owner(owner), ReplicaMessage::Confirmed { attempt, question }) => {
-                owner.handle_confirmed(step.now, (from, attempt), question);
+            (Role::Owner(owner), ReplicaMessage::Confirmed { attempt, round }) => {
+                owner.handle_confirmed(step.now, from, attempt, round);
                 return owner.commit(step);
             }
             (Role::Owner(owner), ReplicaMessage::Flushed { attempt, offset }) => {
@@ -710,7 +718,7 @@ impl<T> Partition<T> {
                 owner.handle_rejection(from, attempt);
             }
             (Role::Owner(owner), ReplicaMessage::Leftover) => {
-                return owner.release(step, &self.entry, &mut self.orders, from);
+                return owner.release(step, &self.entry, &mut self.fencing, from);
             }
             (Role::Owner(owner), ReplicaMessage::Report(report)) => {
                 let better = owner.handle_report(step.now, from, &report);
@@ -724,19 +732,19 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Returns true if this node obeys an order, and refuses the order otherwise. After it has
-    /// obeyed, the node is no longer an owner, and accepts no message that belongs to an earlier
-    /// order.
-    fn obey(&mut self, step: &mut Step<'_, T>, from: Process, order: Order) -> bool {
-        let is_own_epoch = order.epoch == self.entry.epoch && self.owner() == Some(self.me);
-        let obeys = !is_own_epoch && self.orders.obey(step, order);
-        if obeys {
+    /// Returns true if this node accepts a command, and refuses the command otherwise. After
+    /// accepting a command, the node is no longer an owner, and accepts no message that belongs to
+    /// an earlier command.
+    fn accept_command(&mut self, step: &mut Step<'_, T>, from: Process, command: Command) -> bool {
+        let is_own_epoch = command.epoch == self.entry.epoch && self.owner() == Some(self.me);
+        let is_accepted = !is_own_epoch && self.fencing.accept(step, command);
+        if is_accepted {
             self.stop_owning(step);
-            self.replica.stop_following();
+            self.local.stop_following();
         } else {
-            let attempt = order.attempt;
+            let attempt = command.attempt;
             step.send(from, ReplicaMessage::Rejected { attempt });
         }
-        obeys
+        is_accepted
     }
 }

@@ -1,6 +1,8 @@
-//! What an owner remembers of recent changes of members, for two purposes. It answers reads with
-//! the committed state, which the copy no longer has after an uncommitted change. And it gives the
-//! changes to live readers together with the messages.
+//! The owner's short-lived log of membership changes.
+//!
+//! The log serves two purposes. It retains the values that uncommitted operations have overwritten
+//! in the replica, so that reads can return committed state. It also records recent changes, so
+//! that they can be delivered to live readers along with the room's messages.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +13,7 @@ use ringpost_chat::{
 };
 
 /// Time for which a change is remembered. A reader that is further behind checks its members again.
-const KEPT_MS: Millis = 5000;
+const RETENTION_MS: Millis = 5000;
 /// Maximum number of changes that one partition remembers. Beyond it the oldest go early.
 const CHANGES_MAX: usize = 4096;
 
@@ -107,9 +109,9 @@ impl MemberLog {
         self.changes.is_empty() && self.rooms.is_empty()
     }
 
-    /// Records the effect of an operation. Call it before the operation is applied to `copy`.
-    pub fn note(&mut self, now: Millis, copy: &PartitionLog, operation: &Operation) {
-        let offset = copy.end() + 1;
+    /// Records the effect of an operation. Call it before the operation is applied to `replica`.
+    pub fn note(&mut self, now: Millis, replica: &PartitionLog, operation: &Operation) {
+        let offset = replica.end() + 1;
         let (room, key) = match operation {
             Operation::Append {
                 stream,
@@ -123,11 +125,11 @@ impl MemberLog {
                 state,
                 ..
             } => {
-                self.note_put(now, copy, stream, key, state);
+                self.note_put(now, replica, stream, key, state);
                 (stream, key.clone())
             }
             Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
-                let runs = copy
+                let runs = replica
                     .tally(stream)
                     .map(|tally| tally.still_counted(&recount.uncounted));
                 let room = stream.clone();
@@ -140,32 +142,32 @@ impl MemberLog {
         self.replaced.push_back(Replaced {
             offset,
             room: room.clone(),
-            state: copy.keyed(room, &key).cloned(),
+            state: replica.keyed(room, &key).cloned(),
             key,
-            members: copy.count_live(room),
+            members: replica.count_live(room),
         });
     }
 
     fn note_put(
         &mut self,
         now: Millis,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         room: &StreamKey,
         key: &Key,
         state: &Versioned,
     ) {
-        let (offset, erased) = (copy.end() + 1, copy.erased(room));
+        let (offset, erased) = (replica.end() + 1, replica.erased(room));
         if let Some(known) = self.rooms.get_mut(room) {
             known.last_ms = now;
         } else if self.rooms.len() < CHANGES_MAX {
-            let (from, last_ms) = (copy.members_changed(room), now);
+            let (from, last_ms) = (replica.members_changed(room), now);
             self.rooms
                 .insert(room.clone(), ActiveRoom { from, last_ms });
         }
-        // After a loss, sessions may still have a membership that this copy lacks. They have to
+        // After a loss, sessions may still have a membership that this replica lacks. They have to
         // hear of its removal all the same.
-        let may_lack_members = copy.history().has_loss();
-        if *key == Key::Members && (may_lack_members || copy.count_live(room) > CHANGES_MAX) {
+        let may_lack_members = replica.history().has_loss();
+        if *key == Key::Members && (may_lack_members || replica.count_live(room) > CHANGES_MAX) {
             // Do not list the removals: the list would be incomplete, or so long that it would push
             // out the changes of all other rooms. Raising `from` makes the readers check all their
             // members.
@@ -177,23 +179,23 @@ impl MemberLog {
         }
         let mut add = |user: &UserId, kind| {
             if self.changes.len() >= CHANGES_MAX {
-                self.forget(1);
+                self.drop_oldest(1);
             }
             let user = user.clone();
             self.changes
                 .push_back((now, room.clone(), MemberChange { offset, user, kind }));
         };
         if *key == Key::Data {
-            // A mark comes only when the room has no members, or had some until a moment ago.
+            // A tombstone comes only when the room has no members, or had some until a moment ago.
             if let Value::Data(data) = &state.value {
                 add(&UserId::backend(), MemberChangeKind::RoomData(data.clone()));
             }
             return;
         }
         let removed = MemberChangeKind::Removed(state.version);
-        // The mark "all members" ends each membership that it covers.
+        // The tombstone "all members" ends each membership that it covers.
         let Key::Member(user) = key else {
-            for (key, before, _) in copy.keyed_of(room, Some(&Key::Members)) {
+            for (key, before, _) in replica.keyed_of(room, Some(&Key::Members)) {
                 let ends = membership(Some(before), erased)
                     .filter(|member| member.version <= state.version);
                 if let (Key::Member(user), Some(_)) = (key, ends) {
@@ -202,7 +204,7 @@ impl MemberLog {
             }
             return;
         };
-        match (copy.member(room, user), membership(Some(state), erased)) {
+        match (replica.member(room, user), membership(Some(state), erased)) {
             (None, None) if may_lack_members && state.value == Value::Leaving => add(user, removed),
             (None, None) => {}
             (None, Some(after)) => add(user, MemberChangeKind::Added(after)),
@@ -216,7 +218,7 @@ impl MemberLog {
                 if after.read > before.read {
                     add(user, MemberChangeKind::Read(after.read));
                 }
-                let [before, after] = [copy.keyed(room, key), Some(state)].map(|state| {
+                let [before, after] = [replica.keyed(room, key), Some(state)].map(|state| {
                     record(state, None)
                         .map(|(member, _)| member.details.clone())
                         .unwrap_or_default()
@@ -251,16 +253,19 @@ impl MemberLog {
 
     /// Forgets old changes.
     pub fn expire(&mut self, now: Millis) {
-        self.forget(self.changes.partition_point(|(at, ..)| at + KEPT_MS <= now));
+        self.drop_oldest(
+            self.changes
+                .partition_point(|(at, ..)| at + RETENTION_MS <= now),
+        );
         self.rooms
-            .retain(|_, active| now < active.last_ms + KEPT_MS);
+            .retain(|_, active| now < active.last_ms + RETENTION_MS);
         if self.changes.len() < self.changes.capacity() / 4 || self.changes.is_empty() {
             self.changes.shrink_to_fit();
         }
     }
 
     /// Drops the oldest `count` changes, and raises the bounds from which the log is complete.
-    fn forget(&mut self, count: usize) {
+    fn drop_oldest(&mut self, count: usize) {
         for (_, room, change) in self.changes.drain(..count) {
             self.from = self.from.max(change.offset);
             if let Some(known) = self.rooms.get_mut(&room) {
@@ -321,11 +326,11 @@ mod tests {
     use super::*;
 
     /// Returns the number of changes that readers get for a removal which the owner of an empty
-    /// copy makes.
+    /// replica makes.
     fn changes_for(key: Key, is_after_loss: bool) -> Option<usize> {
         let room = StreamKey::Room(RoomName::new("r").unwrap());
-        let mut copy = PartitionLog::new(&Arc::default());
-        copy.open(EpochId::numbered(2), is_after_loss);
+        let mut replica = PartitionLog::new(&Arc::default());
+        replica.open(EpochId::numbered(2), is_after_loss);
         let removal = Operation::Put {
             stream: room.clone(),
             key,
@@ -333,12 +338,12 @@ mod tests {
             through: 0,
         };
         let mut log = MemberLog::new(0);
-        log.note(0, &copy, &removal);
+        log.note(0, &replica, &removal);
         log.between(&room, 0, 1).map(|changes| changes.len())
     }
 
     #[test]
-    fn after_a_loss_a_removal_reaches_the_sessions_of_members_that_the_owner_does_not_know() {
+    fn reports_removals_of_unknown_members_after_a_loss() {
         let member = Key::Member(UserId::new("ann").unwrap());
         assert_eq!(changes_for(member.clone(), false), Some(0));
         assert_eq!(changes_for(member, true), Some(1));

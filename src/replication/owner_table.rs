@@ -1,4 +1,7 @@
-//! The part of a partition map that routing needs.
+//! A compact table of partition owners, which is all that request routing needs from the partition
+//! map.
+//!
+//! A node whose own map is outdated fetches this table from a peer.
 
 use indexmap::IndexSet;
 use ringpost_chat::Process;

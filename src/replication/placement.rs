@@ -1,4 +1,5 @@
-//! Which node owns each partition, and which processes can hold copies.
+//! Combines the gossip view with the partition map to determine where requests are routed and which
+//! processes can hold replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,7 +63,7 @@ pub struct Placement {
     pub(super) map: u64,
     /// The owners from a peer's map, while that is newer than this node's. Routing follows them.
     pub newer_owners: Option<Arc<OwnerTable>>,
-    /// This node's holder, once it has joined.
+    /// This node's incarnation, once it has joined.
     pub(super) me: Option<Incarnation>,
     /// The members of the map.
     pub(super) incarnations: Vec<IncarnationStatus>,
@@ -71,7 +72,7 @@ pub struct Placement {
     pub(super) process: Option<Process>,
     /// See [`Standing::maps_given_up`].
     pub(super) maps_given_up: u32,
-    /// The live members that are off the ring but still keep their copies, because they drain or
+    /// The live members that are off the ring but still keep their replicas, because they drain or
     /// cannot be replaced.
     draining: Vec<Process>,
     /// Number of the map's members, without those that are leaving.
@@ -81,8 +82,8 @@ pub struct Placement {
     /// A majority of the voters is live.
     pub sees_majority: bool,
     pub(super) awaits_leases: bool,
-    /// Number of other live members that can store a message: those that do not refuse copies.
-    pub(super) others_storing: usize,
+    /// Number of other live members that can store a message: those that do not refuse replicas.
+    pub(super) storing_peers: usize,
     /// The zones of the live members that have one.
     pub(super) zones: Vec<(Process, ZoneName)>,
     /// Number of nodes that should hold a partition, its owner included.
@@ -121,15 +122,15 @@ impl Placement {
             ..Self::default()
         };
         // Gossip counts a new node before it has joined the map. Until enough steady nodes have
-        // joined, a node that stands aside keeps its copies, as in a drain.
-        let steady = map.members.iter().filter(|(node, joined)| {
+        // joined, a node that stands aside keeps its replicas, as in a drain.
+        let stable = map.members.iter().filter(|(node, joined)| {
             view.member(node).is_some_and(|member| {
                 let has_joined = joined.has_joined && member.generation == joined.process;
                 has_joined && member.takes_copies() && member.unstable.is_none()
             })
         });
-        let steady = steady.count();
-        let is_replaceable = |member: &Member| steady >= usize::from(member.replicas);
+        let stable = stable.count();
+        let is_replaceable = |member: &Member| stable >= usize::from(member.replicas);
         let intent_of = |member: &Member| {
             if view.stands_aside(member) && is_replaceable(member) {
                 Intent::StandAside
@@ -151,7 +152,7 @@ impl Placement {
                 had_copies: joined.had_copies,
             });
         }
-        for (place, member) in view.members.iter().enumerate() {
+        for (index, member) in view.members.iter().enumerate() {
             let process = Process::from(member);
             let has_joined = all
                 .incarnations
@@ -164,14 +165,14 @@ impl Placement {
             }
             all.zones
                 .extend(member.zone.clone().map(|zone| (process, zone)));
-            all.sorted.push((fingerprint(process), place));
+            all.sorted.push((fingerprint(process), index));
             // The nodes differ in `--replicas` during a rolling change of it. The highest value
             // counts.
             all.replicas = all.replicas.max(member.replicas.into());
             if member.rejects_copies() {
                 continue;
             }
-            all.others_storing += usize::from(member.id != view.me);
+            all.storing_peers += usize::from(member.id != view.me);
             let is_still_needed = view.stands_aside(member) && !is_replaceable(member);
             if has_joined && (is_still_needed || (member.draining && !member.leaving)) {
                 all.draining.push(process);
@@ -186,17 +187,17 @@ impl Placement {
         self.sorted.len()
     }
 
-    /// Returns the number of copies that a message needs under this setting.
+    /// Returns the number of replicas that a message needs under this setting.
     pub fn min_copies(&self, setting: MinCopies) -> usize {
         setting.in_force(self.staying, self.replicas)
     }
 
     /// Returns the ring's order of preference for a partition, among the nodes that have joined the
-    /// map. Draining nodes come last, so that they keep a copy while too few other nodes live. The
-    /// first `replicas` nodes should hold the partition.
+    /// map. Draining nodes come last, so that they keep a replica while too few other nodes live.
+    /// The first `replicas` nodes should hold the partition.
     pub(super) fn preference(&self, view: &View, partition: PartitionId) -> Vec<Process> {
-        let joined = view.home(partition).filter(|place| self.has_joined[*place]);
-        let mut order: Vec<Process> = joined.map(|place| self.processes[place]).collect();
+        let joined = view.home(partition).filter(|index| self.has_joined[*index]);
+        let mut order: Vec<Process> = joined.map(|index| self.processes[index]).collect();
         if !order.is_empty() {
             order.extend(&self.draining);
         }
@@ -206,8 +207,8 @@ impl Placement {
     /// Returns the member that is this process, or `None` if the view has no such member or another
     /// generation of it.
     pub fn member<'a>(&self, view: &'a View, process: Process) -> Option<&'a Member> {
-        let place = self.processes.iter().position(|known| *known == process)?;
-        view.members.get(place)
+        let index = self.processes.iter().position(|known| *known == process)?;
+        view.members.get(index)
     }
 
     /// Returns the owner of a partition, or the ring's first node while the map gives no owner that
@@ -218,11 +219,16 @@ impl Placement {
         owners: &Owners,
         partition: PartitionId,
     ) -> Option<&'a Member> {
-        view.members.get(self.place(view, owners, partition)?)
+        view.members.get(self.owner_index(view, owners, partition)?)
     }
 
     /// Like [`Self::owner`], as an index of the view's members.
-    pub fn place(&self, view: &View, owners: &Owners, partition: PartitionId) -> Option<usize> {
+    pub fn owner_index(
+        &self,
+        view: &View,
+        owners: &Owners,
+        partition: PartitionId,
+    ) -> Option<usize> {
         let owner = owners.table[partition.get()].load(Ordering::Relaxed) & !1;
         match self.sorted.binary_search_by_key(&owner, |(key, _)| *key) {
             Ok(known) => Some(self.sorted[known].1),

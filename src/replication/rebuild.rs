@@ -1,13 +1,13 @@
-//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9
-//! and 10 of `docs/concepts/replication.md`.
+//! The rebuilding owner role, for an owner whose replica is not in sync (rules 9 and 10 of
+//! `docs/concepts/replication.md`).
 //!
-//! The epoch of the rebuilding owner fences all copies that report to it. From the reports it
-//! decides on one of three actions:
+//! A rebuilding owner queries the members for their replicas, which also fences them. Based on
+//! their reports, it takes one of three actions:
 //!
-//! - It hands the partition over to a node with a better copy.
-//! - It completes its own copy with the operations of others, and proposes it as the only in-sync
-//!   copy.
-//! - It waits for more reports, or for absent nodes.
+//! - It hands off the partition to a node with a better replica.
+//! - It extends its own replica with operations from the others, and proposes it as the only
+//!   in-sync replica.
+//! - It waits for more reports, or for absent nodes to return.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use ringpost_chat::{CopyExtent, Millis, Offset, PartitionLog, Position, Process}
 use ringpost_cluster::map::{Entry, EntryChangeKind, Incarnation};
 
 use super::message::{Attempt, ReplicaMessage, Report};
-use super::orders::Orders;
-use super::replica::Replica;
+use super::orders::Fencing;
+use super::replica::LocalReplicas;
 use super::step::{IncarnationStatus, Members, Output, Step};
 
 /// Interval at which a member is asked again. A new connection triggers it at once.
-const REPEAT_MS: Millis = 1000;
+const QUERY_RETRY_MS: Millis = 1000;
 /// Time to wait for the report of a member that the entry does not mention.
-const PATIENCE_MS: Millis = 4000;
+const REPORT_TIMEOUT_MS: Millis = 4000;
 
 /// The state of the `Query` to one member.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ struct QueryState {
     /// The first attempt whose answer counts. Later ones only repeat the question.
     attempt: Attempt,
     since: Millis,
-    asked: Option<Millis>,
+    sent_ms: Option<Millis>,
     report: Option<Report>,
 }
 
@@ -39,16 +39,16 @@ impl QueryState {
         Self {
             attempt,
             since: now,
-            asked: None,
+            sent_ms: None,
             report: None,
         }
     }
 }
 
-/// A copy that a member has reported.
+/// A replica that a member has reported.
 #[derive(Debug, Clone, Copy)]
-struct ReportedCopy<'a> {
-    at: &'a IncarnationStatus,
+struct ReportedReplica<'a> {
+    member: &'a IncarnationStatus,
     extent: &'a CopyExtent,
     is_former: bool,
 }
@@ -57,21 +57,21 @@ struct ReportedCopy<'a> {
 #[derive(Debug)]
 enum Decision {
     Wait,
-    /// This member has a better copy than this node.
+    /// This member has a better replica than this node.
     HandOver(Incarnation),
-    /// This node goes on, from its present copy or from its former one.
-    GoOn {
+    /// This node goes on, from its present replica or from its former one.
+    Resume {
         from_former: bool,
         is_loss: bool,
     },
 }
 
-/// Whether this node's disk has the rebuilt copy, up to which position. That matters only under
+/// Whether this node's disk has the rebuilt replica, up to which position. That matters only under
 /// `--sync always`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnDisk {
     No,
-    Awaited(Position),
+    Pending(Position),
     Yes(Position),
 }
 
@@ -80,8 +80,8 @@ enum OnDisk {
 pub(super) struct Rebuild {
     queries: BTreeMap<Process, QueryState>,
     on_disk: OnDisk,
-    /// The operations of others go to this node's former copy, which replaces the present one once
-    /// the loss is decided.
+    /// The operations of others go to this node's former replica, which replaces the present one
+    /// once the loss is decided.
     extends_former: bool,
 }
 
@@ -98,7 +98,7 @@ impl Rebuild {
     /// Asks a member again soon, unless it has answered.
     pub(super) fn connected(&mut self, node: Process) {
         if let Some(query) = self.queries.get_mut(&node) {
-            query.asked = None;
+            query.sent_ms = None;
         }
     }
 
@@ -112,7 +112,7 @@ impl Rebuild {
 
     /// See [`super::Partition::written`].
     pub(super) fn written(&mut self, through: Position) {
-        if self.on_disk == OnDisk::Awaited(through) {
+        if self.on_disk == OnDisk::Pending(through) {
             self.on_disk = OnDisk::Yes(through);
         }
     }
@@ -122,58 +122,58 @@ impl Rebuild {
         &mut self,
         step: &mut Step<'_, T>,
         entry: &Entry,
-        orders: &mut Orders,
-        replica: &mut Replica,
+        fencing: &mut Fencing,
+        local: &mut LocalReplicas,
     ) -> Option<EntryChangeKind> {
-        self.ask(step, entry, orders, replica);
-        let own = replica.report(0, Offset::MAX);
+        self.send_queries(step, entry, fencing, local);
+        let own = local.report(0, Offset::MAX);
         let (from_former, is_loss) = match self.decide(step, entry, &own) {
             Decision::Wait => return None,
             Decision::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
-            Decision::GoOn {
+            Decision::Resume {
                 from_former,
                 is_loss,
             } => (from_former, is_loss),
         };
-        // Without a loss only a stand-in's operations may be taken. Those of another copy could
-        // contradict them.
+        // Without a loss only a temporary replica's operations may be taken. Those of another
+        // replica could contradict them.
         let is_source = |incarnation| is_loss || entry.names(incarnation);
-        if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
-            // The present copy will be replaced by the former one, so the former one takes its
+        if let Some(former) = local.former.as_mut().filter(|_| from_former) {
+            // The present replica will be replaced by the former one, so the former one takes its
             // operations first.
             let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
-            if let Some(copy) = replica.copy.as_ref().filter(|_| is_taken) {
-                let kept: Vec<_> = copy.kept_after(former.end()).cloned().collect();
-                former.continue_with(step.now, copy.history(), &kept);
+            if let Some(replica) = local.current.as_ref().filter(|_| is_taken) {
+                let retained: Vec<_> = replica.kept_after(former.end()).cloned().collect();
+                former.continue_with(step.now, replica.history(), &retained);
             }
-            // After a loss the copies are swapped only when the map has recorded it. Until then the
-            // present copy may be a named stand-in. A former copy in its place would pass for that
-            // stand-in by rule 9, and the loss would not be marked.
+            // After a loss the replicas are swapped only when the map has recorded it. Until then
+            // the present replica may be a listed temporary replica. A former replica in its place
+            // would pass for that temporary replica by rule 9, and the loss would not be marked.
             if !is_loss {
-                replica.copy = replica.former.take();
+                local.current = local.former.take();
             }
         }
         self.extends_former = from_former && is_loss;
         let sources = step.others().filter(|member| is_source(member.incarnation));
         let sources: Vec<Process> = sources.map(|member| member.process).collect();
-        if let Some(copy) = self.chosen(replica)
-            && !self.take_operations(step.now, copy, &sources)
+        if let Some(replica) = self.chosen(local)
+            && !self.adopt_operations(step.now, replica, &sources)
         {
-            self.ask(step, entry, orders, replica);
+            self.send_queries(step, entry, fencing, local);
             return None;
         }
         let end = Position {
             epoch: entry.epoch,
-            offset: self.chosen(replica).map_or(0, |copy| copy.end()),
+            offset: self.chosen(local).map_or(0, |replica| replica.end()),
         };
-        // Propose the copy only when it is on disk. After a crash this node would return as the
-        // same holder, and the map would have it as the only in-sync copy.
-        let is_strict = replica
+        // Propose the replica only when it is on disk. After a crash this node would return as the
+        // same incarnation, and the map would have it as the only in-sync replica.
+        let is_strict = local
             .journal
             .as_ref()
             .is_some_and(|(journal, _)| journal.is_strict);
         if is_strict && end.offset > 0 && self.on_disk != OnDisk::Yes(end) {
-            if std::mem::replace(&mut self.on_disk, OnDisk::Awaited(end)) != OnDisk::Awaited(end) {
+            if std::mem::replace(&mut self.on_disk, OnDisk::Pending(end)) != OnDisk::Pending(end) {
                 step.out.push(Output::AwaitDisk(end));
             }
             return None;
@@ -181,57 +181,67 @@ impl Rebuild {
         Some(EntryChangeKind::Rebuilt { is_loss })
     }
 
-    /// Returns the copy from which this node would go on.
-    fn chosen<'a>(&self, replica: &'a mut Replica) -> Option<&'a mut PartitionLog> {
+    /// Returns the replica from which this node would go on.
+    fn chosen<'a>(&self, local: &'a mut LocalReplicas) -> Option<&'a mut PartitionLog> {
         if self.extends_former {
-            replica.former.as_deref_mut()
+            local.former.as_deref_mut()
         } else {
-            replica.copy.as_deref_mut()
+            local.current.as_deref_mut()
         }
     }
 
-    /// Asks the live members that may have a copy and have not answered.
-    fn ask<T>(
+    /// Asks the live members that may have a replica and have not answered.
+    fn send_queries<T>(
         &mut self,
         step: &mut Step<'_, T>,
         entry: &Entry,
-        orders: &mut Orders,
-        replica: &mut Replica,
+        fencing: &mut Fencing,
+        local: &mut LocalReplicas,
     ) {
-        let (now, after) = (step.now, self.chosen(replica).map_or(0, |copy| copy.end()));
+        let (now, after) = (
+            step.now,
+            self.chosen(local).map_or(0, |replica| replica.end()),
+        );
         self.queries.retain(|node, _| step.is_live(*node));
-        for member in step.others().filter(|member| may_have_copy(entry, member)) {
+        for member in step
+            .others()
+            .filter(|member| may_have_replica(entry, member))
+        {
             let query = self
                 .queries
                 .entry(member.process)
-                .or_insert(QueryState::new(now, orders.upcoming()));
-            if query.report.is_none() && query.asked.is_none_or(|asked| now >= asked + REPEAT_MS) {
-                query.asked = Some(now);
-                let order = orders.next(step, entry.epoch);
-                step.send(member.process, ReplicaMessage::Query { order, after });
+                .or_insert(QueryState::new(now, fencing.next_attempt()));
+            if query.report.is_none()
+                && query
+                    .sent_ms
+                    .is_none_or(|sent_ms| now >= sent_ms + QUERY_RETRY_MS)
+            {
+                query.sent_ms = Some(now);
+                let command = fencing.issue(step, entry.epoch);
+                step.send(member.process, ReplicaMessage::Query { command, after });
             }
         }
     }
 
-    /// Applies the operations of the source that continues `copy` furthest. Returns false if that
+    /// Applies the operations of the source that continues `replica` furthest. Returns false if that
     /// source has more operations than its report had space for, and has to be asked again.
-    fn take_operations(
+    fn adopt_operations(
         &mut self,
         now: Millis,
-        copy: &mut PartitionLog,
+        replica: &mut PartitionLog,
         sources: &[Process],
     ) -> bool {
         let continuing = sources.iter().filter_map(|node| {
             let report = self.queries.get(node)?.report.as_ref()?;
-            let history = &report.copy.as_ref()?.history;
-            is_continued(copy, report).then_some((*node, report, history))
+            let history = &report.current.as_ref()?.history;
+            is_continued(replica, report).then_some((*node, report, history))
         });
         let best = continuing.max_by_key(|(.., history)| history.position(history.end()));
         let Some((node, report, history)) = best else {
             return true;
         };
-        copy.continue_with(now, history, &report.operations);
-        let has_all = copy.end() == history.end();
+        replica.continue_with(now, history, &report.operations);
+        let has_all = replica.end() == history.end();
         if !has_all {
             self.queries
                 .insert(node, QueryState::new(now, report.attempt + 1));
@@ -239,7 +249,7 @@ impl Rebuild {
         has_all
     }
 
-    /// Decides from the reports so far. `own` describes the copies of this node.
+    /// Decides from the reports so far. `own` describes the replicas of this node.
     fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
         let report_of = |member: &IncarnationStatus| match self.queries.get(&member.process) {
             _ if Some(member.incarnation) == members.me => Some(own),
@@ -249,34 +259,36 @@ impl Rebuild {
             .incarnations
             .iter()
             .filter_map(|member| Some((member, report_of(member)?)));
-        let found = reports.clone().flat_map(|(at, report)| {
-            let both = [(&report.copy, false), (&report.former, true)].into_iter();
+        let found = reports.clone().flat_map(|(member, report)| {
+            let both = [(&report.current, false), (&report.former, true)].into_iter();
             both.filter_map(move |(extent, is_former)| {
                 let extent = extent.as_ref()?;
-                Some(ReportedCopy {
-                    at,
+                Some(ReportedReplica {
+                    member,
                     extent,
                     is_former,
                 })
             })
         });
-        let is_own = |found: &ReportedCopy<'_>| Some(found.at.incarnation) == members.me;
-        let decision = |best: Option<ReportedCopy<'_>>, is_loss| match best {
-            Some(found) if !is_own(&found) => Decision::HandOver(found.at.incarnation),
-            _ => Decision::GoOn {
+        let is_own = |found: &ReportedReplica<'_>| Some(found.member.incarnation) == members.me;
+        let decision = |best: Option<ReportedReplica<'_>>, is_loss| match best {
+            Some(found) if !is_own(&found) => Decision::HandOver(found.member.incarnation),
+            _ => Decision::Resume {
                 from_former: best.is_some_and(|found| found.is_former),
                 is_loss,
             },
         };
 
-        // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
+        // Rule 9: a complete replica and the operations of a temporary replica are the whole
+        // partition.
         let temp_replicas = reports.filter(|(member, _)| entry.names(member.incarnation));
-        let is_enough = |found: &ReportedCopy<'_>| {
-            // A node that goes on from its former copy gives up its present one. If that is a
-            // stand-in, the former copy must reach up to this very stand-in, so that none of its
-            // operations is lost.
+        let is_sufficient = |found: &ReportedReplica<'_>| {
+            // A node that goes on from its former replica gives up its present one. If that is a
+            // temporary replica, the former replica must reach up to this very temporary replica,
+            // so that none of its operations is lost.
             let is_witness = |member: &IncarnationStatus| {
-                !entry.names(found.at.incarnation) || member.incarnation == found.at.incarnation
+                !entry.names(found.member.incarnation)
+                    || member.incarnation == found.member.incarnation
             };
             let mut temp_replicas = temp_replicas
                 .clone()
@@ -284,17 +296,17 @@ impl Rebuild {
             !found.extent.has_gap()
                 && temp_replicas.any(|(_, report)| reaches(found.extent, report))
         };
-        let whole = found.clone().filter(is_enough);
-        if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
+        let sufficient = found.clone().filter(is_sufficient);
+        if let Some(best) = sufficient.max_by_key(|found| (is_own(found), !found.is_former)) {
             return decision(Some(best), false);
         }
 
-        // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
-        // more.
+        // Rule 10: the partition goes on with a loss, but only when no better replica can appear
+        // any more.
         let is_awaited = |member: &IncarnationStatus| match self.queries.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
-            Some(query) => !members.is_silent(member.process, query.since, PATIENCE_MS),
+            Some(query) => !members.is_unresponsive(member.process, query.since, REPORT_TIMEOUT_MS),
             None => false,
         };
         let may_return =
@@ -315,15 +327,15 @@ impl Rebuild {
     }
 }
 
-/// Returns false for a member that is known to have no copy of a partition. This lets a new cluster
-/// begin without any queries.
-fn may_have_copy(entry: &Entry, member: &IncarnationStatus) -> bool {
+/// Returns false for a member that is known to have no replica of a partition. This lets a new
+/// cluster begin without any queries.
+fn may_have_replica(entry: &Entry, member: &IncarnationStatus) -> bool {
     entry.has_past || member.had_copies
 }
 
-/// Returns true if a copy has all operations of the reported one, or can take them from it.
+/// Returns true if a replica has all operations of the reported one, or can take them from it.
 fn reaches(extent: &CopyExtent, report: &Report) -> bool {
-    let Some(other) = &report.copy else {
+    let Some(other) = &report.current else {
         return false;
     };
     let can_take =
@@ -331,9 +343,9 @@ fn reaches(extent: &CopyExtent, report: &Report) -> bool {
     can_take || other.history.is_prefix_of(&extent.history)
 }
 
-/// Returns true if the operations that the reported copy keeps continue this one.
-fn is_continued(copy: &PartitionLog, report: &Report) -> bool {
-    let other = report.copy.as_ref();
-    report.kept_from <= copy.end()
-        && other.is_some_and(|other| copy.history().is_prefix_of(&other.history))
+/// Returns true if the operations that the reported replica keeps continue this one.
+fn is_continued(replica: &PartitionLog, report: &Report) -> bool {
+    let other = report.current.as_ref();
+    report.kept_from <= replica.end()
+        && other.is_some_and(|other| replica.history().is_prefix_of(&other.history))
 }

@@ -1,8 +1,8 @@
-//! Decides when a copy with a gap begins to fetch its old data.
+//! Decides when an incomplete replica starts its backfill.
 //!
-//! Most absent nodes are back within a minute, and still have the old data. So a stand-in takes the
-//! new operations at once, but waits for `--repair-after` before it fetches the old data.
-//! Elasticsearch calls this *delayed allocation*.
+//! Most nodes that go down return within a minute with their data intact. A temporary replica
+//! therefore accepts new operations immediately, but waits for `--repair-after` before fetching
+//! older data. Elasticsearch calls this *delayed allocation*.
 
 use ringpost_chat::{Millis, PartitionLog};
 use ringpost_cluster::map::{Entry, NamedCopy};
@@ -15,34 +15,34 @@ use super::step::{IncarnationStatus, Members};
 const WITH_DISK_MS: Millis = 60_000;
 /// The same for a node without one, which has its data only if it was paused or cut off.
 const WITHOUT_DISK_MS: Millis = 10_000;
-/// A copy waits only while the operations that it keeps for the absent node are smaller than this,
-/// in bytes. A node stands in for thousands of partitions, and the budget does not count these
-/// operations.
-const KEPT_BYTES_MAX: usize = 256 * 1024;
+/// A replica waits only while the operations that it keeps for the absent node are smaller than
+/// this, in bytes. A node stands in for thousands of partitions, and the budget does not count
+/// these operations.
+const RETAINED_BYTES_MAX: usize = 256 * 1024;
 
-/// How long a copy with a gap has put off fetching its old data.
+/// How long a replica with a gap has put off fetching its old data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum RepairDelay {
     #[default]
-    NotBegun,
+    NotStarted,
     /// The wait began at this time. It does not restart if the absent node comes back and goes
     /// again, because a crash loop would then prevent the repair.
     Since(Millis),
-    Over,
+    Elapsed,
 }
 
 impl RepairDelay {
-    /// Begins or ends the wait if that is due. Returns true if the copy should fetch now.
+    /// Begins or ends the wait if that is due. Returns true if the replica should fetch now.
     pub(super) fn advance(
         &mut self,
         members: &Members<'_>,
         entry: &Entry,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
     ) -> bool {
         let since = match *self {
-            Self::NotBegun => members.now,
+            Self::NotStarted => members.now,
             Self::Since(since) => since,
-            Self::Over => return true,
+            Self::Elapsed => return true,
         };
         let delay_of = |member: &IncarnationStatus| {
             let default = if member.has_disk {
@@ -54,27 +54,29 @@ impl RepairDelay {
         };
         let expected = expected_back(members, entry);
         let delay = expected.iter().map(|member| delay_of(member)).max();
-        *self = if members.now >= since + delay.unwrap_or(0) || copy.kept_bytes() > KEPT_BYTES_MAX {
-            Self::Over
+        *self = if members.now >= since + delay.unwrap_or(0)
+            || replica.kept_bytes() > RETAINED_BYTES_MAX
+        {
+            Self::Elapsed
         } else if expected.iter().all(|member| member.intent.is_restart()) {
             // The nodes still drain. The time counts from when they have stopped.
             *self
         } else {
             Self::Since(since)
         };
-        *self == Self::Over
+        *self == Self::Elapsed
     }
 }
 
-/// Returns the absent members whose return would make this node's copy unnecessary. If there are
-/// none, the copy should fetch its old data now.
+/// Returns the absent members whose return would make this node's replica unnecessary. If there are
+/// none, the replica should fetch its old data now.
 fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a IncarnationStatus> {
     let Some(me) = members.me.and_then(|me| members.of_incarnation(me)) else {
         return Vec::new();
     };
-    // Fetch at once if a drain waits for this copy: it replaces the copy of a node that leaves for
-    // good, or no node that stays has a whole copy.
-    let leaves = |copy: &NamedCopy| members.intent_of(copy.incarnation) == Intent::Leave;
+    // Fetch at once if a drain waits for this replica: it replaces the replica of a node that
+    // leaves for good, or no node that stays has a complete replica.
+    let leaves = |replica: &NamedCopy| members.intent_of(replica.incarnation) == Intent::Leave;
     let is_awaited =
         entry.named.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
     // Also fetch at once if this node is itself one that has come back, because it lacks little.
@@ -83,10 +85,10 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Incarnatio
     }
     // If the ring does not want this node, it stands in for a live node that is too slow or still
     // catches up. That node is expected back, too.
-    let is_wanted = members.wanted().contains(&me.process);
+    let is_desired = members.desired().contains(&me.process);
     let is_away = |member: &&IncarnationStatus| {
         let is_off_ring = member.intent.is_restart() || member.intent == Intent::StandAside;
-        !member.is_live || is_off_ring || !is_wanted
+        !member.is_live || is_off_ring || !is_desired
     };
     let incarnations = members.incarnations.iter();
     let mentioned = incarnations

@@ -1,4 +1,8 @@
-//! The copies of a node that does not own the partition, and how they follow the owner.
+//! The follower side of replication: applies the owner's operations and backfills missing data.
+//!
+//! A node holds up to two replicas of a partition. The *current* replica receives new operations.
+//! After a reset, the node also keeps its *former* replica until the current one is complete (rule
+//! 8 of `docs/concepts/replication.md`).
 
 use std::sync::Arc;
 
@@ -18,76 +22,81 @@ use super::transfers::{ChunkPriority, first_chunk_bytes};
 /// Size after which a [`Report`] takes no further operation, in bytes.
 const REPORT_BYTES: usize = 256 * 1024;
 
-/// The owner whose [`Follow`] this node has obeyed last.
+/// The owner whose [`Follow`] this node has accepted last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Following {
     owner: Process,
     attempt: Attempt,
 }
 
-/// The transfer of what is in the gap of a copy.
+/// The transfer of what is in the gap of a replica.
 #[derive(Debug)]
 struct Transfer {
-    /// The owner, or a stand-in whose operations continue the former copy.
+    /// The owner, or a temporary replica whose operations continue the former replica.
     from: Process,
     priority: ChunkPriority,
     /// Id of the request that has no answer yet.
-    asked: Option<u32>,
+    pending_id: Option<u32>,
 }
 
-/// A node's copies of one partition. While the node is the owner, `copy` is in its `Owner` instead.
+/// A node's replicas of one partition. While the node is the owner, `current` is in its `Owner`
+/// instead.
 #[derive(Debug)]
-pub(super) struct Replica {
+pub(super) struct LocalReplicas {
     budget: Arc<Budget>,
     /// The journal for the disk, if there is one, and the partition's id.
     pub(super) journal: Option<(Arc<Journal>, PartitionId)>,
-    pub(super) copy: Option<Box<PartitionLog>>,
-    /// The copy that the node had before `copy` was reset. It is dropped when `copy` is whole.
+    pub(super) current: Option<Box<PartitionLog>>,
+    /// The replica that the node had before `current` was reset. It is dropped when `current` is
+    /// complete.
     pub(super) former: Option<Box<PartitionLog>>,
     following: Option<Following>,
-    /// The former copy may catch up from a stand-in's operations: it fits the owner's last order,
-    /// and no such attempt has failed since.
+    /// The former replica may catch up from a temporary replica's operations: it fits the owner's
+    /// last command, and no such attempt has failed since.
     may_recall: bool,
     repair_delay: RepairDelay,
     transfer: Option<Transfer>,
     last_fetch: u32,
 }
 
-impl Replica {
-    /// Begins without a copy. Copies count against `budget`.
+impl LocalReplicas {
+    /// Begins without a replica. Replicas count against `budget`.
     pub(super) fn new(budget: Arc<Budget>) -> Self {
         Self {
             budget,
             journal: None,
-            copy: None,
+            current: None,
             former: None,
             following: None,
             may_recall: false,
-            repair_delay: RepairDelay::NotBegun,
+            repair_delay: RepairDelay::NotStarted,
             transfer: None,
             last_fetch: 0,
         }
     }
 
-    /// Returns an empty copy without an epoch, which is kept on disk if the node has one.
-    pub(super) fn new_copy(&self, now: Millis) -> Box<PartitionLog> {
-        let mut copy = Box::new(PartitionLog::new(&self.budget));
+    /// Returns an empty replica without an epoch, which is kept on disk if the node has one.
+    pub(super) fn new_replica(&self, now: Millis) -> Box<PartitionLog> {
+        let mut replica = Box::new(PartitionLog::new(&self.budget));
         if let Some((journal, id)) = &self.journal {
-            copy.record(now, journal, *id);
+            replica.record(now, journal, *id);
         }
-        copy
+        replica
     }
 
-    /// Returns the copy with which this node becomes the owner, and drops the other one. That is
-    /// normally the present copy. After a loss it is the better one of the two. The same holds if
-    /// the present copy has a gap, which means that an earlier process decided on a loss and
+    /// Returns the replica with which this node becomes the owner, and drops the other one. That is
+    /// normally the present replica. After a loss it is the better one of the two. The same holds
+    /// if the present replica has a gap, which means that an earlier process decided on a loss and
     /// stopped before it went on.
     pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<PartitionLog> {
-        let (copy, former) = (self.copy.take(), self.former.take());
-        let has_choice = is_loss || copy.as_ref().is_some_and(|copy| !copy.is_complete());
-        let choices = former.filter(|_| has_choice).into_iter().chain(copy);
-        let best = choices.max_by_key(|copy| copy.extent.rank());
-        best.unwrap_or_else(|| self.new_copy(now))
+        let (replica, former) = (self.current.take(), self.former.take());
+        let has_choice = is_loss
+            || replica
+                .as_ref()
+                .is_some_and(|replica| !replica.is_complete());
+        let choices = former.filter(|_| has_choice).into_iter().chain(replica);
+        let best = choices.max_by_key(|replica| replica.extent.rank());
+        best.unwrap_or_else(|| self.new_replica(now))
     }
 
     /// Accepts no further operations from the present owner.
@@ -95,21 +104,21 @@ impl Replica {
         (self.following, self.transfer) = (None, None);
     }
 
-    /// Returns the copy if this owner may write to it under this attempt.
+    /// Returns the replica if this owner may write to it under this attempt.
     pub(super) fn followed(
         &mut self,
         owner: Process,
         attempt: Attempt,
     ) -> Option<&mut PartitionLog> {
-        let obeys = self.follows(owner, attempt);
-        self.copy.as_deref_mut().filter(|_| obeys)
+        let is_following = self.follows(owner, attempt);
+        self.current.as_deref_mut().filter(|_| is_following)
     }
 
     fn follows(&self, owner: Process, attempt: Attempt) -> bool {
         self.following == Some(Following { owner, attempt })
     }
 
-    /// Describes the copies to an owner that has the operations up to `after`.
+    /// Describes the replicas to an owner that has the operations up to `after`.
     pub(super) fn report(&self, attempt: Attempt, after: Offset) -> Report {
         self.report_within(attempt, after, REPORT_BYTES)
     }
@@ -137,7 +146,7 @@ impl Replica {
     /// Like [`Self::report`]. It takes no further operation once it has `bytes_max` bytes.
     fn report_within(&self, attempt: Attempt, after: Offset, bytes_max: usize) -> Report {
         let former = self.former.as_ref().map(|former| former.extent.clone());
-        let Some(copy) = &self.copy else {
+        let Some(replica) = &self.current else {
             return Report {
                 attempt,
                 former,
@@ -145,35 +154,39 @@ impl Replica {
             };
         };
         let mut bytes = 0;
-        let fits = |kept: &&KeptOperation| {
+        let fits = |retained: &&KeptOperation| {
             let has_space = bytes <= bytes_max;
-            bytes += kept.operation.size();
-            has_space && copy.kept_from() <= after
+            bytes += retained.operation.size();
+            has_space && replica.kept_from() <= after
         };
         Report {
             attempt,
-            copy: Some(copy.extent.clone()),
-            kept_from: copy.kept_from(),
-            operations: copy.kept_after(after).take_while(fits).cloned().collect(),
+            current: Some(replica.extent.clone()),
+            kept_from: replica.kept_from(),
+            operations: replica
+                .kept_after(after)
+                .take_while(fits)
+                .cloned()
+                .collect(),
             former,
         }
     }
 
     // ---- the owner's operations ------------------------------------------------------------------
 
-    /// Obeys the order to follow an owner. If that would need a reset or a gap in a copy that the
-    /// owner awaits, it answers with a report instead (rule 6).
+    /// Accepts the command to follow an owner. If that would need a reset or a gap in a required
+    /// replica, it answers with a report instead (rule 6).
     pub(super) fn follow<T>(&mut self, step: &mut Step<'_, T>, owner: Process, follow: &Follow) {
         self.stop_following();
-        let attempt = follow.order.attempt;
-        let Some(copy) = self.prepare(step.now, follow) else {
+        let attempt = follow.command.attempt;
+        let Some(replica) = self.prepare(step.now, follow) else {
             let report = self.report(attempt, follow.history.end());
             return step.send(owner, ReplicaMessage::Report(Box::new(report)));
         };
-        copy.continue_with(step.now, &follow.history, &follow.earlier);
-        if copy.history().position(0).epoch != follow.order.epoch {
-            // The order lacks some operations of earlier epochs. A correct owner never sends such
-            // an order.
+        replica.continue_with(step.now, &follow.history, &follow.earlier);
+        if replica.history().position(0).epoch != follow.command.epoch {
+            // The command lacks some operations of earlier epochs. A correct owner never sends such
+            // a command.
             return step.send(owner, ReplicaMessage::Rejected { attempt });
         }
         self.following = Some(Following { owner, attempt });
@@ -183,8 +196,8 @@ impl Replica {
         self.acknowledge(step, false);
     }
 
-    /// Returns a copy that can take the operations after the order's start. This may reset the copy
-    /// or give it a gap. Returns `None` if that is needed and the order forbids it.
+    /// Returns a replica that can take the operations after the command's start. This may reset the
+    /// replica or give it a gap. Returns `None` if that is needed and the command forbids it.
     fn prepare(&mut self, now: Millis, follow: &Follow) -> Option<&mut PartitionLog> {
         let Follow {
             history,
@@ -192,69 +205,78 @@ impl Replica {
             if_behind,
             ..
         } = follow;
-        let usable = self.copy.as_deref().filter(|copy| is_usable(copy, follow));
-        let is_behind = usable.map_or(*start > 0 || self.copy.is_some(), |copy| {
-            copy.end() < *start
+        let usable = self
+            .current
+            .as_deref()
+            .filter(|replica| is_usable(replica, follow));
+        let is_behind = usable.map_or(*start > 0 || self.current.is_some(), |replica| {
+            replica.end() < *start
         });
-        let must_stay_whole =
-            |copy: &PartitionLog| *if_behind == IfBehind::KeepFormer && copy.is_complete();
+        let must_stay_complete =
+            |replica: &PartitionLog| *if_behind == IfBehind::KeepFormer && replica.is_complete();
         if is_behind && *if_behind == IfBehind::Reject {
             return None;
         }
-        if usable.is_none_or(|copy| is_behind && must_stay_whole(copy)) {
+        if usable.is_none_or(|replica| is_behind && must_stay_complete(replica)) {
             self.reset(now, follow.forgotten);
         }
-        let copy = self.copy.as_deref_mut()?;
-        if copy.end() < *start {
-            copy.skip_to(history, *start);
+        let replica = self.current.as_deref_mut()?;
+        if replica.end() < *start {
+            replica.skip_to(history, *start);
         }
-        Some(copy)
+        Some(replica)
     }
 
-    /// Begins an empty copy. The best old copy stays until the new one is whole, in case all other
-    /// copies are lost before then.
+    /// Begins an empty replica. The best old replica stays until the new one is complete, in case
+    /// all other replicas are lost before then.
     fn reset(&mut self, now: Millis, forgotten: Offset) {
-        let mut new = self.new_copy(now);
-        // An empty copy cannot have data that the owner's forgotten marks have removed, so it has
-        // not missed them.
+        let mut new = self.new_replica(now);
+        // An empty replica cannot have data that the owner's forgotten tombstones have removed, so
+        // it has not missed them.
         new.forgotten.offset = forgotten;
-        self.repair_delay = RepairDelay::NotBegun;
-        let old = self.copy.replace(new).into_iter().chain(self.former.take());
-        self.former = old.max_by_key(|copy| copy.extent.rank());
+        self.repair_delay = RepairDelay::NotStarted;
+        let old = self
+            .current
+            .replace(new)
+            .into_iter()
+            .chain(self.former.take());
+        self.former = old.max_by_key(|replica| replica.extent.rank());
     }
 
     /// Handles [`ReplicaMessage::Append`]. Returns false if the operations do not fit.
     pub(super) fn append<T>(
         &mut self,
         step: &mut Step<'_, T>,
-        (owner, attempt): (Process, Attempt),
-        (before, committed): (Offset, Offset),
+        owner: Process,
+        attempt: Attempt,
+        before: Offset,
+        committed: Offset,
         operations: &[Operation],
     ) -> bool {
-        let copy = self.followed(owner, attempt);
-        let Some(copy) = copy.filter(|copy| before <= copy.end()) else {
+        let replica = self.followed(owner, attempt);
+        let Some(replica) = replica.filter(|replica| before <= replica.end()) else {
             return false;
         };
-        copy.commit(committed);
+        replica.commit(committed);
         // After a new connection the owner repeats all uncommitted operations. Skip those that the
-        // copy has.
-        let (mut offset, end) = (before, copy.end());
+        // replica has.
+        let (mut offset, end) = (before, replica.end());
         for operation in operations {
             if offset >= end {
-                copy.apply(step.now, operation);
+                replica.apply(step.now, operation);
             }
             offset = operation.offset_after(offset);
         }
-        // A copy with a gap keeps its operations as a list, also on disk, until it is whole.
-        // Deleted text must not stay in that list for all of `--repair-after`, so the copy fetches
-        // its old data now.
-        let tail = copy.extent.tail;
+        // A replica with a gap keeps its operations as a list, also on disk, until it is complete.
+        // Deleted text must not stay in that list for all of `--repair-after`, so the replica
+        // fetches its old data now.
+        let tail = replica.extent.tail;
         if tail > 0
             && operations
                 .iter()
                 .any(|operation| operation.erases_from(tail))
         {
-            self.repair_delay = RepairDelay::Over;
+            self.repair_delay = RepairDelay::Elapsed;
         }
         if !operations.is_empty() {
             self.acknowledge(step, false);
@@ -262,20 +284,21 @@ impl Replica {
         true
     }
 
-    /// Acknowledges all operations so far. A whole copy replaces the former one.
-    fn acknowledge<T>(&mut self, step: &mut Step<'_, T>, is_just_filled: bool) {
-        let (Some(Following { owner, attempt }), Some(copy)) = (self.following, &self.copy) else {
+    /// Acknowledges all operations so far. A complete replica replaces the former one.
+    fn acknowledge<T>(&mut self, step: &mut Step<'_, T>, completes_backfill: bool) {
+        let (Some(Following { owner, attempt }), Some(replica)) = (self.following, &self.current)
+        else {
             return;
         };
-        if copy.is_complete() {
-            (self.former, self.repair_delay) = (None, RepairDelay::NotBegun);
+        if replica.is_complete() {
+            (self.former, self.repair_delay) = (None, RepairDelay::NotStarted);
         }
-        // Acknowledgements are cumulative, so this one replaces an earlier one of the same step.
+        // Acknowledgments are cumulative, so this one replaces an earlier one of the same step.
         step.out.pop_if(|last| {
             matches!(
                 last,
                 Output::Acknowledge {
-                    is_just_filled: false,
+                    completes_backfill: false,
                     ..
                 }
             )
@@ -284,73 +307,82 @@ impl Replica {
             to: owner,
             message: ReplicaMessage::Acked {
                 attempt,
-                offset: copy.end(),
-                tail: copy.extent.tail,
+                offset: replica.end(),
+                tail: replica.extent.tail,
             },
-            is_just_filled,
+            completes_backfill,
         });
     }
 
     // ---- the transfer of old data ----------------------------------------------------------------
 
-    /// Returns true if the copy follows an owner, and lacks old data.
-    pub(super) fn is_filling(&self) -> bool {
-        self.following.is_some() && self.copy.as_ref().is_some_and(|copy| !copy.is_complete())
+    /// Returns true if the replica follows an owner, and lacks old data.
+    pub(super) fn is_backfilling(&self) -> bool {
+        self.following.is_some()
+            && self
+                .current
+                .as_ref()
+                .is_some_and(|replica| !replica.is_complete())
     }
 
-    /// Returns true if the copy lacks old data, and does not fetch it yet because an absent node is
-    /// expected back.
-    pub(super) fn is_put_off(&self) -> bool {
-        self.is_filling() && self.repair_delay != RepairDelay::Over
+    /// Returns true if the replica lacks old data, and does not fetch it yet because an absent node
+    /// is expected back.
+    pub(super) fn is_backfill_delayed(&self) -> bool {
+        self.is_backfilling() && self.repair_delay != RepairDelay::Elapsed
     }
 
-    /// Handles [`ReplicaMessage::FillNow`]. [`Self::fetch_missing`] has to follow.
-    pub(super) fn fill_now(&mut self, owner: Process, attempt: Attempt) {
-        if self.follows(owner, attempt) && self.is_filling() {
-            self.repair_delay = RepairDelay::Over;
+    /// Handles [`ReplicaMessage::BackfillNow`]. [`Self::schedule_backfill`] has to follow.
+    pub(super) fn backfill_now(&mut self, owner: Process, attempt: Attempt) {
+        if self.follows(owner, attempt) && self.is_backfilling() {
+            self.repair_delay = RepairDelay::Elapsed;
         }
     }
 
-    /// Queues the transfer of what the copy lacks, if that is due and not under way.
-    pub(super) fn fetch_missing<T>(&mut self, step: &mut Step<'_, T>, entry: &Entry) {
-        let copy = self.copy.as_deref().filter(|copy| !copy.is_complete());
-        let (Some(Following { owner, .. }), Some(copy)) = (self.following, copy) else {
+    /// Queues the transfer of what the replica lacks, if that is due and not under way.
+    pub(super) fn schedule_backfill<T>(&mut self, step: &mut Step<'_, T>, entry: &Entry) {
+        let replica = self
+            .current
+            .as_deref()
+            .filter(|replica| !replica.is_complete());
+        let (Some(Following { owner, .. }), Some(replica)) = (self.following, replica) else {
             return;
         };
-        if !self.repair_delay.advance(step, entry, copy) {
+        if !self.repair_delay.advance(step, entry, replica) {
             return;
         }
-        let copies = entry
+        let in_sync_count = entry
             .in_sync()
-            .filter(|copy| step.is_incarnation_live(copy.incarnation))
+            .filter(|replica| step.is_incarnation_live(replica.incarnation))
             .count();
         // A transfer is under way. Only its priority may have changed.
         if let Some(transfer) = &mut self.transfer {
-            if std::mem::replace(&mut transfer.priority.copies, copies) != copies {
+            if std::mem::replace(&mut transfer.priority.in_sync_count, in_sync_count)
+                != in_sync_count
+            {
                 step.out
                     .push(Output::WantsChunk(transfer.from, transfer.priority));
             }
             return;
         }
         let mut from = owner;
-        if let Some((former, copy)) = self.continuable() {
-            // Ask the stand-in with the longest list of operations. Rule 9 can use the former copy
-            // only if it reaches up to that list.
+        if let Some((former, replica)) = self.continuable() {
+            // Ask the temporary replica with the longest list of operations. Rule 9 can use the
+            // former replica only if it reaches up to that list.
             let temp_replica = entry
                 .temp_replicas()
                 .min_by_key(|temp_replica| temp_replica.first);
             let me = step.me.and_then(|me| step.of_incarnation(me));
             if temp_replica.is_none() && me.is_some_and(|me| entry.mentions(&me.node)) {
-                // The owner has told this node to keep its former copy, so its map has a stand-in.
-                // Wait until this node's map has it, too.
+                // The owner has told this node to keep its former replica, so its map has a
+                // temporary replica. Wait until this node's map has it, too.
                 return;
             }
-            // No stand-in is needed if the present copy keeps all operations that the former one
-            // lacks. If there is none to ask, the former copy goes on with a gap.
-            if former.end() >= copy.kept_from()
-                || (temp_replica.is_none() && copy.keeps_all_after_gap())
+            // No temporary replica is needed if the present replica keeps all operations that the
+            // former one lacks. If there is none to ask, the former replica goes on with a gap.
+            if former.end() >= replica.kept_from()
+                || (temp_replica.is_none() && replica.keeps_all_after_gap())
             {
-                return self.go_on_from_former(step);
+                return self.resume_from_former(step);
             }
             let live = step.others().find(|member| {
                 temp_replica
@@ -358,16 +390,23 @@ impl Replica {
             });
             from = live.map_or(owner, |member| member.process);
         }
-        let has_begun = false;
-        self.want(step, from, ChunkPriority { copies, has_begun });
+        let has_started = false;
+        self.queue_request(
+            step,
+            from,
+            ChunkPriority {
+                in_sync_count,
+                has_started,
+            },
+        );
     }
 
-    fn want<T>(&mut self, step: &mut Step<'_, T>, from: Process, priority: ChunkPriority) {
-        let asked = None;
+    fn queue_request<T>(&mut self, step: &mut Step<'_, T>, from: Process, priority: ChunkPriority) {
+        let pending_id = None;
         self.transfer = Some(Transfer {
             from,
             priority,
-            asked,
+            pending_id,
         });
         step.out.push(Output::WantsChunk(from, priority));
     }
@@ -380,9 +419,9 @@ impl Replica {
             .is_some()
     }
 
-    /// Like [`Self::end_transfer`], for a node that sends nothing. If that node is a stand-in, the
-    /// next transfer is from the owner.
-    pub(super) fn give_up_transfer(&mut self, from: Process) {
+    /// Like [`Self::end_transfer`], for a node that sends nothing. If that node is a temporary
+    /// replica, the next transfer is from the owner.
+    pub(super) fn abort_transfer(&mut self, from: Process) {
         if self.end_transfer(from) {
             self.may_recall = false;
         }
@@ -392,24 +431,25 @@ impl Replica {
     pub(super) fn next_chunk<T>(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
         let transfer = self.transfer.as_mut();
         let transfer =
-            transfer.filter(|transfer| transfer.from == from && transfer.asked.is_none());
-        let (Some(Following { owner, attempt }), Some(transfer), Some(copy)) =
-            (self.following, transfer, &self.copy)
+            transfer.filter(|transfer| transfer.from == from && transfer.pending_id.is_none());
+        let (Some(Following { owner, attempt }), Some(transfer), Some(replica)) =
+            (self.following, transfer, &self.current)
         else {
             return false;
         };
         self.last_fetch = self.last_fetch.wrapping_add(1);
-        let (id, is_first) = (self.last_fetch, !transfer.priority.has_begun);
-        (transfer.priority.has_begun, transfer.asked) = (true, Some(id));
+        let (id, is_first) = (self.last_fetch, !transfer.priority.has_started);
+        (transfer.priority.has_started, transfer.pending_id) = (true, Some(id));
         let message = if from == owner {
-            let (whole, resume) = (copy.extent.whole, &copy.resume_point);
-            let begin = is_first.then(|| {
+            let (complete_through, resume) =
+                (replica.extent.complete_through, &replica.resume_point);
+            let start = is_first.then(|| {
                 Box::new(TransferStart {
-                    whole,
+                    complete_through,
                     resume: resume.clone(),
                 })
             });
-            ReplicaMessage::Fetch { attempt, id, begin }
+            ReplicaMessage::Fetch { attempt, id, start }
         } else {
             let after = self.former.as_ref().map_or(0, |former| former.end());
             ReplicaMessage::Recall {
@@ -423,70 +463,74 @@ impl Replica {
     }
 
     /// Ends the transfer if it waits for this answer, and returns the priority of its next chunk.
-    fn take_answered(&mut self, from: Process, id: u32) -> Option<ChunkPriority> {
-        let is_asked =
-            |transfer: &mut Transfer| transfer.from == from && transfer.asked == Some(id);
+    fn take_pending(&mut self, from: Process, id: u32) -> Option<ChunkPriority> {
+        let is_pending =
+            |transfer: &mut Transfer| transfer.from == from && transfer.pending_id == Some(id);
         self.transfer
-            .take_if(is_asked)
+            .take_if(is_pending)
             .map(|transfer| transfer.priority)
     }
 
-    /// Adds a chunk to the copy, if it answers the last request.
+    /// Adds a chunk to the replica, if it answers the last request.
     pub(super) fn add_chunk<T>(
         &mut self,
         step: &mut Step<'_, T>,
         from: Process,
         chunk: SnapshotChunk,
     ) {
-        let Some(priority) = self.take_answered(from, chunk.id) else {
+        let Some(priority) = self.take_pending(from, chunk.id) else {
             return;
         };
         // A chunk shows the owner's state after the operation `chunk.end`. It can be applied only
-        // to a copy that ends at the same operation.
-        let Some(copy) = self.copy.as_mut().filter(|copy| copy.end() == chunk.end) else {
+        // to a replica that ends at the same operation.
+        let Some(replica) = self
+            .current
+            .as_mut()
+            .filter(|replica| replica.end() == chunk.end)
+        else {
             return;
         };
-        copy.add(step.now, chunk.content);
+        replica.add(step.now, chunk.content);
         if chunk.is_last {
-            copy.fill();
+            replica.fill();
             return self.acknowledge(step, true);
         }
-        self.want(step, from, priority);
+        self.queue_request(step, from, priority);
     }
 
     // ---- a former copy that catches up -----------------------------------------------------------
 
-    /// Returns the former copy and the present one, if the operations between them would make the
-    /// former one whole and up to date.
+    /// Returns the former replica and the present one, if the operations between them would make
+    /// the former one complete and up to date.
     fn continuable(&self) -> Option<(&PartitionLog, &PartitionLog)> {
-        let (former, copy) = (self.former.as_deref()?, self.copy.as_deref()?);
-        let fits = former.is_complete() && former.history().is_prefix_of(copy.history());
-        (self.may_recall && fits).then_some((former, copy))
+        let (former, replica) = (self.former.as_deref()?, self.current.as_deref()?);
+        let fits = former.is_complete() && former.history().is_prefix_of(replica.history());
+        (self.may_recall && fits).then_some((former, replica))
     }
 
-    /// Applies a stand-in's operations to the former copy, which stays whole. The caller has to
-    /// call [`Self::fetch_missing`] afterwards.
+    /// Applies a temporary replica's operations to the former replica, which stays complete. The
+    /// caller has to call [`Self::schedule_backfill`] afterwards.
     pub(super) fn add_recalled<T>(
         &mut self,
         step: &mut Step<'_, T>,
         from: Process,
         report: &Report,
     ) {
-        let priority = self.take_answered(from, report.attempt);
-        let (Some(priority), Some((former, copy))) = (priority, self.continuable()) else {
+        let priority = self.take_pending(from, report.attempt);
+        let (Some(priority), Some((former, replica))) = (priority, self.continuable()) else {
             return;
         };
-        // The former copy needs only the operations before those that the present copy keeps. All
-        // of them are committed.
-        let (before, needed) = (former.end(), copy.history().through(copy.kept_from()));
-        let other = report.copy.as_ref().map(|other| &other.history);
+        // The former replica needs only the operations before those that the present replica keeps.
+        // All of them are committed.
+        let (before, needed) = (former.end(), replica.history().through(replica.kept_from()));
+        let other = report.current.as_ref().map(|other| &other.history);
         let is_same =
             other.is_some_and(|other| other.common(&needed) >= other.end().min(needed.end()));
-        if is_same && report.kept_from > before && copy.keeps_all_after_gap() {
-            // The stand-in's list does not reach back to the former copy, so rule 9 could not use
-            // that, and it need not stay whole. Going on from it with a gap still saves most of the
-            // transfer.
-            return self.go_on_from_former(step);
+        if is_same && report.kept_from > before && replica.keeps_all_after_gap() {
+            // The temporary replica's list does not reach back to the former replica, so rule 9
+            // could not use that, and it need not stay complete. Going on from it with a gap still
+            // saves most of the transfer.
+            return self.resume_from_former(step);
         }
         if let Some(former) = self.former.as_mut().filter(|_| is_same) {
             former.continue_with(step.now, &needed, &report.operations);
@@ -494,38 +538,40 @@ impl Replica {
             if former.end() >= needed.end() {
                 return;
             } else if former.end() > before {
-                return self.want(step, from, priority);
+                return self.queue_request(step, from, priority);
             }
         }
         self.may_recall = false;
     }
 
-    /// Gives the former copy the operations of the present one, which it then replaces.
-    fn go_on_from_former<T>(&mut self, step: &mut Step<'_, T>) {
-        if let Some((copy, mut former)) = self.copy.as_mut().zip(self.former.take()) {
-            former.catch_up_with(step.now, copy);
-            *copy = former;
+    /// Gives the former replica the operations of the present one, which it then replaces.
+    fn resume_from_former<T>(&mut self, step: &mut Step<'_, T>) {
+        if let Some((replica, mut former)) = self.current.as_mut().zip(self.former.take()) {
+            former.catch_up_with(step.now, replica);
+            *replica = former;
             self.acknowledge(step, true);
         }
     }
 }
 
-/// Returns true if the operations and the chunks of an owner can make a copy equal to the owner's.
-fn is_usable(copy: &PartitionLog, follow: &Follow) -> bool {
-    let whole = copy.extent.whole;
-    // A snapshot tells a copy of removals by their marks. That fails if the owner has forgotten
-    // marks that the copy has missed.
-    let is_outdated = whole.max(copy.forgotten.offset) < follow.forgotten;
-    // After a loss the owner may have gone on from a copy with a gap. It may then lack data that
-    // this copy has, and a snapshot of later changes would not make them equal.
-    let known = copy.history().position(0).epoch;
+/// Returns true if the operations and the chunks of an owner can make a replica equal to the
+/// owner's.
+fn is_usable(replica: &PartitionLog, follow: &Follow) -> bool {
+    let complete_through = replica.extent.complete_through;
+    // A snapshot tells a replica of removals by their tombstones. That fails if the owner has
+    // forgotten tombstones that the replica has missed.
+    let is_outdated = complete_through.max(replica.forgotten.offset) < follow.forgotten;
+    // After a loss the owner may have gone on from a replica with a gap. It may then lack data that
+    // this replica has, and a snapshot of later changes would not make them equal.
+    let known = replica.history().position(0).epoch;
     let mut unknown = follow
         .history
         .0
         .iter()
         .rev()
         .take_while(|epoch| epoch.id != known);
-    let is_before_loss = unknown.any(|epoch| epoch.lossy && whole + 1 < epoch.first);
-    let is_awaited = follow.if_behind == IfBehind::Reject;
-    copy.history().is_prefix_of(&follow.history) && (is_awaited || !(is_outdated || is_before_loss))
+    let is_before_loss = unknown.any(|epoch| epoch.lossy && complete_through + 1 < epoch.first);
+    let is_required = follow.if_behind == IfBehind::Reject;
+    replica.history().is_prefix_of(&follow.history)
+        && (is_required || !(is_outdated || is_before_loss))
 }

@@ -1,13 +1,14 @@
-//! The partitions of one shard, as the router uses them.
+//! The partitions of one shard, and the router's interface to them.
 //!
-//! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks
-//! to the state machines, and handles their outputs. The submodules have the rest:
+//! Calls take a [`Context`] and queue [`Effect`]s for the caller to execute. This module forwards
+//! peer messages, membership changes and ticks to the state machines, and handles their outputs.
+//! The submodules implement the rest:
 //!
-//! - `writes`, `changes`, `reads`, `removal`, `members`, `backup`: the requests
-//! - `disk`: what waits for the node's disk
-//! - `upkeep`: when an owner folds changes and cancels open messages
-//! - `targets`: lookups of archived messages that are edited or deleted
-//! - `feed`, `unread`, `timers`: the events for the backend, and the schedule of the event `unread`
+//! - `writes`, `changes`, `reads`, `removal`, `members` and `backup` handle requests.
+//! - `disk` holds back actions until the journal has been written.
+//! - `upkeep` schedules the compaction of message changes and the timeouts of open messages.
+//! - `targets` looks up the archived messages that changes refer to.
+//! - `feed`, `unread` and `timers` manage the event feed and schedule `unread` events.
 
 mod backup;
 mod changes;
@@ -56,7 +57,7 @@ const REGISTER_MS: Millis = 4000;
 
 /// Time within which another node repeats a registration that was refused. It does so in its next
 /// tick, which may be very late while it applies a large change of the map.
-const REPEAT_REGISTER_MS: Millis = 500;
+const REGISTER_RETRY_MS: Millis = 500;
 
 /// How far all other live nodes have registered their readers. The default: not at all.
 #[derive(Debug, Clone, Copy, Default)]
@@ -68,31 +69,31 @@ pub struct Registered {
     pub has_same_ring: bool,
 }
 
-/// The copies of inboxes and rooms on a node.
+/// The replicas of inboxes and rooms on a node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StreamCounts {
-    /// Number of streams with a copy here.
+    /// Number of streams with a replica here.
     pub held: usize,
     /// Number of those that this node owns.
     pub owned: usize,
-    /// Number of marks of removal in these copies.
-    pub marks: usize,
+    /// Number of tombstones in these replicas.
+    pub tombstones: usize,
 }
 
 /// How far the partitions of a node are from where the ring wants them.
 #[derive(Debug, Clone, Copy)]
 pub struct Shortfall {
-    /// Number of streams with too few copies.
+    /// Number of streams with too few replicas.
     pub streams: usize,
-    /// No partition is on its way to this node or from it, and all have their owner and copies.
+    /// No partition is on its way to this node or from it, and all have their owner and replicas.
     pub is_settled: bool,
-    /// Like `is_settled`, but ignores partitions that are served with a stand-in, because their
-    /// repair may be put off for a long time.
+    /// Like `is_settled`, but ignores partitions that are served with a temporary replica, because
+    /// their repair may be put off for a long time.
     pub has_taken_over: bool,
 }
 
 impl Shortfall {
-    /// Returns the shortfall of a node without a stream that lacks copies.
+    /// Returns the shortfall of a node without a stream that lacks replicas.
     pub fn new(is_settled: bool) -> Self {
         Self {
             streams: 0,
@@ -145,12 +146,12 @@ pub enum Effect<T> {
     /// Count open messages that were closed after their timeout or after a loss.
     TimedOut(usize),
     /// Report a replica that was left out because it does not acknowledge.
-    Silent(PartitionId, Process),
+    Unresponsive(PartitionId, Process),
     /// Pass on these marks, which a partition has brought into the node's index, and apply them to
     /// all partitions.
     SentMarks(Vec<SentMark>),
     /// Report events of the feed that their consumer will never get.
-    GivenUp(Consumer, StreamKey, usize),
+    EventsDropped(Consumer, StreamKey, usize),
     /// Look for a message in the archive, and give the answer to [`PartitionSet::targets`].
     LookUp(Box<Lookup>),
 }
@@ -158,7 +159,7 @@ pub enum Effect<T> {
 /// An action that waits until the disk has the changes before it.
 #[derive(Debug)]
 enum DiskWait {
-    /// An acknowledgement to another node.
+    /// An acknowledgment to another node.
     Ack(Process, ReplicaMessage),
     /// See [`Output::AwaitDisk`].
     Own(Position),
@@ -191,7 +192,7 @@ pub struct PartitionSet<T> {
     /// The partitions whose owner remembers changes of members.
     member_logs: BTreeSet<PartitionId>,
     /// The partitions that this node serves and that have open messages, or changes that are not
-    /// folded.
+    /// compacted.
     changing: BTreeMap<PartitionId, Upkeep>,
     /// The partitions that this node serves and whose feed has events.
     reporting: BTreeSet<PartitionId>,
@@ -201,8 +202,8 @@ pub struct PartitionSet<T> {
     unread: UnreadTimers,
     pub targets: ArchivedTargets,
     effects: VecDeque<Effect<T>>,
-    /// Partitions that this node newly serves, or serves from another copy than before. The caller
-    /// takes these, and makes their readers subscribe again.
+    /// Partitions that this node newly serves, or serves from another replica than before. The
+    /// caller takes these, and makes their readers subscribe again.
     pub opened: BTreeSet<PartitionId>,
     /// The map has given partitions another owner. The caller takes this, and registers their
     /// readers there.
@@ -217,7 +218,7 @@ pub struct PartitionSet<T> {
     /// Actions that wait for the disk, each with the number of changes that must be written first.
     unwritten: VecDeque<(u64, PartitionId, DiskWait)>,
     /// Time that each live node has taken for its latest answer. Timeouts are longer for slow
-    /// nodes; see [`Members::is_silent`].
+    /// nodes; see [`Members::is_unresponsive`].
     delays: Vec<(Process, Millis)>,
     /// For each node, the partition and the time of the request whose answer will measure its next
     /// delay.
@@ -230,11 +231,12 @@ impl<T> PartitionSet<T> {
     /// Creates the partitions of shard `first` of `step` shards.
     pub fn new(
         me: Process,
-        (first, step): (usize, usize),
+        first: usize,
+        step: usize,
         budget: &Arc<Budget>,
         partitions: Partitions,
     ) -> Self {
-        let ids = partitions.all().skip(first).step_by(step);
+        let ids = partitions.every(first, step);
         let all = ids.map(|id| Partition::new(id, me, Arc::clone(budget)));
         Self {
             me,
@@ -278,7 +280,7 @@ impl<T> PartitionSet<T> {
     }
 
     fn ids(&self) -> impl Iterator<Item = PartitionId> + use<T> {
-        self.partitions.all().skip(self.first).step_by(self.step)
+        self.partitions.every(self.first, self.step)
     }
 
     /// Returns a partition, which must belong to this shard.
@@ -302,7 +304,7 @@ impl<T> PartitionSet<T> {
         let machine = &mut self.all[index];
         let result = change(machine, &mut step);
         include_if(&mut self.active, partition, !machine.is_settled(&step));
-        let served = machine.served().map(|(copy, _)| copy);
+        let served = machine.served().map(|(replica, _)| replica);
         if served.is_some_and(can_age) {
             self.retention.entry(partition).or_default();
         }
@@ -312,30 +314,31 @@ impl<T> PartitionSet<T> {
         if served.is_some_and(PartitionLog::is_changing) {
             self.changing.entry(partition).or_default();
         }
-        let has_events = served.is_some_and(|copy| !copy.feed.is_empty());
+        let has_events = served.is_some_and(|replica| !replica.feed.is_empty());
         include_if(&mut self.reporting, partition, has_events);
         let needs_repair = served.is_some_and(PartitionLog::needs_repair);
         include_if(&mut self.repairing, partition, needs_repair);
         let mut has_opened = false;
         for output in step.out {
             has_opened |= matches!(output, Output::Serving);
-            self.take_output(ctx, partition, output);
+            self.handle_output(ctx, partition, output);
         }
         // After the outputs, because replicas must get the operations in their order.
         if has_opened {
             self.close_interrupted(ctx, partition);
         }
-        self.fold_urgent(ctx, partition);
+        self.compact_urgent(ctx, partition);
         result
     }
 
-    fn take_output(&mut self, ctx: &Context<'_>, partition: PartitionId, output: Output<T>) {
+    fn handle_output(&mut self, ctx: &Context<'_>, partition: PartitionId, output: Output<T>) {
         use ReplicaMessage::{Append, Follow};
         let effect = match output {
             Output::Send { to, message } => {
                 // The receiver always answers these, so they can measure its delay.
-                let asks = matches!(&message, Append { operations, .. } if !operations.is_empty());
-                if asks || matches!(message, Follow(_)) {
+                let expects_response =
+                    matches!(&message, Append { operations, .. } if !operations.is_empty());
+                if expects_response || matches!(message, Follow(_)) {
                     let probe = (partition, millis(ctx.now));
                     let last = self.probes.entry(to).or_insert(probe);
                     if probe.1 > last.1 + PROBE_MS {
@@ -349,15 +352,14 @@ impl<T> PartitionSet<T> {
             Output::Acknowledge {
                 to,
                 message,
-                is_just_filled,
+                completes_backfill,
             } => {
-                return self.acknowledge(partition, to, message, is_just_filled);
+                return self.acknowledge(partition, to, message, completes_backfill);
             }
             Output::Propose(change) => {
-                // Other nodes may learn of the hand-over before this one does, and move their
-                // readers to the new owner. So from now on this node cannot tell that a user is
-                // offline.
-                if self.of(partition).has_proposed_hand_over() {
+                // Other nodes may learn of the handoff before this one does, and move their readers
+                // to the new owner. So from now on this node cannot tell that a user is offline.
+                if self.of(partition).has_proposed_handoff() {
                     self.await_readers(ctx, partition);
                 }
                 Effect::Propose(change)
@@ -385,9 +387,9 @@ impl<T> PartitionSet<T> {
                 self.opened.insert(partition);
                 self.restart_tallies(ctx, partition);
                 self.await_all_reads(ctx, partition);
-                // A new owner's copy may have a mark about a sender that the node's index lacks. It
+                // A new owner's replica may have a sender tombstone that the node's index lacks. It
                 // may also have messages whose removal the previous owner missed.
-                self.index_sent_marks(ctx, partition);
+                self.index_sender_tombstones(ctx, partition);
                 return self.remove_sent_from(ctx, partition);
             }
             Output::Flush {
@@ -402,7 +404,7 @@ impl<T> PartitionSet<T> {
                     ReplicaMessage::Flushed { attempt, offset },
                 );
             }
-            Output::Silent(node) => Effect::Silent(partition, node),
+            Output::Unresponsive(node) => Effect::Unresponsive(partition, node),
         };
         self.effects.push_back(effect);
     }
@@ -423,18 +425,18 @@ impl<T> PartitionSet<T> {
             // silent, or gets a refusal for the next operation. Either way it sends a new `Follow`.
             messages.retain(|message| !matches!(message, Append { .. }));
         }
-        let is_answer = |message: &ReplicaMessage| {
+        let is_response = |message: &ReplicaMessage| {
             matches!(
                 message,
                 Report(_) | Snapshot(_) | Rejected { .. } | Acked { .. }
             )
         };
-        let is_answer = messages.iter().any(is_answer);
+        let is_response = messages.iter().any(is_response);
         let probe = self.probes.get(&from);
-        let probe = probe.filter(|(of, _)| is_answer && *of == partition);
-        if let Some((_, asked)) = probe.copied() {
+        let probe = probe.filter(|(of, _)| is_response && *of == partition);
+        if let Some((_, sent_ms)) = probe.copied() {
             self.probes.remove(&from);
-            let delay = millis(ctx.now).saturating_sub(asked);
+            let delay = millis(ctx.now).saturating_sub(sent_ms);
             // A later answer probably belongs to another question about the same partition.
             if delay <= PROBE_MS {
                 self.delays.retain(|(node, _)| *node != from);
@@ -461,9 +463,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// See [`Partition::give_up_transfer`].
-    pub fn give_up_transfer(&mut self, ctx: &Context<'_>, from: Process, partition: PartitionId) {
-        self.change(ctx, partition, |machine, _| machine.give_up_transfer(from));
+    /// See [`Partition::abort_transfer`].
+    pub fn abort_transfer(&mut self, ctx: &Context<'_>, from: Process, partition: PartitionId) {
+        self.change(ctx, partition, |machine, _| machine.abort_transfer(from));
     }
 
     /// Handles a new connection to a node, in either direction.
@@ -478,14 +480,14 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Handles a change of the map. With `has_other_members`, the members, the ring or the majority
-    /// have changed, too.
-    pub fn update(&mut self, ctx: &Context<'_>, has_other_members: bool) {
+    /// Handles a change of the map. With `is_membership_change`, the members, the ring or the
+    /// majority have changed, too.
+    pub fn update(&mut self, ctx: &Context<'_>, is_membership_change: bool) {
         let is_live = |node: &Process| ctx.placement.member(ctx.view, *node).is_some();
         self.delays.retain(|(node, _)| is_live(node));
         self.probes.retain(|node, _| is_live(node));
         for id in self.ids() {
-            if has_other_members || self.is_outdated(ctx, id) {
+            if is_membership_change || self.is_outdated(ctx, id) {
                 self.update_partition(ctx, id);
             }
         }
@@ -517,10 +519,10 @@ impl<T> PartitionSet<T> {
         let (old, new) = (self.of(id).entry(), ctx.map.entries.of(id));
         let has_moved = (old.epoch, old.owner) != (new.epoch, new.owner);
         let (owner, _) = ctx.latest_owner(id, new);
-        // The second call needs the first: `owner_elsewhere` reads the table of owners.
+        // The second call needs the first: `remote_owner` reads the table of owners.
         let was_ready = ctx.owners.is_ready(id) && !has_moved;
         ctx.owners.set(id, owner, was_ready);
-        if ctx.owner_elsewhere(id).is_some() {
+        if ctx.remote_owner(id).is_some() {
             ctx.owners.set(id, owner, false);
             self.unready.remove(&id);
         } else if !was_ready {
@@ -561,7 +563,7 @@ impl<T> PartitionSet<T> {
     /// node may have a newer map, and may report all its readers as registered although it still
     /// has to repeat this one. So no partition becomes ready until that repeat is due.
     pub fn note_rejected_reader(&mut self, ctx: &Context<'_>) {
-        self.readers_due_ms = millis(ctx.now) + REPEAT_REGISTER_MS;
+        self.readers_due_ms = millis(ctx.now) + REGISTER_RETRY_MS;
     }
 
     /// Marks as ready the partitions for which all other nodes have registered their readers, or
@@ -571,7 +573,7 @@ impl<T> PartitionSet<T> {
             let partition = &self.all[id.get() / self.step];
             let (owner, elected) = ctx.latest_owner(*id, partition.entry());
             let is_known = registered.index >= elected
-                && !partition.has_proposed_hand_over()
+                && !partition.has_proposed_handoff()
                 && (owner == Some(self.me) || registered.has_same_ring);
             let is_ready = (is_known && millis(ctx.now) >= self.readers_due_ms)
                 || millis(ctx.now) >= *since + REGISTER_MS;
@@ -596,7 +598,7 @@ impl<T> PartitionSet<T> {
             self.change(ctx, partition, Partition::tick);
         }
         if self.awaits_disk() {
-            // The writer reports only new changes. A rebuilt copy may have been on disk already,
+            // The writer reports only new changes. A rebuilt replica may have been on disk already,
             // and would wait for ever.
             self.changes_written(ctx);
         }
@@ -631,9 +633,11 @@ impl<T> PartitionSet<T> {
     /// Adds the inboxes and rooms of these partitions to `counts`.
     pub fn count(&self, counts: &mut StreamCounts) {
         for partition in &self.all {
-            let streams = partition.copy().map_or(0, |copy| copy.streams().len());
+            let streams = partition
+                .replica()
+                .map_or(0, |replica| replica.streams().len());
             counts.held += streams;
-            counts.marks += partition.copy().map_or(0, PartitionLog::marks);
+            counts.tombstones += partition.replica().map_or(0, PartitionLog::tombstone_count);
             if partition.is_owner() {
                 counts.owned += streams;
             }
@@ -642,13 +646,14 @@ impl<T> PartitionSet<T> {
 
     /// Returns the inboxes and rooms of which this node has messages, members or marks.
     pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
-        self.copies().flat_map(|(_, copy)| copy.streams_with_data())
+        self.replicas()
+            .flat_map(|(_, replica)| replica.streams_with_data())
     }
 
-    /// Returns this node's copies, without the former ones.
-    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
+    /// Returns this node's replicas, without the former ones.
+    pub fn replicas(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         let all = self.ids().zip(&self.all);
-        all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
+        all.filter_map(|(id, partition)| Some((id, partition.replica()?)))
     }
 
     /// Returns true if these partitions lack nothing, and wait for no other node and no disk.
@@ -679,11 +684,12 @@ impl<T> PartitionSet<T> {
         for &id in &self.active {
             let (partition, preference) = (self.of(id), ctx.placement.preference(ctx.view, id));
             let members = members(ctx, &preference, &self.delays);
-            let lacks_copies = partition.lacks_copies(&members);
-            let is_settled = !lacks_copies && partition.has_wanted_role(&members) || is_waiting(id);
-            let copy = partition.copy().filter(|_| lacks_copies);
+            let is_under_replicated = partition.is_under_replicated(&members);
+            let is_settled =
+                !is_under_replicated && partition.has_desired_role(&members) || is_waiting(id);
+            let replica = partition.replica().filter(|_| is_under_replicated);
             all.add(Shortfall {
-                streams: copy.map_or(0, |copy| copy.streams().len()),
+                streams: replica.map_or(0, |replica| replica.streams().len()),
                 is_settled,
                 has_taken_over: is_settled || partition.awaits_repair(&members),
             });
@@ -691,8 +697,8 @@ impl<T> PartitionSet<T> {
         all
     }
 
-    /// Returns true if this node owns a partition or has a copy that others may need.
-    pub fn has_any(&self, ctx: &Context<'_>) -> bool {
+    /// Returns true if this node owns a partition or has a replica that others may need.
+    pub fn is_needed(&self, ctx: &Context<'_>) -> bool {
         self.ids().any(|id| {
             let preference = ctx.placement.preference(ctx.view, id);
             self.of(id)
@@ -734,32 +740,32 @@ fn include_if(set: &mut BTreeSet<PartitionId>, partition: PartitionId, belongs: 
     }
 }
 
-/// Returns true if a copy has something that can become too old.
-fn can_age(copy: &PartitionLog) -> bool {
-    !copy.is_empty() || copy.has_past()
+/// Returns true if a replica has something that can become too old.
+fn can_age(replica: &PartitionLog) -> bool {
+    !replica.is_empty() || replica.has_past()
 }
 
-/// Returns the owner's copy and its last committed offset, if the partition accepts new operations
-/// now. Otherwise returns the outcome for the sender.
+/// Returns the owner's replica and its last committed offset, if the partition accepts new
+/// operations now. Otherwise returns the outcome for the sender.
 fn writable<'a, T>(
     ctx: &Context<'_>,
     partition: PartitionId,
     machine: &'a Partition<T>,
 ) -> Result<(&'a PartitionLog, Offset), Outcome> {
     let serving = machine.served().zip(machine.accepting());
-    let (served, (_, copies)) = serving
+    let (served, (_, listed)) = serving
         .filter(|_| ctx.has_majority)
         .ok_or_else(|| rejection(ctx, partition))?;
-    check_copies(ctx, copies).map(|()| served)
+    check_min_copies(ctx, listed).map(|()| served)
 }
 
-/// Checks whether an owner with so many named copies may take a new operation. The outcome is
+/// Checks whether an owner with so many listed replicas may take a new operation. The outcome is
 /// `Unreachable` if too few nodes can store it at all, and `Busy` if a repeat may succeed soon.
-fn check_copies(ctx: &Context<'_>, named: usize) -> Result<(), Outcome> {
+fn check_min_copies(ctx: &Context<'_>, listed: usize) -> Result<(), Outcome> {
     let rejects = ctx.disk == LocalDisk::Rejecting;
-    if usize::from(!rejects) + ctx.placement.others_storing < ctx.min_copies() {
+    if usize::from(!rejects) + ctx.placement.storing_peers < ctx.min_copies() {
         Err(Outcome::Unreachable)
-    } else if rejects || named < ctx.min_copies() {
+    } else if rejects || listed < ctx.min_copies() {
         // Another member is about to become a replica, or the owner.
         Err(Outcome::Busy)
     } else {
@@ -769,7 +775,7 @@ fn check_copies(ctx: &Context<'_>, named: usize) -> Result<(), Outcome> {
 
 /// Returns the outcome of a request that this node does not serve now.
 fn rejection(ctx: &Context<'_>, partition: PartitionId) -> Outcome {
-    match ctx.owner_elsewhere(partition) {
+    match ctx.remote_owner(partition) {
         Some(_) => Outcome::NotOwner,
         None if ctx.is_waiting(partition) => Outcome::Unreachable,
         None => Outcome::Busy,

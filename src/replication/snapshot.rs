@@ -1,4 +1,7 @@
-//! Cuts the owner's copy into chunks, for a replica that lacks old data.
+//! Splits the owner's replica into the chunks that backfill a follower.
+//!
+//! Each chunk is built on demand from the replica's current state, so the owner stores only a
+//! cursor for each transfer.
 
 use std::collections::VecDeque;
 
@@ -31,15 +34,15 @@ impl ChunkSpace {
     }
 }
 
-/// How far a transfer has come. The copy may change between two chunks: the replica gets these
+/// How far a transfer has come. The replica may change between two chunks: the follower gets these
 /// changes as operations.
 #[derive(Debug)]
 pub(super) struct OutgoingSnapshot {
     /// True once a chunk is sent.
-    has_begun: bool,
+    has_started: bool,
     /// What the receiver has.
     start: TransferStart,
-    /// The end of the copy at the first chunk. The replica gets later events and messages as
+    /// The end of the replica at the first chunk. The follower gets later events and messages as
     /// operations. A transfer that included them might never end.
     end: Offset,
     /// The last event that was sent.
@@ -54,27 +57,27 @@ pub(super) struct OutgoingSnapshot {
     streams: VecDeque<(StreamKey, Offset)>,
     /// The last id that was sent.
     id: Option<(Offset, MessageKey)>,
-    /// The end of the copy when all streams were sent. The replica gets later ids with their
+    /// The end of the replica when all streams were sent. The follower gets later ids with their
     /// operations.
     ids_end: Option<Offset>,
 }
 
 impl OutgoingSnapshot {
-    /// Begins the transfer of what a replica lacks of this copy.
-    pub(super) fn new(copy: &PartitionLog, start: TransferStart) -> Self {
+    /// Begins the transfer of what a follower lacks of this replica.
+    pub(super) fn new(replica: &PartitionLog, start: TransferStart) -> Self {
         let is_lacking = |key: &StreamKey| {
-            let stream = copy.stream(key);
+            let stream = replica.stream(key);
             stream.is_some_and(|stream| stream.last > start.up_to_date_at(key, Offset::MAX))
         };
-        let lacking = copy
-            .changed_after(start.whole)
+        let lacking = replica
+            .changed_after(start.complete_through)
             .into_iter()
             .filter(is_lacking);
         Self {
-            has_begun: false,
+            has_started: false,
             streams: lacking.map(|key| (key, 0)).collect(),
             start,
-            end: copy.end(),
+            end: replica.end(),
             event: None,
             are_events_sent: false,
             keyed: None,
@@ -83,49 +86,49 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns the chunk that answers the request `id`. `copy` is the one that the transfer began
+    /// Returns the chunk that answers the request `id`. `replica` is the one that the transfer began
     /// with, as it is now.
     pub(super) fn next_chunk(
         &mut self,
         members: &Members<'_>,
         id: u32,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
     ) -> SnapshotChunk {
-        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        let has_started = std::mem::replace(&mut self.has_started, true);
         let space = &mut ChunkSpace {
-            bytes: if has_begun {
+            bytes: if has_started {
                 members.chunk_bytes
             } else {
                 first_chunk_bytes(members.chunk_bytes)
             },
-            takes_any: has_begun,
+            takes_any: has_started,
             is_full: false,
         };
-        // After a loss, the partition may go on from a copy that has got only some of the chunks.
-        // So events and marks are sent before their messages. Ids come last, because an id without
-        // its message would make a repeat count as stored.
+        // After a loss, the partition may go on from a replica that has got only some of the
+        // chunks. So events and tombstones are sent before their messages. Ids come last, because
+        // an id without its message would make a repeat count as stored.
         let mut content = Chunk {
-            feed: self.next_events(copy, space),
-            keyed: self.next_keyed(copy, space),
-            streams: self.next_streams(members.now, copy, space),
-            ids: self.next_ids(copy, space),
+            feed: self.next_events(replica, space),
+            keyed: self.next_keyed(replica, space),
+            streams: self.next_streams(members.now, replica, space),
+            ids: self.next_ids(replica, space),
             meta: None,
         };
         let is_last = !space.is_full;
-        content.meta = (!has_begun || is_last).then(|| copy.snapshot_meta());
+        content.meta = (!has_started || is_last).then(|| replica.snapshot_meta());
         SnapshotChunk {
             id,
-            end: copy.end(),
+            end: replica.end(),
             content,
             is_last,
         }
     }
 
-    fn next_events(&mut self, copy: &PartitionLog, space: &mut ChunkSpace) -> Vec<FeedEntry> {
+    fn next_events(&mut self, replica: &PartitionLog, space: &mut ChunkSpace) -> Vec<FeedEntry> {
         if self.are_events_sent {
             return Vec::new();
         }
-        let events = copy.feed_entries(self.start.whole, self.event.as_ref());
+        let events = replica.feed_entries(self.start.complete_through, self.event.as_ref());
         let events = events.filter(|entry| entry.offset <= self.end);
         let taken: Vec<_> = events
             .take_while(|entry| space.take(entry.event.size()))
@@ -137,9 +140,9 @@ impl OutgoingSnapshot {
         taken
     }
 
-    fn next_keyed(&mut self, copy: &PartitionLog, space: &mut ChunkSpace) -> Vec<KeyedEntry> {
-        let entries = copy.keyed_entries(self.keyed.as_ref());
-        let entries = entries.filter(|entry| entry.offset > self.start.whole);
+    fn next_keyed(&mut self, replica: &PartitionLog, space: &mut ChunkSpace) -> Vec<KeyedEntry> {
+        let entries = replica.keyed_entries(self.keyed.as_ref());
+        let entries = entries.filter(|entry| entry.offset > self.start.complete_through);
         let taken: Vec<_> = entries
             .take_while(|entry| space.take(entry.size()))
             .collect();
@@ -152,7 +155,7 @@ impl OutgoingSnapshot {
     fn next_streams(
         &mut self,
         now: Millis,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         space: &mut ChunkSpace,
     ) -> Vec<StreamState> {
         let mut parts = Vec::new();
@@ -161,7 +164,7 @@ impl OutgoingSnapshot {
         {
             // A stream that has become empty is sent, too: the receiver may have older messages of
             // it.
-            let stream = copy.stream(key).into_iter();
+            let stream = replica.stream(key).into_iter();
             let entries = stream.flat_map(|stream| stream.after(*after));
             let (mut changed, mut unchanged, mut last) = (Vec::new(), Vec::new(), None);
             for entry in entries.take_while(|entry| entry.offset <= self.end) {
@@ -186,7 +189,7 @@ impl OutgoingSnapshot {
             let Some(through) = through else { break };
             parts.push(StreamState {
                 unchanged,
-                ..copy.part_of(now, key, *after, through, changed)
+                ..replica.part_of(now, key, *after, through, changed)
             });
             if space.is_full {
                 *after = through;
@@ -200,7 +203,7 @@ impl OutgoingSnapshot {
 
     fn next_ids(
         &mut self,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         space: &mut ChunkSpace,
     ) -> Vec<(MessageKey, Offset)> {
         if space.is_full {
@@ -208,11 +211,11 @@ impl OutgoingSnapshot {
         }
         // One more than can be taken, so that the space is full unless these are the last ones.
         let count = space.bytes / Chunk::ID_BYTES + 2;
-        let end = *self.ids_end.get_or_insert(copy.end());
+        let end = *self.ids_end.get_or_insert(replica.end());
         let is_lacking = |&(offset, key): &(Offset, MessageKey)| {
-            offset > self.start.whole && Some((offset, key)) > self.id && offset <= end
+            offset > self.start.complete_through && Some((offset, key)) > self.id && offset <= end
         };
-        let ids = copy.first_ids(count, is_lacking).into_iter();
+        let ids = replica.first_ids(count, is_lacking).into_iter();
         let taken: Vec<_> = ids.take_while(|_| space.take(Chunk::ID_BYTES)).collect();
         if let Some(&(key, offset)) = taken.last() {
             self.id = Some((offset, key));

@@ -1,4 +1,4 @@
-//! The input and output of one call of a partition's state machine.
+//! The inputs and outputs of a single call into a partition's state machine.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, StreamKey, ZoneName};
@@ -19,7 +19,7 @@ const SLOW_MAX_MS: Millis = 6000;
 pub enum LocalDisk {
     /// The disk works, or the node has none, or the node goes on from memory.
     #[default]
-    Usual,
+    Normal,
     /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
     Rejecting,
 }
@@ -36,7 +36,7 @@ pub struct IncarnationStatus {
     /// [`Intent::Stay`] unless that process lives.
     pub intent: Intent,
     pub has_disk: bool,
-    /// It had copies of partitions when it joined.
+    /// It had replicas of partitions when it joined.
     pub had_copies: bool,
 }
 
@@ -49,7 +49,7 @@ pub struct Members<'a> {
     pub clock: Version,
     /// The name of the generation of this node's map.
     pub map: u64,
-    /// This node's holder, once it has joined that generation.
+    /// This node's incarnation, once it has joined that generation.
     pub me: Option<Incarnation>,
     /// All members of the map, this node included.
     pub incarnations: &'a [IncarnationStatus],
@@ -58,20 +58,20 @@ pub struct Members<'a> {
     /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
     /// nothing.
     pub has_majority: bool,
-    /// A holder that is gone may still run under its lease.
+    /// An incarnation that is gone may still run under its lease.
     pub awaits_leases: bool,
     /// Live members in the ring's order for this partition. Draining members come last, and are
     /// left out in the end. Empty if all members drain.
     pub preference: &'a [Process],
     /// The zones of the members that have one. `preference` is already spread over them.
     pub zones: &'a [(Process, ZoneName)],
-    /// Number of copies that a partition should have, the owner's included.
+    /// Number of replicas that a partition should have, the owner's included.
     pub replicas: usize,
-    /// Number of copies that a message needs before its sender gets a receipt.
+    /// Number of replicas that a message needs before its sender gets a receipt.
     pub min_copies: usize,
     /// `--repair-after`, if it is given.
     pub repair_after_ms: Option<Millis>,
-    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with
+    /// Size of one chunk of a replica, in bytes. Only a chunk with a single message, or with
     /// [`ringpost_chat::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
@@ -98,21 +98,21 @@ impl<'a> Members<'a> {
         self.live(process).is_some()
     }
 
-    /// Like [`Self::is_live`], for the process of a holder.
+    /// Like [`Self::is_live`], for the process of an incarnation.
     pub(super) fn is_incarnation_live(&self, incarnation: Incarnation) -> bool {
         self.incarnations
             .iter()
             .any(|member| member.incarnation == incarnation && member.is_live)
     }
 
-    /// Returns the member that has this holder, unless the holder is gone.
+    /// Returns the member that has this incarnation, unless the incarnation is gone.
     pub(super) fn of_incarnation(&self, incarnation: Incarnation) -> Option<&'a IncarnationStatus> {
         self.incarnations
             .iter()
             .find(|member| member.incarnation == incarnation)
     }
 
-    /// Returns what the node of a holder is about to do.
+    /// Returns what the node of an incarnation is about to do.
     pub(super) fn intent_of(&self, incarnation: Incarnation) -> Intent {
         self.of_incarnation(incarnation)
             .map_or(Intent::Stay, |member| member.intent)
@@ -134,32 +134,37 @@ impl<'a> Members<'a> {
             .filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.incarnation))
     }
 
-    /// Returns the holder that should own the partition.
+    /// Returns the incarnation that should own the partition.
     pub(super) fn first(&self) -> Option<Incarnation> {
         Some(self.live(*self.preference.first()?)?.incarnation)
     }
 
     /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
-    pub(super) fn are_wanted_in_sync(&self, entry: &Entry) -> bool {
+    pub(super) fn are_desired_in_sync(&self, entry: &Entry) -> bool {
         let is_in_sync = |node: &Process| {
             self.live(*node)
                 .is_some_and(|member| entry.is_in_sync(member.incarnation))
         };
-        !self.preference.is_empty() && self.wanted().iter().all(is_in_sync)
+        !self.preference.is_empty() && self.desired().iter().all(is_in_sync)
     }
 
     /// Returns the nodes that should hold the partition.
-    pub(super) fn wanted(&self) -> &'a [Process] {
+    pub(super) fn desired(&self) -> &'a [Process] {
         &self.preference[..self.replicas.min(self.preference.len())]
     }
 
-    /// Returns the nodes that should hold the partition while some members are silent. The stand-in
-    /// for a silent node is the next one in a zone that has the fewest copies.
-    pub(super) fn wanted_without(&self, silent: &[Process]) -> Vec<Process> {
-        let answers = |node: &Process| !silent.contains(node);
-        let mut order: Vec<Process> = self.preference.iter().copied().filter(answers).collect();
-        let kept = self.wanted().iter().copied().filter(answers).count();
-        if kept < self.wanted().len() {
+    /// Returns the nodes that should hold the partition while some members are unresponsive. The
+    /// replacement for such a node is the next one in a zone that has the fewest replicas.
+    pub(super) fn desired_without(&self, unresponsive: &[Process]) -> Vec<Process> {
+        let is_responsive = |node: &Process| !unresponsive.contains(node);
+        let mut order: Vec<Process> = self
+            .preference
+            .iter()
+            .copied()
+            .filter(is_responsive)
+            .collect();
+        let kept = self.desired().iter().copied().filter(is_responsive).count();
+        if kept < self.desired().len() {
             let zone_of = |node: &Process| self.zones.iter().find(|(member, _)| member == node);
             spread(&mut order, kept, |node| zone_of(node).map(|(_, zone)| zone));
         }
@@ -170,7 +175,7 @@ impl<'a> Members<'a> {
     /// Returns true if a member has owed an answer since `since` for too long: for more than `time`
     /// plus twice the delay of its last answer. A busy member must not be replaced early, because
     /// the work of replacing it and asking it again would make it busier still.
-    pub(super) fn is_silent(&self, node: Process, since: Millis, time: Millis) -> bool {
+    pub(super) fn is_unresponsive(&self, node: Process, since: Millis, time: Millis) -> bool {
         let delay = self.delays.iter().find(|(from, _)| *from == node);
         let delay = delay.map_or(0, |(_, delay)| 2 * delay);
         self.now > since + time + delay.min(SLOW_MAX_MS)
@@ -216,13 +221,13 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
-    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal
-    /// demands that. It also does if the copy `is_just_filled`, because the owner may then drop
-    /// other copies.
+    /// Send an acknowledgment, after all earlier ones. It waits for the disk if the node's journal
+    /// demands that. It also does if the replica `completes_backfill`, because the owner may then
+    /// drop other replicas.
     Acknowledge {
         to: Process,
         message: ReplicaMessage,
-        is_just_filled: bool,
+        completes_backfill: bool,
     },
     /// Submit a change of the partition's entry to the map. It may get lost.
     Propose(EntryChange),
@@ -255,5 +260,5 @@ pub enum Output<T> {
     /// Begin to serve readers. All readers of the partition subscribe anew.
     Serving,
     /// Report a replica that is replaced because it does not acknowledge.
-    Silent(Process),
+    Unresponsive(Process),
 }

@@ -1,14 +1,14 @@
-//! Decides when this node asks another one for the next chunk of a copy.
+//! Flow control for backfills: decides when this node requests the next snapshot chunk.
 //!
-//! Chunks share their connection, and the network, with new messages. So all partitions together
-//! have one **window** for each node, which limits the bytes that are requested and have not
-//! arrived. Its size is what that node has delivered in its last round trip plus [`QUEUE_MS`]. So
-//! it grows while the network has spare capacity, and a new message waits behind at most about
-//! [`QUEUE_MS`] of old data, however many nodes send. LEDBAT (RFC 6817) yields to other traffic in
-//! the same way.
+//! Chunks share the connection and the network with new messages. All partitions therefore share
+//! one *window* per peer, which limits the bytes that have been requested but not yet received. The
+//! window is the amount that the peer delivered during its last round trip plus [`QUEUE_MS`]. It
+//! grows while the network has spare capacity, and a new message queues behind at most about
+//! [`QUEUE_MS`] of chunks, however many peers are sending. LEDBAT (RFC 6817) yields to other
+//! traffic in the same way.
 //!
-//! All windows together stay within `--repair-rate`, because old data also costs processor time and
-//! writes to the disk.
+//! The combined rate of all windows is capped by `--repair-rate`, because a backfill also costs CPU
+//! time and disk writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -45,17 +45,18 @@ pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
 /// The priority of a partition's next chunk. The smallest value is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkPriority {
-    /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
-    pub copies: usize,
-    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not
-    /// wait for large ones.
-    pub has_begun: bool,
+    /// Number of live replicas that are in sync. The partition that is closest to a loss goes
+    /// first.
+    pub in_sync_count: usize,
+    /// False for the first chunk of a transfer. That is small, so a replica that lacks little does
+    /// not wait for large ones.
+    pub has_started: bool,
 }
 
 impl ChunkPriority {
     /// Returns the size of the chunk, in bytes. A single large message may exceed it.
     fn bytes(self) -> usize {
-        if self.has_begun {
+        if self.has_started {
             CHUNK_BYTES
         } else {
             first_chunk_bytes(CHUNK_BYTES)
@@ -70,33 +71,34 @@ pub struct ChunkRequest {
     pub partition: PartitionId,
     /// The bytes that it takes in the window.
     pub bytes: usize,
-    asked_ms: Millis,
+    sent_ms: Millis,
 }
 
 /// The transfers from one node.
 #[derive(Debug)]
 struct Window {
     /// The partitions that want a chunk, with at most a few entries for each. Among equal
-    /// priorities the lowest partition goes first, so that copies become whole one after the other.
+    /// priorities the lowest partition goes first, so that replicas become complete one after the
+    /// other.
     waiting: BTreeSet<(ChunkPriority, PartitionId)>,
     /// The requests without an answer, the oldest first.
-    asked: VecDeque<ChunkRequest>,
+    in_flight: VecDeque<ChunkRequest>,
     /// Time and size of the chunks that count for the size of the window, the oldest first.
     arrived: VecDeque<(Millis, usize)>,
     /// The shortest time that an answer has taken.
     round_trip_ms: Millis,
     /// Time of the last answer.
-    answered_ms: Millis,
+    last_response_ms: Millis,
 }
 
 impl Window {
     fn new() -> Self {
         Self {
             waiting: BTreeSet::new(),
-            asked: VecDeque::new(),
+            in_flight: VecDeque::new(),
             arrived: VecDeque::new(),
             round_trip_ms: ROUND_TRIP_MAX_MS,
-            answered_ms: 0,
+            last_response_ms: 0,
         }
     }
 
@@ -108,26 +110,26 @@ impl Window {
             .partition_point(|(at, _)| at + period_ms <= now);
         self.arrived.drain(..old);
         let size: usize = self.arrived.iter().map(|(_, bytes)| bytes).sum();
-        let asked: usize = self.asked.iter().map(|request| request.bytes).sum();
+        let in_flight: usize = self.in_flight.iter().map(|request| request.bytes).sum();
         size.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
-            .saturating_sub(asked)
+            .saturating_sub(in_flight)
     }
 
     fn is_stalled(&self, now: Millis) -> bool {
-        let oldest = self.asked.front();
-        oldest.is_some_and(|oldest| now >= oldest.asked_ms.max(self.answered_ms) + STALLED_MS)
+        let oldest = self.in_flight.front();
+        oldest.is_some_and(|oldest| now >= oldest.sent_ms.max(self.last_response_ms) + STALLED_MS)
     }
 }
 
-/// The transfers of copies to this node, for all its partitions. Times are those of the node's own
-/// clock.
+/// The transfers of replicas to this node, for all its partitions. Times are those of the node's
+/// own clock.
 #[derive(Debug)]
 pub struct Transfers {
     /// `--repair-rate`, in bytes a second.
     rate: u64,
     /// The time until which the chunks so far use up that rate, in microseconds.
     used_until_us: u64,
-    /// Only for the nodes from which something is wanted.
+    /// Only for the nodes from which a chunk is wanted.
     windows: BTreeMap<Process, Window>,
 }
 
@@ -165,46 +167,49 @@ impl Transfers {
             from,
             partition,
             bytes: priority.bytes(),
-            asked_ms: now,
+            sent_ms: now,
         };
-        window.asked.push_back(request);
+        window.in_flight.push_back(request);
         Some(request)
     }
 
     /// Takes a request that was not sent out of the window.
     pub fn withdraw(&mut self, request: ChunkRequest) {
         if let Some(window) = self.windows.get_mut(&request.from)
-            && let Some(index) = window.asked.iter().rposition(|asked| *asked == request)
+            && let Some(index) = window
+                .in_flight
+                .iter()
+                .rposition(|in_flight| *in_flight == request)
         {
-            window.asked.remove(index);
+            window.in_flight.remove(index);
         }
     }
 
     /// Takes the request that a message answers out of the window; see
-    /// [`ReplicaMessage::answers_fetch`].
-    pub fn answered(
+    /// [`ReplicaMessage::is_fetch_response`].
+    pub fn handle_response(
         &mut self,
         now: Millis,
         from: Process,
         partition: PartitionId,
-        answer: &ReplicaMessage,
+        response: &ReplicaMessage,
     ) {
-        let cost_us = answer.size() as u64 * 1_000_000 / self.rate;
+        let cost_us = response.size() as u64 * 1_000_000 / self.rate;
         self.used_until_us = self.used_until_us.max(now * 1000) + cost_us;
         let Some(window) = self.windows.get_mut(&from) else {
             return;
         };
         let index = window
-            .asked
+            .in_flight
             .iter()
             .position(|request| request.partition == partition);
-        if let Some(request) = index.and_then(|index| window.asked.remove(index)) {
-            let taken_ms = now.saturating_sub(request.asked_ms);
+        if let Some(request) = index.and_then(|index| window.in_flight.remove(index)) {
+            let taken_ms = now.saturating_sub(request.sent_ms);
             window.round_trip_ms = window.round_trip_ms.min(taken_ms);
-            window.answered_ms = window.answered_ms.max(now);
+            window.last_response_ms = window.last_response_ms.max(now);
             window
                 .arrived
-                .push_back((window.answered_ms, answer.size()));
+                .push_back((window.last_response_ms, response.size()));
         }
     }
 
@@ -215,17 +220,17 @@ impl Transfers {
     }
 
     /// Forgets the transfers from the nodes that have stalled, and returns them. The caller calls
-    /// [`super::Partition::give_up_transfer`] for each.
+    /// [`super::Partition::abort_transfer`] for each.
     pub fn take_stalled(&mut self, now: Millis) -> Vec<(Process, PartitionId)> {
         let mut stalled = Vec::new();
         self.windows.retain(|&from, window| {
             if window.is_stalled(now) {
-                let asked = window.asked.drain(..).map(|request| request.partition);
+                let in_flight = window.in_flight.drain(..).map(|request| request.partition);
                 let waiting = std::mem::take(&mut window.waiting).into_iter();
-                let all = asked.chain(waiting.map(|(_, partition)| partition));
+                let all = in_flight.chain(waiting.map(|(_, partition)| partition));
                 stalled.extend(all.map(|partition| (from, partition)));
             }
-            !window.asked.is_empty() || !window.waiting.is_empty()
+            !window.in_flight.is_empty() || !window.waiting.is_empty()
         });
         stalled
     }
@@ -239,12 +244,12 @@ mod tests {
     use crate::SnapshotChunk;
 
     const FIRST: ChunkPriority = ChunkPriority {
-        copies: 1,
-        has_begun: false,
+        in_sync_count: 1,
+        has_started: false,
     };
     const NEXT: ChunkPriority = ChunkPriority {
-        copies: 1,
-        has_begun: true,
+        in_sync_count: 1,
+        has_started: true,
     };
 
     fn node(id: u32) -> Process {
@@ -275,12 +280,12 @@ mod tests {
             let from = node(u32::from(partition % 3));
             transfers.want(from, PartitionId(partition), NEXT);
         }
-        let mut under_way: VecDeque<(Millis, ChunkRequest)> = VecDeque::new();
+        let mut in_transit: VecDeque<(Millis, ChunkRequest)> = VecDeque::new();
         let (mut free_at, mut used_ms, mut longest_ms) = (0, 0, 0);
         for now in 0..END_MS {
-            while let Some(&(_, request)) = under_way.front().filter(|(at, _)| *at <= now) {
-                under_way.pop_front();
-                transfers.answered(now, request.from, request.partition, &chunk);
+            while let Some(&(_, request)) = in_transit.front().filter(|(at, _)| *at <= now) {
+                in_transit.pop_front();
+                transfers.handle_response(now, request.from, request.partition, &chunk);
                 transfers.want(request.from, request.partition, NEXT);
                 used_ms += chunk_ms;
             }
@@ -288,7 +293,7 @@ mod tests {
                 let start = free_at.max(now);
                 longest_ms = longest_ms.max(start - now);
                 free_at = start + chunk_ms;
-                under_way.push_back((free_at + round_trip_ms, request));
+                in_transit.push_back((free_at + round_trip_ms, request));
             }
             assert_eq!(transfers.take_stalled(now), []);
         }
@@ -296,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_fill_a_network_and_queue_there_only_briefly() {
+    fn chunks_saturate_the_network_with_little_queueing() {
         // About 500, 50 and 5 Mbit/s nearby, and 100 Mbit/s far away.
         for (chunk_ms, round_trip_ms) in [(1, 1), (10, 1), (100, 1), (5, 100)] {
             let (used, longest_ms) = fetch_through(chunk_ms, round_trip_ms);
@@ -310,34 +315,37 @@ mod tests {
     }
 
     #[test]
-    fn small_chunks_go_first_and_one_copy_ends_before_the_next_goes_on() {
+    fn prioritizes_first_chunks_and_completes_replicas_one_at_a_time() {
         let mut transfers = Transfers::new(usize::MAX);
         for partition in 1..=3 {
             transfers.want(node(1), PartitionId(partition), NEXT);
         }
         transfers.want(node(1), PartitionId(8), FIRST);
         assert_eq!(requested(&mut transfers, 0), [8, 1]);
-        transfers.answered(1000, node(1), PartitionId(8), &full_chunk());
+        transfers.handle_response(1000, node(1), PartitionId(8), &full_chunk());
         assert_eq!(requested(&mut transfers, 2000), [2]);
-        transfers.answered(3000, node(1), PartitionId(1), &full_chunk());
+        transfers.handle_response(3000, node(1), PartitionId(1), &full_chunk());
         transfers.want(node(1), PartitionId(1), NEXT);
         assert_eq!(requested(&mut transfers, 3000), [1]);
     }
 
     #[test]
-    fn the_partition_with_the_fewest_copies_goes_first_whichever_node_has_it() {
+    fn prioritizes_the_partition_with_the_fewest_replicas_across_peers() {
         let mut transfers = Transfers::new(usize::MAX);
         transfers.want(
             node(1),
             PartitionId(1),
-            ChunkPriority { copies: 2, ..FIRST },
+            ChunkPriority {
+                in_sync_count: 2,
+                ..FIRST
+            },
         );
         transfers.want(node(2), PartitionId(2), NEXT);
         assert_eq!(requested(&mut transfers, 0), [2, 1]);
     }
 
     #[test]
-    fn all_transfers_together_keep_to_the_rate() {
+    fn transfers_share_the_rate_limit() {
         const RATE: usize = 10 * CHUNK_BYTES;
         let (mut transfers, chunk) = (Transfers::new(RATE), full_chunk());
         for partition in 0..3 {
@@ -346,7 +354,7 @@ mod tests {
         let mut fetched = 0;
         for now in (0..20_000).step_by(50) {
             while let Some(request) = transfers.next_request(now) {
-                transfers.answered(now, request.from, request.partition, &chunk);
+                transfers.handle_response(now, request.from, request.partition, &chunk);
                 transfers.want(request.from, request.partition, NEXT);
                 fetched += chunk.size();
             }
@@ -355,16 +363,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_sends_nothing_is_given_up() {
+    fn aborts_transfers_only_if_the_peer_sends_nothing() {
         let mut transfers = Transfers::new(usize::MAX);
         for partition in 1..=3 {
             transfers.want(node(1), PartitionId(partition), NEXT);
         }
         assert_eq!(requested(&mut transfers, 0), [1, 2]);
-        let answered_ms = STALLED_MS - 1;
-        transfers.answered(answered_ms, node(1), PartitionId(1), &full_chunk());
-        assert_eq!(transfers.take_stalled(answered_ms + STALLED_MS - 1), []);
-        let stalled = transfers.take_stalled(answered_ms + STALLED_MS);
+        let last_response_ms = STALLED_MS - 1;
+        transfers.handle_response(last_response_ms, node(1), PartitionId(1), &full_chunk());
+        assert_eq!(
+            transfers.take_stalled(last_response_ms + STALLED_MS - 1),
+            []
+        );
+        let stalled = transfers.take_stalled(last_response_ms + STALLED_MS);
         assert_eq!(stalled, [2, 3].map(|id| (node(1), PartitionId(id))));
         assert!(transfers.windows.is_empty());
     }

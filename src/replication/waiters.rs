@@ -1,5 +1,5 @@
-//! Requests that wait for an owner's answer: until their operations are committed, and until the
-//! replicas have confirmed the epoch.
+//! Requests whose response is held until their operations have committed and, if necessary, the
+//! followers have confirmed the owner's epoch.
 
 use ringpost_base::error::Outcome;
 use ringpost_chat::{Offset, PartitionLog, Position};
@@ -11,9 +11,9 @@ use super::step::Output;
 pub(super) struct Waiter<T> {
     /// The last operation that has to be committed.
     pub(super) last: Offset,
-    /// The `Confirm` that all awaited copies have to answer, or 0. A read or a refusal needs one,
-    /// because it has no commit to prove that this node is still the owner.
-    pub(super) question: u64,
+    /// The `Confirm` that all required replicas have to answer, or 0. A read or a refusal needs
+    /// one, because it has no commit to prove that this node is still the owner.
+    pub(super) round: u64,
     pub(super) to: T,
     /// The outcome of each message, with its offset, or with 0 if it has none.
     pub(super) outcomes: Vec<(Offset, Outcome)>,
@@ -26,8 +26,8 @@ impl<T> Waiter<T> {
     /// that needed a confirmation becomes `Busy`.
     pub(super) fn abandon(mut self) -> Output<T> {
         for (offset, outcome) in &mut self.outcomes {
-            let is_answer = *outcome == Outcome::Done || outcome.is_lasting_rejection();
-            if self.question > 0 && *offset == 0 && is_answer {
+            let is_response = *outcome == Outcome::Done || outcome.is_lasting_rejection();
+            if self.round > 0 && *offset == 0 && is_response {
                 *outcome = Outcome::Busy;
             }
         }
@@ -35,19 +35,19 @@ impl<T> Waiter<T> {
     }
 
     /// Answers after the commit. An accepted message that fewer than `min` nodes hold gets an
-    /// unknown outcome. The receipt counts at most `max` copies, although there may be more while a
-    /// partition moves.
+    /// unknown outcome. The receipt counts at most `max` replicas, although there may be more while
+    /// a partition moves.
     pub(super) fn settle(
         self,
         min: usize,
         max: usize,
-        incarnations: impl Fn(Offset) -> usize,
+        count_replicas: impl Fn(Offset) -> usize,
         positions: Vec<Position>,
     ) -> Output<T> {
         let mut copies = max;
         let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
             if offset > 0 {
-                let held = incarnations(offset);
+                let held = count_replicas(offset);
                 if held < min {
                     return Outcome::Unknown;
                 }
@@ -63,14 +63,14 @@ impl<T> Waiter<T> {
         }
     }
 
-    /// Returns the positions of the messages in a copy, if the sender wants them.
-    pub(super) fn positions(&self, copy: &PartitionLog) -> Vec<Position> {
+    /// Returns the positions of the messages in a replica, if the sender wants them.
+    pub(super) fn positions(&self, replica: &PartitionLog) -> Vec<Position> {
         if !self.wants_positions {
             return Vec::new();
         }
         let offsets = self.outcomes.iter().map(|(offset, _)| *offset);
         offsets
-            .map(|offset| copy.history().position(offset))
+            .map(|offset| replica.history().position(offset))
             .collect()
     }
 }
@@ -79,17 +79,17 @@ impl<T> Waiter<T> {
 mod tests {
     use super::*;
 
-    fn waiter(question: u64, outcomes: &[(Offset, Outcome)]) -> Waiter<()> {
+    fn waiter(round: u64, outcomes: &[(Offset, Outcome)]) -> Waiter<()> {
         Waiter {
             last: 9,
-            question,
+            round,
             to: (),
             outcomes: outcomes.to_vec(),
             wants_positions: false,
         }
     }
 
-    fn told(output: Output<()>) -> (usize, Vec<Outcome>) {
+    fn unpack(output: Output<()>) -> (usize, Vec<Outcome>) {
         match output {
             Output::Settled {
                 copies, outcomes, ..
@@ -99,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn each_message_of_a_group_has_its_own_outcome() {
-        // A stand-in has the operations from 8 on.
-        let incarnations = |offset| 1 + usize::from(offset >= 8);
+    fn each_message_in_a_batch_has_its_own_outcome() {
+        // A temporary replica has the operations from 8 on.
+        let count_replicas = |offset| 1 + usize::from(offset >= 8);
         let settled =
-            |outcomes, min| told(waiter(0, outcomes).settle(min, 2, incarnations, Vec::new()));
+            |outcomes, min| unpack(waiter(0, outcomes).settle(min, 2, count_replicas, Vec::new()));
         let (new, old, rejected) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
         let (copied, with_gap) = (
             [(8, old), (0, rejected), (9, new)],
@@ -118,13 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn a_final_rejection_is_not_given_without_its_confirmation() {
+    fn a_permanent_rejection_requires_confirmation() {
         let outcomes = [
             (0, Outcome::NotFound),
             (0, Outcome::InboxFull),
             (9, Outcome::Done),
         ];
         let expected = vec![Outcome::Busy, Outcome::InboxFull, Outcome::Unknown];
-        assert_eq!(told(waiter(1, &outcomes).abandon()).1, expected);
+        assert_eq!(unpack(waiter(1, &outcomes).abandon()).1, expected);
     }
 }

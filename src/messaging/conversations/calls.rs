@@ -9,7 +9,7 @@ use ringpost_chat::{Data, MessageKey, Position, Prefs, Version};
 use ringpost_protocol::client::conversation::{
     Conversations, MemberPage, MemberUpdate, MembersQuery, RoomSelection,
 };
-use ringpost_protocol::link::conversations::{Step, StepAnswer, StepResult};
+use ringpost_protocol::link::conversations::{Step, StepOutput, StepResult};
 
 use super::lists::{self, Chosen};
 use crate::auth::access::{Action, Decision, Subject};
@@ -163,7 +163,7 @@ impl Call {
                 (
                     vec![Step::Members {
                         room,
-                        asker: user,
+                        requester: user,
                         query,
                     }],
                     Stage::ListingMembers(done),
@@ -232,7 +232,7 @@ impl Stage {
                 removes,
                 done,
             } => match single_result() {
-                Ok(StepAnswer::Count(members)) => complete(done, Ok(members)),
+                Ok(StepOutput::Count(members)) => complete(done, Ok(members)),
                 // The members may have been added, so their slots must stay reserved until their
                 // indexes are written.
                 Err(Outcome::Unknown) if !removes => {
@@ -251,7 +251,7 @@ impl Stage {
             },
             Self::Releasing(rejection, done) => complete(done, Err(rejection)),
             Self::ErasingRoom(done) => match single_result() {
-                Ok(StepAnswer::Count(messages)) => complete(done, Ok(messages)),
+                Ok(StepOutput::Count(messages)) => complete(done, Ok(messages)),
                 result => complete(done, Err(change_rejected(ctx, &result))),
             },
             Self::ErasingMemberships(done) => match single_result() {
@@ -259,15 +259,15 @@ impl Stage {
                 result => complete(done, Err(change_rejected(ctx, &result))),
             },
             Self::ListingMembers(done) => match single_result() {
-                Ok(StepAnswer::Members(page)) => complete(done, Ok(page)),
-                Ok(StepAnswer::NotMember) => complete(done, Err(not_a_member(ctx))),
+                Ok(StepOutput::Members(page)) => complete(done, Ok(page)),
+                Ok(StepOutput::NotMember) => complete(done, Err(not_a_member(ctx))),
                 _ => complete(
                     done,
                     Err(unreachable_error("the room's node did not respond")),
                 ),
             },
             Self::ReadingIndex(list) => match single_result() {
-                Ok(StepAnswer::Rooms(rooms)) => Some(list.summarize(ctx, rooms)),
+                Ok(StepOutput::Rooms(rooms)) => Some(list.summarize(ctx, rooms)),
                 _ => complete(
                     list.done,
                     Err(unreachable_error("the user's node did not respond")),
@@ -282,11 +282,11 @@ impl Stage {
                 complete(done, Ok(page))
             }
             Self::ReadingData(done) => match single_result() {
-                Ok(StepAnswer::Data(data)) => complete(done, Ok(data)),
+                Ok(StepOutput::Data(data)) => complete(done, Ok(data)),
                 result => complete(done, Err(read_rejected(&result, "the room has no members"))),
             },
             Self::ReadingPrefs(done) => match single_result() {
-                Ok(StepAnswer::Summary(summary)) => complete(done, Ok(summary.prefs)),
+                Ok(StepOutput::Summary(summary)) => complete(done, Ok(summary.prefs)),
                 result => complete(
                     done,
                     Err(read_rejected(
@@ -347,7 +347,7 @@ pub(super) fn deadline_within(ctx: &Context<'_>, time: Duration) -> Duration {
 }
 
 fn complete<T>(done: Done<T>, result: Result<T, Rejection>) -> Option<NextRound> {
-    done.answer(result);
+    done.respond(result);
     None
 }
 
@@ -363,7 +363,7 @@ fn update_room(
 ) -> NextRound {
     let (mut reserved, mut above, mut rejection) = (Vec::new(), Version::default(), None);
     for (user, result) in update.added().iter().zip(results) {
-        if let Ok(StepAnswer::Version(version)) = result {
+        if let Ok(StepOutput::Version(version)) = result {
             reserved.push(user.clone());
             above = above.max(version);
         } else if rejection.is_none() {
@@ -412,9 +412,9 @@ fn release(
 
 fn mark_read_result(ctx: &Context<'_>, result: &StepResult) -> Result<u8, Rejection> {
     match *result {
-        Ok(StepAnswer::Count(copies)) => Ok(u8::try_from(copies).unwrap_or(u8::MAX)),
-        Ok(StepAnswer::NotMember) => Err(not_a_member(ctx)),
-        Ok(StepAnswer::UnknownPosition) => Err(Rejection::new(
+        Ok(StepOutput::Count(copies)) => Ok(u8::try_from(copies).unwrap_or(u8::MAX)),
+        Ok(StepOutput::NotMember) => Err(not_a_member(ctx)),
+        Ok(StepOutput::UnknownPosition) => Err(Rejection::new(
             ErrorCode::BadRequest,
             "the room has no such position",
         )),

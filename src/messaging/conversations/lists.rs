@@ -12,7 +12,7 @@ use ringpost_base::id::{RoomName, UserId};
 use ringpost_protocol::client::conversation::{
     Conversations, LIST_BYTES, RoomCursor, RoomSelection,
 };
-use ringpost_protocol::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
+use ringpost_protocol::link::conversations::{RoomSummary, Step, StepOutput, StepResult};
 
 /// A room selected for the page, as of the second round.
 #[derive(Debug)]
@@ -55,9 +55,9 @@ fn summary_in(
     unavailable: &mut Vec<RoomName>,
 ) -> Option<RoomSummary> {
     match result {
-        Ok(StepAnswer::Summary(summary)) => return Some(*summary),
+        Ok(StepOutput::Summary(summary)) => return Some(*summary),
         // The index is only a hint, so it may list rooms that the user is not in.
-        Ok(StepAnswer::NotMember) => {}
+        Ok(StepOutput::NotMember) => {}
         _ => unavailable.push(room.clone()),
     }
     None
@@ -149,8 +149,8 @@ mod tests {
     /// When the user was added to each room.
     const ADDED_MS: u64 = 5;
 
-    fn found(ts_ms: u64, last_bytes: u32) -> StepAnswer {
-        StepAnswer::Summary(Box::new(RoomSummary {
+    fn found(ts_ms: u64, last_bytes: u32) -> StepOutput {
+        StepOutput::Summary(Box::new(RoomSummary {
             permissions: Permissions::ReadWrite,
             unread: 1,
             mentions: 0,
@@ -203,7 +203,7 @@ mod tests {
         let rooms = [
             ("empty", Ok(found(0, 0))),
             ("old", Ok(found(1, 9))),
-            ("left", Ok(StepAnswer::NotMember)),
+            ("left", Ok(StepOutput::NotMember)),
             ("hidden", Ok(found(9, 9))),
             ("new", Ok(found(7, 9))),
         ];

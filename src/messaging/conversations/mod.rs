@@ -64,9 +64,9 @@ use ringpost_base::util::map::Set;
 use ringpost_chat::IndexChange;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::link::conversations::{
-    IndexWrite, STEPS_MAX, Step, StepAnswer, StepResult, Steps,
+    IndexWrite, STEPS_MAX, Step, StepOutput, StepResult, Steps,
 };
-use ringpost_protocol::link::{Answer, DELAY_MAX, Request};
+use ringpost_protocol::link::{ReplyBody, DELAY_MAX, Request};
 use ringpost_replication::PartitionSet;
 
 use self::repair::{Bookmark, Sweep, Walk, WalkStep};
@@ -130,7 +130,7 @@ struct Batch<C> {
 #[derive(Debug)]
 pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
-    Answer(C, Response),
+    Respond(C, Response),
     /// Pass this to [`owner::Owner::execute_step`] in the shard that contains the step's stream.
     Step {
         step: Step,
@@ -254,14 +254,14 @@ impl<C> Conversations<C> {
     }
 
     pub fn resume(&mut self, ctx: &Context<'_>, pending: Awaited, response: Response) {
-        match (pending, response.answer) {
-            (Awaited::Clock(part), Answer::Count(owner_ms)) => {
+        match (pending, response.body) {
+            (Awaited::Clock(part), ReplyBody::Count(owner_ms)) => {
                 self.send_steps(ctx, *part, Some(owner_ms));
             }
             (Awaited::Clock(part), _) => {
                 self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
             }
-            (Awaited::Steps { round, indexes, .. }, Answer::Steps(results))
+            (Awaited::Steps { round, indexes, .. }, ReplyBody::Steps(results))
                 if results.len() == indexes.len() =>
             {
                 let ended =
@@ -288,13 +288,13 @@ impl<C> Conversations<C> {
                 self.rounds.pause(round, valid_until.unwrap_or_default());
                 self.fail_steps(ctx, round, indexes, Outcome::Unknown);
             }
-            (Awaited::Step(id, index), answer) => {
+            (Awaited::Step(id, index), body) => {
                 if let Some(batch) = self.batches.state(id) {
-                    batch.results[index] = match answer {
-                        Answer::Steps(mut results) => {
+                    batch.results[index] = match body {
+                        ReplyBody::Steps(mut results) => {
                             results.pop().unwrap_or(Err(Outcome::Unknown))
                         }
-                        _ if response.outcome == Outcome::Done => Ok(StepAnswer::Done),
+                        _ if response.outcome == Outcome::Done => Ok(StepOutput::Done),
                         _ => Err(response.outcome),
                     };
                 }
@@ -527,7 +527,7 @@ impl<C> Conversations<C> {
                     result
                 };
                 self.effects
-                    .push(Effect::Answer(reply_to, owner::response(result)));
+                    .push(Effect::Respond(reply_to, owner::response(result)));
             }
             Cause::Sweep(shard) => {
                 ctx.counters.index_repairs.inc_by(done.len() as u64);
@@ -619,9 +619,9 @@ impl<C> Conversations<C> {
     }
 
     fn finish_batch(&mut self, Batch { results, reply_to }: Batch<C>) {
-        self.effects.push(Effect::Answer(
+        self.effects.push(Effect::Respond(
             reply_to,
-            Response::done(Answer::Steps(results)),
+            Response::done(ReplyBody::Steps(results)),
         ));
     }
 }

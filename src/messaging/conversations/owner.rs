@@ -9,9 +9,9 @@ use ringpost_protocol::client::conversation::{
     ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery, Recency,
 };
 use ringpost_protocol::link::conversations::{
-    IndexWrite, RoomSummary, Step, StepAnswer, StepResult,
+    IndexWrite, RoomSummary, Step, StepOutput, StepResult,
 };
-use ringpost_protocol::link::{Announcement, Answer};
+use ringpost_protocol::link::{Announcement, ReplyBody};
 use ringpost_replication::{Conversation, MemberUpdate, PartitionSet, ReadError};
 
 use super::repair::Task;
@@ -28,7 +28,7 @@ pub struct Owner<C> {
 /// Actions for the router to perform on behalf of [`Owner`].
 #[derive(Debug)]
 pub enum Effect<C> {
-    Answer(C, Response),
+    Respond(C, Response),
     /// Pass this to [`Conversations::propagate`](super::Conversations::propagate).
     Propagate(Propagation<C>),
     /// Notify a user's sessions of a committed index change, then respond with `Done`.
@@ -185,7 +185,7 @@ impl<C> Owner<C> {
         streams: &mut PartitionSet<W>,
         step: Step,
         wait: impl FnOnce(Written) -> W,
-    ) -> Result<Option<StepAnswer>, Outcome> {
+    ) -> Result<Option<StepOutput>, Outcome> {
         match step {
             Step::Update {
                 room,
@@ -241,8 +241,8 @@ impl<C> Owner<C> {
                     .mark_read(ctx, &room, &user, position, |_| wait(Written::ReadPosition))
                 {
                     Ok(()) => Ok(None),
-                    Err(ReadError::NotMember) => Ok(Some(StepAnswer::NotMember)),
-                    Err(ReadError::UnknownPosition) => Ok(Some(StepAnswer::UnknownPosition)),
+                    Err(ReadError::NotMember) => Ok(Some(StepOutput::NotMember)),
+                    Err(ReadError::UnknownPosition) => Ok(Some(StepOutput::UnknownPosition)),
                     Err(ReadError::Rejected(outcome)) => Err(outcome),
                 }
             }
@@ -252,16 +252,16 @@ impl<C> Owner<C> {
                 position: None,
             } => {
                 let member = streams.conversation(ctx, &room)?.member(&user);
-                Ok(Some(member.map_or(StepAnswer::NotMember, |_| {
-                    StepAnswer::UnknownPosition
+                Ok(Some(member.map_or(StepOutput::NotMember, |_| {
+                    StepOutput::UnknownPosition
                 })))
             }
-            Step::Members { room, asker, query } => {
+            Step::Members { room, requester, query } => {
                 let conversation = streams.conversation(ctx, &room)?;
-                if asker.is_some_and(|asker| conversation.member(&asker).is_none()) {
-                    return Ok(Some(StepAnswer::NotMember));
+                if requester.is_some_and(|requester| conversation.member(&requester).is_none()) {
+                    return Ok(Some(StepOutput::NotMember));
                 }
-                Ok(Some(StepAnswer::Members(member_page(
+                Ok(Some(StepOutput::Members(member_page(
                     &conversation,
                     &query,
                 ))))
@@ -278,24 +278,24 @@ impl<C> Owner<C> {
                     wants_last,
                     wants_data,
                 );
-                let answer = summary.map(|summary| StepAnswer::Summary(Box::new(summary)));
-                Ok(Some(answer.unwrap_or(StepAnswer::NotMember)))
+                let output = summary.map(|summary| StepOutput::Summary(Box::new(summary)));
+                Ok(Some(output.unwrap_or(StepOutput::NotMember)))
             }
             Step::Data(room) => {
                 let conversation = streams.conversation(ctx, &room)?;
                 let data = (conversation.count() > 0).then(|| conversation.data());
-                Ok(Some(data.map_or(StepAnswer::NotMember, StepAnswer::Data)))
+                Ok(Some(data.map_or(StepOutput::NotMember, StepOutput::Data)))
             }
             Step::Rooms(user) => {
                 let rooms = streams.user_index(ctx, &user)?.rooms();
-                Ok(Some(StepAnswer::Rooms(
+                Ok(Some(StepOutput::Rooms(
                     rooms.map(|(room, _)| room.clone()).collect(),
                 )))
             }
             Step::Reserve { user, room } => self.reserve(ctx, streams, &user, room).map(Some),
             Step::Release { user, room } => {
                 self.reservations.release(&user, &room);
-                Ok(Some(StepAnswer::Done))
+                Ok(Some(StepOutput::Done))
             }
             Step::Index(_) => unreachable!("index writes go through `write_indexes`"),
         }
@@ -321,7 +321,7 @@ impl<C> Owner<C> {
             }
             self.reservations.hold(user, room, ctx.deadline());
         }
-        Ok(StepAnswer::Version(version))
+        Ok(StepOutput::Version(version))
     }
 
     /// Writes to the indexes of users in one partition. Each write completes once the user's
@@ -366,7 +366,7 @@ impl<C> Owner<C> {
             Awaited::Indexes(writes) => return self.fail(writes, Outcome::Unknown),
             Awaited::Step(written, reply_to) => (written, reply_to),
         };
-        let (changes, result, needs_all) = match (written, &committed.answer) {
+        let (changes, result, needs_all) = match (written, &committed.body) {
             (Written::Nothing(result), _) => {
                 let result = if is_done {
                     result
@@ -375,14 +375,14 @@ impl<C> Owner<C> {
                 };
                 return self.respond(reply_to, result);
             }
-            (Written::ReadPosition, &Answer::Appended { copies, .. }) if is_done => {
-                return self.respond(reply_to, Ok(StepAnswer::Count(copies.into())));
+            (Written::ReadPosition, &ReplyBody::Appended { copies, .. }) if is_done => {
+                return self.respond(reply_to, Ok(StepOutput::Count(copies.into())));
             }
             (Written::Members(room, changes), _) if is_done => {
                 let count = streams
                     .live_conversation(ctx, &room)
                     .map(|room| room.count() as u64);
-                let result = count.map(StepAnswer::Count).ok_or(Outcome::Unknown);
+                let result = count.map(StepOutput::Count).ok_or(Outcome::Unknown);
                 (Changes::for_indexes(ctx, streams, changes), result, true)
             }
             // The tombstone has already ended the memberships, so the result does not depend on the
@@ -393,12 +393,12 @@ impl<C> Owner<C> {
                 let changes = first.filter(|change| change.room == room).collect();
                 (
                     Changes::for_indexes(ctx, streams, changes),
-                    Ok(StepAnswer::Count(messages)),
+                    Ok(StepOutput::Count(messages)),
                     false,
                 )
             }
             (Written::IndexErased(covered), _) if is_done => {
-                (Changes::for_rooms(covered), Ok(StepAnswer::Done), true)
+                (Changes::for_rooms(covered), Ok(StepOutput::Done), true)
             }
             _ => return self.respond(reply_to, Err(Outcome::Unknown)),
         };
@@ -447,13 +447,13 @@ impl<C> Owner<C> {
     }
 
     fn respond(&mut self, to: C, result: StepResult) {
-        self.effects.push(Effect::Answer(to, response(result)));
+        self.effects.push(Effect::Respond(to, response(result)));
     }
 }
 
 /// Wraps a single step's result in a response.
 pub(super) fn response(result: StepResult) -> Response {
-    Response::done(Answer::Steps(vec![result]))
+    Response::done(ReplyBody::Steps(vec![result]))
 }
 
 fn member_page(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage {

@@ -39,7 +39,7 @@ pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelect
             conversation.start = request.session.member_start(&conversation.room);
         }
         let id = request.id.clone();
-        request.answer(Reply::Rooms { id, page });
+        request.respond(Reply::Rooms { id, page });
     };
     Call::ListRooms(
         session.user().clone(),
@@ -61,7 +61,7 @@ pub fn members<S: SessionHandle>(
     let respond = move |page: Result<MemberPage, Rejection>| match page {
         Ok(page) => {
             let id = request.id.clone();
-            request.answer(Reply::Members { id, room, page });
+            request.respond(Reply::Members { id, room, page });
         }
         Err(rejection) => request.fail(rejection),
     };

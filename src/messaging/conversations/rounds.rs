@@ -200,11 +200,11 @@ impl<T> Rounds<T> {
 #[cfg(test)]
 mod tests {
     use ringpost_base::id::UserId;
-    use ringpost_protocol::link::conversations::StepAnswer;
+    use ringpost_protocol::link::conversations::StepOutput;
 
     use super::*;
 
-    const DONE: StepResult = Ok(StepAnswer::Done);
+    const DONE: StepResult = Ok(StepOutput::Done);
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)

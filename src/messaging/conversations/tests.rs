@@ -46,9 +46,9 @@ impl Addition {
                         .iter()
                         .map(|step| owner(&request.to, step))
                         .collect();
-                    results.map(Answer::Steps).ok_or(Outcome::Unknown).into()
+                    results.map(ReplyBody::Steps).ok_or(Outcome::Unknown).into()
                 }
-                _ => Response::done(Answer::Count(0)),
+                _ => Response::done(ReplyBody::Count(0)),
             };
             self.conversations
                 .resume(&self.node.ctx(), request.then.unwrap(), response);
@@ -82,11 +82,11 @@ impl Addition {
 )]
 fn accept_all(_: &NodeId, step: &Step) -> Option<StepResult> {
     Some(Ok(match step {
-        Step::Reserve { .. } => StepAnswer::Version(Version(7)),
+        Step::Reserve { .. } => StepOutput::Version(Version(7)),
         Step::Update {
             above: Version(7), ..
-        } => StepAnswer::Count(2),
-        _ => StepAnswer::Done,
+        } => StepOutput::Count(2),
+        _ => StepOutput::Done,
     }))
 }
 
@@ -138,16 +138,16 @@ fn batch_completes_when_all_steps_finish_or_sender_times_out() {
     let Ok([Effect::Step { .. }, Effect::Step { then, .. }]) = <[_; 2]>::try_from(effects) else {
         panic!("expected one effect per step");
     };
-    conversations.resume(&node.ctx(), then, owner::response(Ok(StepAnswer::Count(3))));
+    conversations.resume(&node.ctx(), then, owner::response(Ok(StepOutput::Count(3))));
     assert!(conversations.next_effect().is_none());
 
     node.now += 2 * node.settings.limits.request_timeout;
     conversations.tick(&node.ctx());
-    let Some(Effect::Answer('r', response)) = conversations.next_effect() else {
+    let Some(Effect::Respond('r', response)) = conversations.next_effect() else {
         panic!("expected a response to the batch");
     };
     assert_eq!(
-        response.answer,
-        Answer::Steps(vec![Err(Outcome::Unknown), Ok(StepAnswer::Count(3))])
+        response.body,
+        ReplyBody::Steps(vec![Err(Outcome::Unknown), Ok(StepOutput::Count(3))])
     );
 }

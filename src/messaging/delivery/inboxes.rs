@@ -13,7 +13,7 @@ use ringpost_protocol::client::presence::Clients;
 use ringpost_protocol::client::{
     Close, Event, Outgoing, Shared, StoredMessage, StoredMessages, Welcome,
 };
-use ringpost_protocol::link::{Answer, Delivery, Envelope};
+use ringpost_protocol::link::{ReplyBody, Delivery, Envelope};
 
 use super::readers::{Accepted, Departure, Reader, Readers, SentRegistration, send_position};
 use crate::limits::work;
@@ -186,8 +186,8 @@ impl<S: SessionHandle> Inboxes<S> {
             return;
         }
         let has_gap = matches!(
-            response.answer,
-            Answer::Registered {
+            response.body,
+            ReplyBody::Registered {
                 recovered: Some(false),
                 ..
             }

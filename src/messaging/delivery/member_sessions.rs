@@ -18,7 +18,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey};
 use ringpost_chat::{Permissions, Version};
 use ringpost_protocol::client::Outgoing;
-use ringpost_protocol::link::{Announcement, Answer, Question, Request};
+use ringpost_protocol::link::{Announcement, ReplyBody, PeerQuery, Request};
 
 use super::inboxes::{Inboxes, Registered};
 use super::member_listeners::{MemberLimit, MemberListeners};
@@ -85,7 +85,7 @@ pub struct IndexRead<S> {
 #[derive(Debug)]
 pub enum Effect<S, C> {
     Request(PeerRequest<Awaited<S>>),
-    Answer(C, Response),
+    Respond(C, Response),
     /// The session has been admitted, and may now be announced to others.
     Began(Arc<S>),
     Hints(Hints<S>),
@@ -233,11 +233,11 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         ctx: &Context<'_>,
         inboxes: &Inboxes<S>,
         pending: Awaited<S>,
-        answer: Answer,
+        body: ReplyBody,
     ) {
-        let (mut read, mut page) = match (pending, answer) {
+        let (mut read, mut page) = match (pending, body) {
             (Awaited::Part(wait), _) => return self.end_part(Some(wait)),
-            (Awaited::Index(read), Answer::IndexNames(page)) => (*read, page),
+            (Awaited::Index(read), ReplyBody::IndexNames(page)) => (*read, page),
             (Awaited::Index(read), _) => {
                 return self.pause(ctx.now + INDEX_RETRY, Paused::Retry(*read));
             }
@@ -288,7 +288,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             return;
         }
         let owner = ctx.owner_of(read.session.inbox());
-        let request = Request::Ask(Question::IndexNames {
+        let request = Request::Query(PeerQuery::IndexNames {
             user: read.session.user().clone(),
             after: read.after.clone(),
         });
@@ -377,7 +377,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
     fn end_wait(&mut self, wait: Wait<S, C>) {
         match wait {
             Wait::Welcome(session, welcome) => _ = session.welcome(welcome),
-            Wait::Announcement(to) => self.effects.push(Effect::Answer(to, Outcome::Done.into())),
+            Wait::Announcement(to) => self.effects.push(Effect::Respond(to, Outcome::Done.into())),
         }
     }
 }

@@ -12,7 +12,7 @@ use ringpost_chat::{
 use ringpost_protocol::client::room::PAGE_BYTES;
 use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
 use ringpost_protocol::link::{
-    Answer, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader,
+    ReplyBody, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader,
 };
 use ringpost_replication::PartitionSet;
 
@@ -25,7 +25,7 @@ const LARGE_PAGE_BYTES: usize = 512 * 1024;
 /// Maximum number of rooms per page of a user's index.
 const INDEX_PAGE_ROOMS: usize = 500;
 
-/// The paging parameters of a [`Question::History`](ringpost_protocol::link::Question::History),
+/// The paging parameters of a [`PeerQuery::History`](ringpost_protocol::link::PeerQuery::History),
 /// which documents the fields.
 #[derive(Debug)]
 pub struct Wanted {
@@ -49,10 +49,10 @@ pub fn request_of<S: SessionHandle>(
         id,
         work::of_stored(messages as usize, LARGE_PAGE_BYTES),
     );
-    Caller::new(move |Response { outcome, answer }| {
-        let Some(page) = answer.page(&page) else {
-            return match (answer, key) {
-                (Answer::Membership(check), StreamKey::Room(room)) => match *check {
+    Caller::new(move |Response { outcome, body }| {
+        let Some(page) = body.page(&page) else {
+            return match (body, key) {
+                (ReplyBody::Membership(check), StreamKey::Room(room)) => match *check {
                     MemberCheck::Removed => request.fail(not_a_member(&room)),
                     _ => request.unanswered("the membership has just changed"),
                 },
@@ -66,7 +66,7 @@ pub fn request_of<S: SessionHandle>(
         // Pages for all users share a link, so their cost cannot be measured per user and is
         // estimated instead.
         request.session.charge(work::of_stored(0, reply.size()));
-        request.answer(reply);
+        request.respond(reply);
     })
 }
 
@@ -86,7 +86,7 @@ pub fn read<W>(
     key: &StreamKey,
     Wanted { at, around, latest }: Wanted,
     reader: Option<&PageReader>,
-) -> Result<Answer, Outcome> {
+) -> Result<ReplyBody, Outcome> {
     let visible_from = match visible_from(ctx, streams, key, reader)? {
         ControlFlow::Continue(version) => version,
         ControlFlow::Break(check) => return Ok(check),
@@ -97,11 +97,11 @@ pub fn read<W>(
         let resume = at.map_or(Resume::Unknown, Resume::After);
         streams.history(ctx, key, resume, PAGE_BYTES, viewer)
     } else if let Some(name) = &around {
-        streams.around(ctx, key, name, (latest as usize, PAGE_BYTES), viewer)
+        streams.around(ctx, key, name, latest as usize, PAGE_BYTES, viewer)
     } else {
-        streams.latest(ctx, key, at, (latest as usize, PAGE_BYTES), viewer)
+        streams.latest(ctx, key, at, latest as usize, PAGE_BYTES, viewer)
     };
-    Ok(Answer::History(Box::new(page?)))
+    Ok(ReplyBody::History(Box::new(page?)))
 }
 
 /// Like [`read`], but for a page that may need to be completed from the archive. `Continue` carries
@@ -112,7 +112,7 @@ pub fn begin_archive_page<W>(
     key: &StreamKey,
     Wanted { at, around, latest }: Wanted,
     reader: Option<&PageReader>,
-) -> Result<ControlFlow<Answer, (Box<ArchivePage>, Coverage)>, Outcome> {
+) -> Result<ControlFlow<ReplyBody, (Box<ArchivePage>, Coverage)>, Outcome> {
     let served = streams.served_or_rejection(ctx, key)?;
     let begin = |visible_from| {
         let query = PageQuery {
@@ -132,21 +132,21 @@ pub fn begin_archive_page<W>(
     Ok(visible_from(ctx, streams, key, reader)?.map_continue(begin))
 }
 
-/// Converts an [`ArchivePage`] into a response, complete or not. [`Answer::None`] with
+/// Converts an [`ArchivePage`] into a response, complete or not. [`ReplyBody::None`] with
 /// [`Outcome::Done`] means that the owner responded but the archive did not.
 ///
 /// # Errors
 /// Returns [`Outcome::NotFound`] if the page lacks the message that it should be centered on.
-pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<Answer, Outcome> {
+pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<ReplyBody, Outcome> {
     if coverage == Coverage::Lacking {
-        return Ok(Answer::None);
+        return Ok(ReplyBody::None);
     }
     if page.lacks_target() {
         return Err(Outcome::NotFound);
     }
     let mut messages = Box::new(Messages::from(page));
     messages.more |= coverage == Coverage::Usable;
-    Ok(Answer::Page(messages))
+    Ok(ReplyBody::Page(messages))
 }
 
 /// Returns the oldest version visible to `reader`, or breaks with a membership check if the
@@ -156,7 +156,7 @@ fn visible_from<W>(
     streams: &PartitionSet<W>,
     key: &StreamKey,
     reader: Option<&PageReader>,
-) -> Result<ControlFlow<Answer, Version>, Outcome> {
+) -> Result<ControlFlow<ReplyBody, Version>, Outcome> {
     let mut version = Version::default();
     if let (StreamKey::Room(room), Some(reader)) = (key, reader)
         && let Some(conversation) = streams.live_conversation(ctx, room)
@@ -181,7 +181,7 @@ pub fn check_member<W>(
     room: &RoomName,
     user: &UserId,
     not_before: Version,
-) -> Result<Answer, Outcome> {
+) -> Result<ReplyBody, Outcome> {
     let conversation = streams.conversation(ctx, room)?;
     let check = match conversation.member(user) {
         Some(member) => {
@@ -203,7 +203,7 @@ pub fn check_member<W>(
         None if conversation.is_removed(user) => MemberCheck::Removed,
         None => MemberCheck::Unknown,
     };
-    Ok(Answer::Membership(Box::new(check)))
+    Ok(ReplyBody::Membership(Box::new(check)))
 }
 
 /// Returns the next page of a user's room index, starting after `after`.
@@ -212,10 +212,10 @@ pub fn index_names<W>(
     streams: &PartitionSet<W>,
     user: &UserId,
     after: Option<&RoomName>,
-) -> Result<Answer, Outcome> {
+) -> Result<ReplyBody, Outcome> {
     let all = streams.user_index(ctx, user)?.rooms();
     let mut later = all.map(|(room, _)| room).filter(|room| Some(*room) > after);
     let rooms = later.by_ref().take(INDEX_PAGE_ROOMS).cloned().collect();
     let more = later.next().is_some();
-    Ok(Answer::IndexNames(IndexPage { rooms, more }))
+    Ok(ReplyBody::IndexNames(IndexPage { rooms, more }))
 }

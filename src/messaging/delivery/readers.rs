@@ -13,7 +13,7 @@ use ringpost_chat::{Position, Resume};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing};
-use ringpost_protocol::link::{Answer, Delivery, Registration, Request};
+use ringpost_protocol::link::{ReplyBody, Delivery, Registration, Request};
 
 use crate::subsystem::{Context, PeerRequest, Recovery, Response, SessionHandle};
 
@@ -123,7 +123,7 @@ pub struct Accepted {
     pub requested: Option<Resume>,
     /// `None` if the reader wants no position, or if the stream is unavailable.
     pub start: Option<Start>,
-    /// See [`Answer::Registered`].
+    /// See [`ReplyBody::Registered`].
     pub checks_members: bool,
 }
 
@@ -291,11 +291,11 @@ impl<T> Readers<T> {
             start: None,
             checks_members: false,
         };
-        if let Answer::Registered {
+        if let ReplyBody::Registered {
             position,
             recovered,
             checks_members,
-        } = response.answer
+        } = response.body
         {
             accepted.start = Some((position, recovered));
             accepted.checks_members = checks_members;
@@ -381,7 +381,7 @@ impl<T> Readers<T> {
                 // Without a quorum this node's partition map may be stale, so only the owner can
                 // tell.
                 let may_be_served = !ctx.is_waiting(partition)
-                    || ctx.is_cut_off && ctx.owner_elsewhere(partition).is_some();
+                    || ctx.is_cut_off && ctx.remote_owner(partition).is_some();
                 if may_be_served {
                     self.due.extend(std::mem::take(readers));
                 }

@@ -33,8 +33,8 @@ use ringpost_chat::{EpochId, Offset, Permissions, Position, Resume, StreamHistor
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
 use ringpost_protocol::link::{
-    Answer, ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberNews,
-    PageReader, PresenceState, Question, Request, UpdateKind,
+    ReplyBody, ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberDelta,
+    PageReader, PresenceState, PeerQuery, Request, UpdateKind,
 };
 
 use super::catch_up::{CatchUpBudget, FetchDecision};
@@ -112,8 +112,8 @@ pub enum Effect<S, C> {
     /// Execute a query against the local replica. Unlike a request, this does not wait for the
     /// followers to confirm ownership, because the listeners receive their live messages from the
     /// same replica.
-    Read(Question, Awaited<S>),
-    Answer(C, Response),
+    Read(PeerQuery, Awaited<S>),
+    Respond(C, Response),
     /// A membership change has been applied to a session. Notify the waiter, but only after
     /// executing all earlier effects. The backend's request returns at that point, and its next
     /// message must find the session already subscribed, or its permissions already revoked.
@@ -210,7 +210,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                     self.schedule_advance(name, None);
                 }
             }
-            Awaited::Fetch(sent) => self.handle_fetch(ctx, *sent, response.answer),
+            Awaited::Fetch(sent) => self.handle_fetch(ctx, *sent, response.body),
         }
     }
 
@@ -233,7 +233,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         self.awaiting_check.retain(|_, waiters| {
             let late = waiters.extract_if(.., |(until, _)| *until <= ctx.now);
             self.effects
-                .extend(late.map(|(_, to)| Effect::Answer(to, Outcome::Unknown.into())));
+                .extend(late.map(|(_, to)| Effect::Respond(to, Outcome::Unknown.into())));
             !waiters.is_empty()
         });
     }
@@ -250,7 +250,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 .get(&name)
                 .map(|room| room.expire_joins(give_up));
             for session in late.into_iter().flatten() {
-                self.end_subscription(ctx, &name, session.id(), PresenceState::Gone);
+                self.end_subscription(ctx, &name, session.id(), PresenceState::Disconnected);
             }
             // While the room is unavailable, listeners that need its data resume with the next
             // registration response.
@@ -449,10 +449,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         ctx: &Context<'_>,
         session: &S,
         name: &RoomName,
-        standing: PresenceState,
+        state: PresenceState,
     ) {
         if !session.is_in(name) {
-            self.end_subscription(ctx, name, session.id(), standing);
+            self.end_subscription(ctx, name, session.id(), state);
         }
     }
 
@@ -462,14 +462,14 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         ctx: &Context<'_>,
         name: &RoomName,
         id: SessionId,
-        standing: PresenceState,
+        state: PresenceState,
     ) {
         if self
             .by_name
             .get_mut(name)
             .is_some_and(|room| room.leave(id))
         {
-            self.effects.push(Effect::Left(name.clone(), id, standing));
+            self.effects.push(Effect::Left(name.clone(), id, state));
         }
         self.note_unsettled(name);
         self.close_if_empty(ctx, name);
@@ -560,15 +560,15 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             .expect("only a listener fetches");
         let (key, user) = (StreamKey::Room(name.clone()), session.user().clone());
         let owner = ctx.owner_of(&key);
-        let question = if fetch.purpose == Purpose::Check {
-            Question::Membership {
+        let query = if fetch.purpose == Purpose::Check {
+            PeerQuery::Membership {
                 room: name.clone(),
                 user,
                 not_before: room.not_before(fetch.session).unwrap_or_default(),
             }
         } else {
             let grant = room.grant(fetch.session);
-            Question::History {
+            PeerQuery::History {
                 key,
                 at: fetch.from.position(),
                 latest: 0,
@@ -585,42 +585,42 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             is_local: owner == ctx.me(),
         }));
         self.effects.push(if owner == ctx.me() {
-            Effect::Read(question, pending)
+            Effect::Read(query, pending)
         } else {
             Effect::Request(PeerRequest::new(
                 ctx,
                 owner,
-                Request::Ask(question),
+                Request::Query(query),
                 Some(pending),
             ))
         });
     }
 
-    /// Handles the response to a fetch. `answer` is [`Answer::None`] on failure, in which case the
+    /// Handles the response to a fetch. `answer` is [`ReplyBody::None`] on failure, in which case the
     /// next tick retries.
-    fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut answer: Answer) {
+    fn handle_fetch(&mut self, ctx: &Context<'_>, sent: SentFetch<S>, mut body: ReplyBody) {
         let (name, session, fetch) = (&sent.room, &sent.session, &sent.fetch);
         self.budget
             .end_fetch(&**session, fetch.purpose, sent.charged);
         // Many pages can be in flight. One that arrives at a full outbox is discarded and fetched
         // again.
         let join = || self.by_name.get(name)?.join_of(fetch.session);
-        if let Answer::History(unused) = &answer
+        if let ReplyBody::History(unused) = &body
             && session.is_lagging()
             && !join().is_some_and(J::is_claimed)
         {
             self.budget
                 .charge_page(&**session, fetch.purpose, work::of_history(unused), false);
-            answer = Answer::None;
+            body = ReplyBody::None;
         }
-        let has_page = matches!(answer, Answer::History(_));
-        let can_continue = match (fetch.purpose, answer) {
-            (Purpose::Check, Answer::Membership(check)) => {
+        let has_page = matches!(body, ReplyBody::History(_));
+        let can_continue = match (fetch.purpose, body) {
+            (Purpose::Check, ReplyBody::Membership(check)) => {
                 self.handle_check(ctx, session, name, fetch, Some(*check))
             }
             (Purpose::Check, _) => self.handle_check(ctx, session, name, fetch, None),
             // The membership has changed, but the delivery carrying the change has not arrived yet.
-            (_, Answer::Membership(check)) => {
+            (_, ReplyBody::Membership(check)) => {
                 if self
                     .by_name
                     .get(name)
@@ -632,7 +632,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 }
                 true
             }
-            (_, Answer::History(page)) => {
+            (_, ReplyBody::History(page)) => {
                 self.handle_page(ctx, session, name, fetch, *page);
                 true
             }
@@ -809,7 +809,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             |session, posted| distributor.deliver(&**session, posted),
             |sender| {
                 self.effects
-                    .push(Effect::Answer(*sender, Outcome::Done.into()));
+                    .push(Effect::Respond(*sender, Outcome::Done.into()));
             },
         );
         distributor.finish();
@@ -896,7 +896,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             }
             Some(waiter) => self
                 .effects
-                .push(Effect::Answer(waiter, Outcome::Done.into())),
+                .push(Effect::Respond(waiter, Outcome::Done.into())),
             None => {}
         }
     }
@@ -1022,7 +1022,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         name: &RoomName,
         previous: Offset,
         delivery: &Delivery,
-        news: &MemberNews,
+        news: &MemberDelta,
     ) {
         let Position {
             epoch,
@@ -1148,14 +1148,14 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         session: &Arc<S>,
         name: &RoomName,
         fetch: &Fetch,
-        answer: Option<MemberCheck>,
+        member_check: Option<MemberCheck>,
     ) -> bool {
         let (is_welcomed, has_own_right) = (session.is_welcomed(), session.has_own_right(name));
         let Some(room) = self.by_name.get_mut(name) else {
             return false;
         };
         let before = room.grant(fetch.session);
-        let Some(result) = room.apply_check(fetch, answer.clone(), is_welcomed, has_own_right)
+        let Some(result) = room.apply_check(fetch, member_check.clone(), is_welcomed, has_own_right)
         else {
             return false;
         };
@@ -1177,7 +1177,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if result.notice.is_some() || (is_welcomed && permissions_changed) {
             notify_membership(&**session, name, true);
         }
-        let (start, has_gap) = match answer {
+        let (start, has_gap) = match member_check {
             Some(MemberCheck::Member {
                 start,
                 has_gap,
@@ -1312,7 +1312,7 @@ fn event_for_change(room: &RoomName, change: &MemberEvent, epoch: EpochId) -> Op
         UpdateKind::Prefs(prefs) => return Some(Event::Prefs { room, prefs }),
         UpdateKind::RoomData(data) => return Some(Event::RoomData { room, data }),
         UpdateKind::Removed => false,
-        UpdateKind::Terms | UpdateKind::RemovedLater => return None,
+        UpdateKind::Permissions | UpdateKind::RemovedLater => return None,
         UpdateKind::Read(offset) => {
             let position = Position { epoch, offset };
             return Some(Event::Read {

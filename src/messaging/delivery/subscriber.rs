@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, SessionId, StreamKey};
 use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
-use ringpost_protocol::link::{Delivery, MemberEvent, MemberNews, UpdateKind};
+use ringpost_protocol::link::{Delivery, MemberEvent, MemberDelta, UpdateKind};
 use ringpost_replication::Conversation;
 
 /// Maximum size of a delivery, in bytes. Even with one extra large message, it fits in the smallest
@@ -78,7 +78,7 @@ impl Progress {
         Self {
             confirmed: served.position(resumed.cursor),
             resumed,
-            low_watermark: served.copy.last_dropped(key),
+            low_watermark: served.replica.last_dropped(key),
             members_checked: 0,
             is_check_unacknowledged: false,
             members_searched: 0,
@@ -105,7 +105,7 @@ impl Progress {
         let Some(at) = from.position() else {
             return (Self::new(resumed, served, key), false);
         };
-        let is_continuous = served.copy.history().knows(at) && resumed.recovered == Some(true);
+        let is_continuous = served.replica.history().knows(at) && resumed.recovered == Some(true);
         let missed = if is_continuous {
             member_events(members, at.offset, served.committed)
         } else {
@@ -242,7 +242,7 @@ impl Subscriber {
             .progress
             .as_mut()
             .filter(|progress| !progress.in_flight)?;
-        let (cursor, low_watermark) = (progress.resumed.cursor, served.copy.last_dropped(key));
+        let (cursor, low_watermark) = (progress.resumed.cursor, served.replica.last_dropped(key));
         progress.is_outdated |=
             cursor < low_watermark.min(served.committed) && progress.low_watermark < low_watermark;
         let (mut versions, mut ahead) = (Vec::new(), Vec::new());
@@ -282,7 +282,7 @@ impl Subscriber {
         let last = last_message.max(changes.last().map(|change| change.offset));
         // Some membership writes produce no event. The reader's position must still move past them,
         // or its next registration would conclude that it has missed events.
-        let last_write = members.map(|_| served.copy.members_changed(key));
+        let last_write = members.map(|_| served.replica.members_changed(key));
         let last = last.max(last_write.filter(|at| progress.confirmed.offset < *at && *at <= upto));
         let last = last.or(progress.is_check_unacknowledged.then_some(cursor));
         if last.is_none() && !progress.is_outdated {
@@ -306,7 +306,7 @@ impl Subscriber {
             delivery.messages = messages;
             delivery.members = members.map(|members| {
                 let is_for_all = members.count() <= SMALL_ROOM_MEMBERS;
-                Box::new(MemberNews {
+                Box::new(MemberDelta {
                     changes,
                     is_for_all,
                     versions,

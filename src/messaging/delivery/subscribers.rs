@@ -9,7 +9,7 @@ use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_chat::Position;
 use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
-use ringpost_protocol::link::{Announcement, Answer, Registration, Request};
+use ringpost_protocol::link::{Announcement, ReplyBody, Registration, Request};
 use ringpost_replication::PartitionSet;
 
 use super::member_sessions::CHECK_TIME;
@@ -43,7 +43,7 @@ pub struct Subscribers<C> {
 #[derive(Debug)]
 pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
-    Answer(C, Response),
+    Respond(C, Response),
 }
 
 /// A request that is awaiting its response.
@@ -121,7 +121,7 @@ impl<C> Subscribers<C> {
                 }
                 if let Some(waiter) = self.announcements.end_part(id) {
                     self.effects
-                        .push(Effect::Answer(waiter, Outcome::Done.into()));
+                        .push(Effect::Respond(waiter, Outcome::Done.into()));
                 }
             }
         }
@@ -136,7 +136,7 @@ impl<C> Subscribers<C> {
         for waiter in self.announcements.expire(ctx.now) {
             ctx.counters.member_waits_expired.inc();
             self.effects
-                .push(Effect::Answer(waiter, Outcome::Done.into()));
+                .push(Effect::Respond(waiter, Outcome::Done.into()));
         }
     }
 
@@ -162,7 +162,7 @@ impl<C> Subscribers<C> {
     ) {
         let key = registration.key.clone();
         let response = self.admit(ctx, streams, node, registration, is_open_here);
-        self.effects.push(Effect::Answer(reply_to, response));
+        self.effects.push(Effect::Respond(reply_to, response));
         if *node == self.me {
             self.deliver(ctx, streams, &key);
         } else {
@@ -210,10 +210,10 @@ impl<C> Subscribers<C> {
                         let members = streams.members_of(ctx, &served, key);
                         Progress::in_room(resumed, resume, &served, key, members.as_ref())
                     } else {
-                        let has_rooms = served.copy.count_live(key) > 0;
+                        let has_rooms = served.replica.count_live(key) > 0;
                         (Progress::new(resumed, &served, key), has_rooms)
                     };
-                    response.answer = Answer::Registered {
+                    response.body = ReplyBody::Registered {
                         position: initial.confirmed(),
                         recovered,
                         checks_members,
@@ -600,13 +600,13 @@ impl<C> Subscribers<C> {
         sessions.sort();
         let served = streams.served(ctx, inbox);
         let used =
-            served.filter(|served| served.copy.last_dropped(inbox) > 0 || served.stream.is_some());
+            served.filter(|served| served.replica.last_dropped(inbox) > 0 || served.stream.is_some());
         let inbox = used.map(|served| InboxReport {
             position: served.position(served.committed),
             acked: served.stream.map_or(served.committed, |stream| stream.read),
             waiting: served
                 .stream
-                .map_or(0, |stream| stream.waiting().messages as u64),
+                .map_or(0, |stream| stream.unread().messages as u64),
         });
         UserReport { sessions, inbox }
     }

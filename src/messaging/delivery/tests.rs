@@ -7,7 +7,7 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, User
 use ringpost_chat::{Message, Permissions, Position, Resume, StreamHistory, Version};
 use ringpost_protocol::client::room::Start;
 use ringpost_protocol::link::{
-    Answer, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, Registration,
+    ReplyBody, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberDelta, Registration,
     Request, UpdateKind,
 };
 
@@ -32,7 +32,7 @@ fn at(offset: u64) -> Position {
 }
 
 fn registered_at(offset: u64, checks_members: bool) -> Response {
-    Response::done(Answer::Registered {
+    Response::done(ReplyBody::Registered {
         position: at(offset),
         recovered: None,
         checks_members,
@@ -412,16 +412,16 @@ fn welcome_waits_for_membership_checks_until_timeout() {
             &node.ctx(),
             &inboxes,
             read.then.unwrap(),
-            Answer::IndexNames(index),
+            ReplyBody::IndexNames(index),
         );
         let Some(Effect::Hints(hints)) = members.next_effect() else {
             panic!("expected a hint for the room");
         };
         let room_part = hints.part().unwrap();
-        members.resume(&node.ctx(), &inboxes, hints.finish().unwrap(), Answer::None);
+        members.resume(&node.ctx(), &inboxes, hints.finish().unwrap(), ReplyBody::None);
         assert!(!session.is_welcomed());
         if owner_responds {
-            members.resume(&node.ctx(), &inboxes, room_part, Answer::None);
+            members.resume(&node.ctx(), &inboxes, room_part, ReplyBody::None);
         } else {
             node.now += CHECK_TIME;
             members.tick(&node.ctx(), &inboxes);
@@ -492,13 +492,13 @@ impl Member {
     }
 
     /// Responds to the session's pending check. Returns whether the hint's waiter was notified.
-    fn check(&mut self, answer: MemberCheck) -> bool {
+    fn check(&mut self, member_check: MemberCheck) -> bool {
         let ctx = self.node.ctx();
         let Some(rooms::Effect::Request(request)) = self.rooms.next_effect(&ctx) else {
             panic!("expected a request to the owner");
         };
-        let answer = Response::done(Answer::Membership(Box::new(answer)));
-        self.rooms.resume(&ctx, request.then.unwrap(), answer);
+        let response = Response::done(ReplyBody::Membership(Box::new(member_check)));
+        self.rooms.resume(&ctx, request.then.unwrap(), response);
         let effects: Vec<_> = std::iter::from_fn(|| self.rooms.next_effect(&ctx)).collect();
         effects
             .iter()
@@ -509,7 +509,7 @@ impl Member {
     /// `changed_at`.
     fn deliver(&mut self, after: u64, last: u64, changed_at: u64, kind: UpdateKind) {
         let mut delivery = delivery(&self.registration, after, last);
-        delivery.members = Some(Box::new(MemberNews {
+        delivery.members = Some(Box::new(MemberDelta {
             changes: vec![MemberEvent {
                 offset: changed_at,
                 user: self.session.user().clone(),
@@ -559,7 +559,7 @@ fn member_receives_messages_only_up_to_removal() {
 fn session_accepts_new_membership_after_room_lost_old_one() {
     let mut member = Member::new();
     member.check(member_since(1));
-    member.deliver(0, 1, 1, UpdateKind::Terms);
+    member.deliver(0, 1, 1, UpdateKind::Permissions);
     member.check(MemberCheck::Unknown);
     assert_eq!(member.member_since(), Some(1));
     member.deliver(1, 2, 2, UpdateKind::Added);

@@ -74,7 +74,7 @@ pub enum Effect<C> {
     /// Route an envelope again, because its room changed owners while it was waiting.
     Reroute(Envelope, Option<C>),
     /// Report an outcome decided by this node to the sender.
-    Answer(C, Outcome),
+    Respond(C, Outcome),
     /// Report an outcome decided by the nodes with the recipient's guest sessions to the sender.
     AnswerOfGuests(C, Outcome),
     /// Delivery failed for messages whose sender did not request a receipt.
@@ -243,7 +243,7 @@ impl<C> Transients<C> {
             if !rooms.post_transient(ctx, local, &mut sender) {
                 // Do not forward a rejected message, because the sender may retry it.
                 if let Some(sender) = sender {
-                    self.effects.push(Effect::Answer(sender, Outcome::Busy));
+                    self.effects.push(Effect::Respond(sender, Outcome::Busy));
                 }
                 return;
             }
@@ -323,7 +323,7 @@ impl<C> Transients<C> {
     /// [`Effect::Failed`].
     fn finish(&mut self, envelope: &Envelope, sender: Option<C>, outcome: Outcome) {
         match (sender, &envelope.payload) {
-            (Some(sender), _) => self.effects.push(Effect::Answer(sender, outcome)),
+            (Some(sender), _) => self.effects.push(Effect::Respond(sender, outcome)),
             (None, Contents::Messages(messages))
                 if outcome != Outcome::Done && !envelope.to_guests =>
             {

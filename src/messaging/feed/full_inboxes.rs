@@ -3,7 +3,7 @@
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{StreamKey, UserId};
 use ringpost_chat::Message;
-use ringpost_protocol::link::{Answer, Append};
+use ringpost_protocol::link::{ReplyBody, Append};
 
 use super::event::Payload;
 
@@ -27,9 +27,9 @@ impl InboxWatch {
     }
 
     /// Returns an event for each new message that the owner rejected for lack of space.
-    pub fn events(&self, answer: &Answer) -> impl Iterator<Item = Payload> {
-        let outcomes = match answer {
-            Answer::Appended { outcomes, .. } => &outcomes[..],
+    pub fn events(&self, body: &ReplyBody) -> impl Iterator<Item = Payload> {
+        let outcomes = match body {
+            ReplyBody::Appended { outcomes, .. } => &outcomes[..],
             _ => &[],
         };
         self.messages

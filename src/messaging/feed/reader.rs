@@ -290,9 +290,9 @@ impl Reader {
                     partitions.settle(ctx, self.consumer, stream, offsets);
                 } else {
                     for rejected in run {
-                        let (part, is_last) =
-                            ((rejected.at.offset, rejected.part), done.finish(rejected));
-                        partitions.give_up_part(ctx, self.consumer, stream, part, is_last);
+                        let (offset, part) = (rejected.at.offset, rejected.part);
+                        let is_last = done.finish(rejected);
+                        partitions.drop_part(ctx, self.consumer, stream, offset, part, is_last);
                     }
                 }
             });

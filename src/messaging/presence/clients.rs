@@ -13,7 +13,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_protocol::client::presence::{ClientEntry, Profile, ProfileFields};
-use ringpost_protocol::link::{ClientReport, Extent, MemberReport, PresenceState};
+use ringpost_protocol::link::{ClientReport, ReportScope, MemberReport, PresenceState};
 
 /// Maximum size of the info payloads in one report, in bytes, not counting the last client's. This
 /// is half of a link batch.
@@ -44,22 +44,22 @@ struct RoomClients<H> {
 struct Client {
     user: UserId,
     profile: Profile,
-    /// Becomes [`PresenceState::There`] once an owner has confirmed the session.
-    standing: PresenceState,
+    /// Becomes [`PresenceState::Present`] once an owner has confirmed the session.
+    state: PresenceState,
 }
 
 #[derive(Debug, Default)]
 struct User {
     sessions: u32,
-    /// Becomes [`PresenceState::There`] once an owner has confirmed the user.
-    standing: PresenceState,
+    /// Becomes [`PresenceState::Present`] once an owner has confirmed the user.
+    state: PresenceState,
 }
 
 /// A report to a holder about this node's sessions in a room.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Report {
     pub id: ReportId,
-    pub extent: Extent,
+    pub extent: ReportScope,
     pub members: Vec<MemberReport>,
 }
 
@@ -143,12 +143,12 @@ impl<H: Clone> LocalClients<H> {
         &mut self,
         room: &RoomName,
         id: SessionId,
-        standing: PresenceState,
+        state: PresenceState,
     ) -> Vec<Report> {
         let Some(local) = self.by_room.get_mut(room) else {
             return Vec::new();
         };
-        let member = local.remove(id, standing);
+        let member = local.remove(id, state);
         let reports = member.map_or_else(Vec::new, |member| local.reports(room, &member));
         if local.clients.is_empty() {
             self.by_room.swap_remove(room);
@@ -211,19 +211,19 @@ impl<H: Clone> LocalClients<H> {
     fn full_report(&self, (room, holder): (RoomName, NodeId), number: u64) -> Report {
         let mut unsent = Vec::new();
         let (extent, members) = match self.by_room.get(&room) {
-            None => (Extent::Whole, Vec::new()),
-            Some(local) if !local.holders.contains(&holder) => (Extent::Released, Vec::new()),
+            None => (ReportScope::Full, Vec::new()),
+            Some(local) if !local.holders.contains(&holder) => (ReportScope::Released, Vec::new()),
             Some(local) => {
                 let has_infos = |client: &Client| client.profile.info_bytes() > 0;
                 let with_infos = local.clients.iter().filter(|(_, client)| has_infos(client));
                 unsent.extend(with_infos.map(|(id, _)| *id));
                 // A join is not announced until its info arrives, so new sessions go first.
-                unsent.sort_by_cached_key(|id| local.clients[id].standing == PresenceState::Came);
+                unsent.sort_by_cached_key(|id| local.clients[id].state == PresenceState::Joined);
                 let part = local.take_part(&mut unsent);
                 let all = local.clients.iter().filter_map(|(id, client)| {
                     local.report_of(*id, has_infos(client) && !part.contains(id))
                 });
-                (Extent::Whole, all.collect())
+                (ReportScope::Full, all.collect())
             }
         };
         let scope = Scope::Chain {
@@ -288,7 +288,7 @@ impl<H: Clone> LocalClients<H> {
         self.chains.insert(key, *number);
         Some(Report {
             id,
-            extent: Extent::Changes,
+            extent: ReportScope::Changes,
             members: part.filter_map(|id| local.report_of(id, false)).collect(),
         })
     }
@@ -325,32 +325,32 @@ impl<H: Clone> RoomClients<H> {
             return before != client.profile;
         }
         self.users.entry(user.clone()).or_default().sessions += 1;
-        let standing = PresenceState::Came;
+        let state = PresenceState::Joined;
         let client = Client {
             user,
             profile,
-            standing,
+            state,
         };
         self.clients.insert(id, client);
         true
     }
 
     /// Removes a session, and returns the entry that reports its departure.
-    fn remove(&mut self, id: SessionId, standing: PresenceState) -> Option<MemberReport> {
+    fn remove(&mut self, id: SessionId, state: PresenceState) -> Option<MemberReport> {
         let Client { user, .. } = self.clients.swap_remove(&id)?;
         self.followers.swap_remove(&id);
         let user_state = self.users.get_mut(&user)?;
         user_state.sessions -= 1;
-        let remaining_state = (user_state.sessions > 0).then_some(user_state.standing);
+        let remaining_state = (user_state.sessions > 0).then_some(user_state.state);
         if remaining_state.is_none() {
             self.users.swap_remove(&user);
         }
         Some(MemberReport {
             user,
-            standing: remaining_state.unwrap_or(standing),
+            state: remaining_state.unwrap_or(state),
             client: ClientReport {
                 session: id,
-                standing,
+                state,
                 profile: None,
                 infos_follow: false,
             },
@@ -359,9 +359,9 @@ impl<H: Clone> RoomClients<H> {
 
     fn confirm(&mut self, who: Confirmed) {
         let confirm = |client: &mut Client| {
-            client.standing = PresenceState::There;
+            client.state = PresenceState::Present;
             if let Some(user) = self.users.get_mut(&client.user) {
-                user.standing = PresenceState::There;
+                user.state = PresenceState::Present;
             }
         };
         match who {
@@ -379,10 +379,10 @@ impl<H: Clone> RoomClients<H> {
         };
         Some(MemberReport {
             user: client.user.clone(),
-            standing: self.users.get(&client.user)?.standing,
+            state: self.users.get(&client.user)?.state,
             client: ClientReport {
                 session: id,
-                standing: client.standing,
+                state: client.state,
                 profile: Some(profile),
                 infos_follow,
             },
@@ -397,7 +397,7 @@ impl<H: Clone> RoomClients<H> {
                 holder: holder.clone(),
                 scope: Scope::Session(member.client.session),
             },
-            extent: Extent::Changes,
+            extent: ReportScope::Changes,
             members: vec![member.clone()],
         };
         self.holders.iter().map(report).collect()

@@ -46,7 +46,7 @@ use ringpost_protocol::client::presence::{
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Event, Shared};
 use ringpost_protocol::link::{
-    Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Question, Request,
+    ReplyBody, Contents, Envelope, ReportScope, MemberReport, PeerId, PresenceState, PeerQuery, Request,
 };
 
 use self::dedupe::Deduplicator;
@@ -148,8 +148,8 @@ impl<S: SessionHandle> Presence<S> {
                 self.send_reports(ctx, next);
             }
             Awaited::Watch(key) => {
-                let count = match response.answer {
-                    Answer::Count(count) => Some(count),
+                let count = match response.body {
+                    ReplyBody::Count(count) => Some(count),
                     _ => None,
                 };
                 let sessions = self.watches.handle_response(ctx.now, &key, count);
@@ -158,15 +158,15 @@ impl<S: SessionHandle> Presence<S> {
                     self.mirrors.schedule_reconcile(ctx.now, room);
                 }
             }
-            Awaited::Roster(room) => self.announce_missed(ctx, &room, &response.answer),
+            Awaited::Roster(room) => self.announce_missed(ctx, &room, &response.body),
         }
     }
 
     /// Compares the owner's roster with the mirror, and notifies local sessions of the joins and
     /// leaves that they missed.
-    fn announce_missed(&mut self, ctx: &Context<'_>, room: &RoomName, answer: &Answer) {
-        let roster = match answer {
-            Answer::Roster(roster) => Some(roster),
+    fn announce_missed(&mut self, ctx: &Context<'_>, room: &RoomName, body: &ReplyBody) {
+        let roster = match body {
+            ReplyBody::Roster(roster) => Some(roster),
             _ => None,
         };
         let missed = self.mirrors.reconcile(ctx.now, room, roster);
@@ -219,7 +219,7 @@ impl<S: SessionHandle> Presence<S> {
                 self.mirrors.reconcile(ctx.now, &room, None);
                 continue;
             }
-            let request = Request::Ask(Question::AnnouncedUsers(room.clone()));
+            let request = Request::Query(PeerQuery::AnnouncedUsers(room.clone()));
             let request = PeerRequest::new(ctx, owner, request, Some(Awaited::Roster(room)));
             self.effects.push(Effect::Request(request));
         }
@@ -239,7 +239,7 @@ impl<S: SessionHandle> Presence<S> {
         // A restarted node may be the owner but has no record of its former clients, so the first
         // other holder announces their departure.
         self.announce_clients(ctx, &lost.changes, |room| {
-            let mut holders = ctx.holders(room.as_str()).map(|member| &member.id);
+            let mut holders = ctx.roster_nodes(room.as_str()).map(|member| &member.id);
             holders.find(|node| !lost.nodes.contains(*node)) == Some(ctx.me())
         });
         self.clients.update_holders(|room| holders(ctx, room));
@@ -342,9 +342,9 @@ impl<S: SessionHandle> Presence<S> {
         ctx: &Context<'_>,
         room: &RoomName,
         id: SessionId,
-        standing: PresenceState,
+        state: PresenceState,
     ) {
-        let reports = self.clients.remove(room, id, standing);
+        let reports = self.clients.remove(room, id, state);
         self.close_unused_mirror(room);
         self.send_reports(ctx, reports);
     }
@@ -525,7 +525,7 @@ impl<S: SessionHandle> Presence<S> {
         readers: &impl Readership,
         peer: &PeerId,
         room: &RoomName,
-        extent: Extent,
+        extent: ReportScope,
         members: &[MemberReport],
     ) -> Outcome {
         let key = StreamKey::Room(room.clone());
@@ -559,7 +559,7 @@ impl<S: SessionHandle> Presence<S> {
             return Outcome::NotOwner.into();
         }
         self.watchers.insert(watcher);
-        Response::done(Answer::Count(self.presence_count(readers, key)))
+        Response::done(ReplyBody::Count(self.presence_count(readers, key)))
     }
 
     /// Handles an [`Effect::Announce`] that was skipped because the link was full.
@@ -728,7 +728,7 @@ impl<S: SessionHandle> Presence<S> {
 
 /// Returns the nodes that hold a room's roster, owner first.
 fn holders(ctx: &Context<'_>, room: &RoomName) -> Vec<NodeId> {
-    let holders = ctx.holders(room.as_str()).map(|member| member.id.clone());
+    let holders = ctx.roster_nodes(room.as_str()).map(|member| member.id.clone());
     let holders: Vec<NodeId> = holders.collect();
     if holders.is_empty() {
         // A node that has not joined a ring yet serves every room itself.

@@ -15,7 +15,7 @@ use ringpost_protocol::api::query::ROOM_USERS_MAX;
 use ringpost_protocol::client::presence::{Clients, SESSION_LIST_BYTES};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Reply, RequestId};
-use ringpost_protocol::link::{Answer, Question, Request};
+use ringpost_protocol::link::{ReplyBody, PeerQuery, Request};
 
 use crate::limits::work;
 use crate::subsystem::{
@@ -62,7 +62,7 @@ impl Query {
                 return request.unanswered("the room's node did not respond");
             };
             let id = request.id.clone();
-            request.answer(Reply::RoomPresence { id, room, page });
+            request.respond(Reply::RoomPresence { id, room, page });
         };
         Self::Users(queried, after, Caller::new(respond))
     }
@@ -86,7 +86,7 @@ impl Query {
                 return request.unanswered("a node with clients of the channel did not respond");
             };
             let id = request.id.clone();
-            request.answer(Reply::Clients { id, clients });
+            request.respond(Reply::Clients { id, clients });
         };
         Self::Clients(key, bytes_max, Caller::new(respond))
     }
@@ -142,7 +142,7 @@ impl ClientLists {
         let count = self.lists.iter().map(|list| list.clients).sum();
         let entries = self.lists.into_iter().flat_map(|list| list.entries);
         let all = Clients::new(count, count.min(1), entries, self.bytes_max);
-        self.caller.answer(is_complete.then_some(all));
+        self.caller.respond(is_complete.then_some(all));
     }
 }
 
@@ -153,12 +153,12 @@ impl Queries {
 
     pub fn begin(&mut self, ctx: &Context<'_>, query: Query) {
         let deadline = ctx.deadline();
-        let (key, question, pending) = match query {
+        let (key, peer_query, pending) = match query {
             Query::Online(users, caller) => return self.query_online(ctx, users, caller),
             Query::Users(room, after, caller) => {
                 let (key, max) = (StreamKey::Room(room.clone()), ROOM_USERS_MAX);
-                let question = Question::Roster { room, after, max };
-                (key, question, QueryAwaited::Users(caller))
+                let peer_query = PeerQuery::Roster { room, after, max };
+                (key, peer_query, QueryAwaited::Users(caller))
             }
             Query::Clients(StreamKey::Inbox(user), bytes_max, caller) => {
                 let pending = QueryAwaited::Sessions {
@@ -167,31 +167,31 @@ impl Queries {
                     deadline,
                     caller,
                 };
-                (StreamKey::from(&user), Question::Sessions(user), pending)
+                (StreamKey::from(&user), PeerQuery::Sessions(user), pending)
             }
             Query::Clients(key, bytes_max, caller) => {
                 let pending = QueryAwaited::RoomClients(caller);
-                (key.clone(), Question::Clients { key, bytes_max }, pending)
+                (key.clone(), PeerQuery::Clients { key, bytes_max }, pending)
             }
         };
-        self.send(ctx, ctx.owner_of(&key), question, pending, deadline);
+        self.send(ctx, ctx.owner_of(&key), peer_query, pending, deadline);
     }
 
-    pub fn resume(&mut self, ctx: &Context<'_>, pending: QueryAwaited, answer: Answer) {
-        match (pending, answer) {
-            (QueryAwaited::Online(id, users), answer) => {
-                if let (Some(query), Answer::Online(online)) = (self.online.state(id), answer) {
+    pub fn resume(&mut self, ctx: &Context<'_>, pending: QueryAwaited, body: ReplyBody) {
+        match (pending, body) {
+            (QueryAwaited::Online(id, users), body) => {
+                if let (Some(query), ReplyBody::Online(online)) = (self.online.state(id), body) {
                     query.results.extend(users.into_iter().zip(online));
                 }
                 if let Some(query) = self.online.end_part(id) {
                     let is_complete = query.results.len() == query.expected;
-                    query.caller.answer(is_complete.then_some(query.results));
+                    query.caller.respond(is_complete.then_some(query.results));
                 }
             }
-            (QueryAwaited::Users(caller), Answer::Roster(page)) => caller.answer(Some(page)),
-            (QueryAwaited::Users(caller), _) => caller.answer(None),
-            (QueryAwaited::RoomClients(caller), Answer::Clients(clients)) => {
-                caller.answer(Some(clients));
+            (QueryAwaited::Users(caller), ReplyBody::Roster(page)) => caller.respond(Some(page)),
+            (QueryAwaited::Users(caller), _) => caller.respond(None),
+            (QueryAwaited::RoomClients(caller), ReplyBody::Clients(clients)) => {
+                caller.respond(Some(clients));
             }
             (
                 QueryAwaited::Sessions {
@@ -200,7 +200,7 @@ impl Queries {
                     deadline,
                     caller,
                 },
-                Answer::Sessions(report),
+                ReplyBody::Sessions(report),
             ) => {
                 let nodes = report.sessions.into_iter().map(|session| session.node);
                 let nodes: Set<NodeId> = nodes.collect();
@@ -216,21 +216,21 @@ impl Queries {
                 let id = self.clients.begin(nodes.len(), Duration::MAX, lists);
                 for node in nodes {
                     let key = inbox.clone();
-                    let question = Question::Clients { key, bytes_max };
+                    let peer_query = PeerQuery::Clients { key, bytes_max };
                     self.send(
                         ctx,
                         &node,
-                        question,
+                        peer_query,
                         QueryAwaited::NodeClients(id),
                         deadline,
                     );
                 }
             }
             (QueryAwaited::RoomClients(caller) | QueryAwaited::Sessions { caller, .. }, _) => {
-                caller.answer(None);
+                caller.respond(None);
             }
-            (QueryAwaited::NodeClients(id), answer) => {
-                if let (Some(query), Answer::Clients(list)) = (self.clients.state(id), answer) {
+            (QueryAwaited::NodeClients(id), body) => {
+                if let (Some(query), ReplyBody::Clients(list)) = (self.clients.state(id), body) {
                     query.lists.push(list);
                 }
                 if let Some(query) = self.clients.end_part(id) {
@@ -247,7 +247,7 @@ impl Queries {
         caller: Caller<Option<Vec<(UserId, bool)>>>,
     ) {
         if users.is_empty() {
-            return caller.answer(Some(Vec::new()));
+            return caller.respond(Some(Vec::new()));
         }
         let query = OnlineUsers {
             expected: users.len(),
@@ -261,9 +261,9 @@ impl Queries {
         }
         let id = self.online.begin(by_owner.len(), Duration::MAX, query);
         for (owner, users) in by_owner {
-            let question = Question::Online(users.clone());
+            let peer_query = PeerQuery::Online(users.clone());
             let pending = QueryAwaited::Online(id, users);
-            self.send(ctx, owner, question, pending, ctx.deadline());
+            self.send(ctx, owner, peer_query, pending, ctx.deadline());
         }
     }
 
@@ -271,11 +271,11 @@ impl Queries {
         &mut self,
         ctx: &Context<'_>,
         node: &NodeId,
-        question: Question,
+        peer_query: PeerQuery,
         pending: QueryAwaited,
         deadline: Duration,
     ) {
-        let request = PeerRequest::new(ctx, node, Request::Ask(question), Some(pending));
+        let request = PeerRequest::new(ctx, node, Request::Query(peer_query), Some(pending));
         self.requests
             .push(request.until(deadline).even_if_disconnected());
     }

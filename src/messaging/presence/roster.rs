@@ -26,7 +26,7 @@ use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, UserId};
 use ringpost_base::util::map::{Map, Set};
 use ringpost_protocol::client::presence::{ClientEntry, Clients, Profile};
 use ringpost_protocol::client::room::RosterPage;
-use ringpost_protocol::link::{Extent, MemberReport, PeerId, PresenceState};
+use ringpost_protocol::link::{ReportScope, MemberReport, PeerId, PresenceState};
 
 /// Grace period in which a user can reconnect without being announced as having left. It is an
 /// estimate that allows for a redirect and some backoff.
@@ -115,12 +115,12 @@ impl Rosters {
         room: &RoomName,
         is_served: bool,
         peer: &PeerId,
-        extent: Extent,
+        extent: ReportScope,
         members: &[MemberReport],
     ) -> Vec<Change> {
         self.recounted.insert(room.clone());
         let (node, mut changes) = (&peer.node, Vec::new());
-        if extent != Extent::Changes {
+        if extent != ReportScope::Changes {
             let reported: Set<_> = members
                 .iter()
                 .map(|member| (&member.user, member.client.session))
@@ -132,20 +132,20 @@ impl Rosters {
                 changes.extend(self.remove(now, room, &user, |client| is_missing(&user, client)));
             }
         }
-        if extent == Extent::Released {
+        if extent == ReportScope::Released {
             // This node is no longer a holder, but the clients are still in the room.
             changes.clear();
         }
         for member in members {
-            let standing = member.client.standing;
-            if matches!(standing, PresenceState::Came | PresenceState::There) {
+            let state = member.client.state;
+            if matches!(state, PresenceState::Joined | PresenceState::Present) {
                 self.add(now, room, is_served, peer, member, &mut changes);
                 continue;
             }
             let is_same =
                 |client: &Client| client.node == *node && client.session == member.client.session;
             changes.extend(self.remove(now, room, &member.user, is_same));
-            if standing == PresenceState::Left {
+            if state == PresenceState::Left {
                 changes.extend(self.remove_user_if_empty(room, &member.user));
             }
         }
@@ -167,7 +167,7 @@ impl Rosters {
         let roster = self.by_room.entry(room.clone()).or_default();
         if !roster.users.contains_key(user) {
             roster.users.insert(user.clone(), Box::default());
-            if is_served || member.standing == PresenceState::Came {
+            if is_served || member.state == PresenceState::Joined {
                 changes.push(Change::new(room, Who::User(user.clone()), true));
             }
         }
@@ -183,7 +183,7 @@ impl Rosters {
                     session,
                     profile: Profile::default(),
                     leaves_at: None,
-                    is_join_due: is_served || report.standing == PresenceState::Came,
+                    is_join_due: is_served || report.state == PresenceState::Joined,
                 });
                 clients.len() - 1
             });

@@ -106,16 +106,16 @@ fn online_query_needs_responses_from_all_owners() {
     let users = vec![node.user_at("n1"), node.user_at("n2")];
     let complete = vec![(users[0].clone(), true), (users[1].clone(), false)];
     for (n2_response, expected) in [
-        (Answer::Online(vec![false]), Some(complete)),
-        (Answer::None, None),
+        (ReplyBody::Online(vec![false]), Some(complete)),
+        (ReplyBody::None, None),
     ] {
         let (mut queries, (sender, result)) = (Queries::default(), std::sync::mpsc::channel());
         let caller = Caller::new(move |online| sender.send(online).unwrap());
         queries.begin(&node.ctx(), Query::Online(users.clone(), caller));
-        for answer in [Answer::Online(vec![true]), n2_response] {
+        for body in [ReplyBody::Online(vec![true]), n2_response] {
             assert!(result.try_recv().is_err());
             let pending = queries.next_request().unwrap().then.unwrap();
-            queries.resume(&node.ctx(), pending, answer);
+            queries.resume(&node.ctx(), pending, body);
         }
         assert_eq!(result.try_recv(), Ok(expected));
     }

@@ -24,7 +24,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Message, Position, SendCondition};
 use ringpost_protocol::client::Receipt;
-use ringpost_protocol::link::{Answer, Append, Request};
+use ringpost_protocol::link::{ReplyBody, Append, Request};
 use ringpost_replication::PartitionSet;
 
 use crate::limits::cpu::CpuCounter;
@@ -141,7 +141,7 @@ impl<S: Sender> Sending<S> {
                 && self.queues.expire_stale(ctx.now, &attempt_id, is_stale)
             {
                 self.queues
-                    .handle_response(ctx.now, &attempt_id, Outcome::Busy, &Answer::None, |_, _| ());
+                    .handle_response(ctx.now, &attempt_id, Outcome::Busy, &ReplyBody::None, |_, _| ());
                 continue;
             }
             let owner = ctx.owner_of(&append.to);
@@ -158,9 +158,9 @@ impl<S: Sender> Sending<S> {
 
     /// Handles the response to an attempt. Messages without a final outcome stay in their queue.
     pub fn resume(&mut self, ctx: &Context<'_>, awaited: &Awaited, response: &Response) {
-        let (attempt_id, answer) = (&awaited.attempt_id, &response.answer);
+        let (attempt_id, body) = (&awaited.attempt_id, &response.body);
         let mut settled = Vec::new();
-        self.queues.handle_response(ctx.now, attempt_id, response.outcome, answer, |item, outcome| {
+        self.queues.handle_response(ctx.now, attempt_id, response.outcome, body, |item, outcome| {
             settled.push((item, outcome));
         });
         let is_accepted = |outcome| matches!(outcome, Outcome::Done | Outcome::Repeated);
@@ -181,13 +181,13 @@ impl<S: Sender> Sending<S> {
             };
             let others = std::iter::from_fn(|| Some(settled.next_if(shares_receipt)?.0));
             let sent = |item: Item<S>| SentMessage {
-                position: attempt_id.position_of(&item, answer),
+                position: attempt_id.position_of(&item, body),
                 sender: item.sender,
                 message: item.message,
             };
             let messages = std::iter::once(first).chain(others).map(sent).collect();
             let to = attempt_id.send_queue.0.clone();
-            let receipts = Receipts::record(ctx, to, messages, deadline, outcome, answer);
+            let receipts = Receipts::record(ctx, to, messages, deadline, outcome, body);
             if matches!(
                 receipts.receipt,
                 Receipt::Accepted {
@@ -211,7 +211,7 @@ impl<S: Sender> Sending<S> {
                 position: None,
             };
             let receipts =
-                Receipts::record(ctx, to, vec![message], item.deadline, outcome, &Answer::None);
+                Receipts::record(ctx, to, vec![message], item.deadline, outcome, &ReplyBody::None);
             self.receipts.push(receipts);
         }
     }
@@ -236,13 +236,13 @@ impl<S> Receipts<S> {
         messages: Vec<SentMessage<S>>,
         deadline: Duration,
         outcome: Outcome,
-        answer: &Answer,
+        body: &ReplyBody,
     ) -> Self {
         let elapsed = ctx.deadline().saturating_sub(deadline);
         ctx.timings.receipts[1].record_many(elapsed, messages.len() as u64);
         let contents = messages.iter().map(|sent| &sent.message);
         Self {
-            receipt: receipts::stored_receipt(ctx.counters, contents, outcome, answer),
+            receipt: receipts::stored_receipt(ctx.counters, contents, outcome, body),
             to,
             messages,
             outcome,

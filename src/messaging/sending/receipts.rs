@@ -4,18 +4,18 @@ use ringpost_base::error::{ErrorCode, MessageState, Outcome, Rejection};
 use ringpost_base::metrics::counters::Counters;
 use ringpost_chat::Message;
 use ringpost_protocol::client::Receipt;
-use ringpost_protocol::link::Answer;
+use ringpost_protocol::link::ReplyBody;
 
 /// Builds the receipt for stored messages that share an outcome, and updates the counters.
 pub(super) fn stored_receipt<'a>(
     counters: &Counters,
     messages: impl ExactSizeIterator<Item = &'a Message>,
     outcome: Outcome,
-    answer: &Answer,
+    body: &ReplyBody,
 ) -> Receipt {
     let count = messages.len() as u64;
     let code = record_error(counters, outcome, count);
-    let (None, &Answer::Appended { copies, .. }) = (code, answer) else {
+    let (None, &ReplyBody::Appended { copies, .. }) = (code, body) else {
         let code = code.unwrap_or(ErrorCode::Unknown);
         let mut rejection = Rejection::new(code, stored_error_text(outcome, code));
         if let Outcome::Closed(state) = outcome {

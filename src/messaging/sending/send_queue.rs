@@ -15,7 +15,7 @@ use ringpost_base::id::StreamKey;
 use ringpost_base::util::map::Map;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_chat::{Message, Position, SendCondition};
-use ringpost_protocol::link::{Answer, Append};
+use ringpost_protocol::link::{ReplyBody, Append};
 
 /// Minimum retry delay. The actual delay is a quarter of the time since the queue's first
 /// rejection.
@@ -103,8 +103,8 @@ pub struct AttemptId {
 
 impl AttemptId {
     /// Returns the stream position that the owner's response assigns to `item`.
-    pub fn position_of<S>(&self, item: &Item<S>, answer: &Answer) -> Option<Position> {
-        let Answer::Appended { positions, .. } = answer else {
+    pub fn position_of<S>(&self, item: &Item<S>, body: &ReplyBody) -> Option<Position> {
+        let ReplyBody::Appended { positions, .. } = body else {
             return None;
         };
         let index = usize::try_from(item.number.checked_sub(self.numbers.start)?).ok()?;
@@ -247,7 +247,7 @@ impl<S: SenderHandle> SendQueues<S> {
         now: Duration,
         attempt_id: &AttemptId,
         overall: Outcome,
-        answer: &Answer,
+        body: &ReplyBody,
         mut settle: impl FnMut(Item<S>, Outcome),
     ) {
         let Some((queue_index, _, send_queue)) = self.by_key.get_full_mut(&attempt_id.send_queue) else {
@@ -255,8 +255,8 @@ impl<S: SenderHandle> SendQueues<S> {
         };
         let is_current = attempt_id.attempt == send_queue.attempt;
         for (position, number) in attempt_id.numbers.clone().enumerate() {
-            let outcome = match answer {
-                Answer::Appended { outcomes, .. } => outcomes.get(position).copied(),
+            let outcome = match body {
+                ReplyBody::Appended { outcomes, .. } => outcomes.get(position).copied(),
                 _ => Some(overall),
             };
             let outcome = outcome.unwrap_or(Outcome::Unknown);

@@ -49,12 +49,12 @@ fn batches_messages_and_groups_receipts_by_outcome() {
     );
     assert!(sending.next_request(&node.ctx()).is_none());
 
-    let answer = Answer::Appended {
+    let body = ReplyBody::Appended {
         copies: 2,
         outcomes: vec![Outcome::Done, Outcome::Done, Outcome::Repeated],
         positions: Vec::new(),
     };
-    sending.resume(&node.ctx(), &request.then.unwrap(), &Response::done(answer));
+    sending.resume(&node.ctx(), &request.then.unwrap(), &Response::done(body));
     let accepted = |duplicate| Receipt::Accepted {
         copies: 2,
         duplicate,

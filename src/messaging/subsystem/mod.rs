@@ -45,7 +45,7 @@ use ringpost_base::metrics::timings::Timings;
 use ringpost_base::util::span;
 use ringpost_base::util::trace::TraceContext;
 use ringpost_cluster::ring::view::{Member, MemberState};
-use ringpost_protocol::link::{Answer, Request};
+use ringpost_protocol::link::{ReplyBody, Request};
 
 use crate::auth::access::Access;
 use crate::limits::overload::MessageBacklog;
@@ -84,7 +84,7 @@ impl<'a> Context<'a> {
 
     /// Returns a stream's owner, which may be the local node.
     pub fn owner_of(&self, key: &StreamKey) -> &'a NodeId {
-        let owner = self.cluster.owner_elsewhere(self.partition(key));
+        let owner = self.cluster.remote_owner(self.partition(key));
         owner.map_or(self.me(), |owner| &owner.id)
     }
 
@@ -190,27 +190,27 @@ impl<T> PeerRequest<T> {
 pub struct Response {
     /// Whether the operation succeeded, or why it failed.
     pub outcome: Outcome,
-    /// The response payload. Most failures have [`Answer::None`].
-    pub answer: Answer,
+    /// The response payload. Most failures have [`ReplyBody::None`].
+    pub body: ReplyBody,
 }
 
 impl Response {
     /// Creates a successful response with the given payload.
-    pub fn done(answer: Answer) -> Self {
+    pub fn done(body: ReplyBody) -> Self {
         let outcome = Outcome::Done;
-        Self { outcome, answer }
+        Self { outcome, body }
     }
 }
 
 impl From<Outcome> for Response {
     fn from(outcome: Outcome) -> Self {
-        let answer = Answer::None;
-        Self { outcome, answer }
+        let body = ReplyBody::None;
+        Self { outcome, body }
     }
 }
 
-impl From<Result<Answer, Outcome>> for Response {
-    fn from(result: Result<Answer, Outcome>) -> Self {
+impl From<Result<ReplyBody, Outcome>> for Response {
+    fn from(result: Result<ReplyBody, Outcome>) -> Self {
         result.map_or_else(Self::from, Self::done)
     }
 }
@@ -227,7 +227,7 @@ impl<T> Caller<T> {
     }
 
     /// Delivers the result.
-    pub fn answer(self, result: T) {
+    pub fn respond(self, result: T) {
         self.0(result);
     }
 }

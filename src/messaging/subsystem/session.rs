@@ -247,7 +247,7 @@ impl<S: SessionHandle> OpenRequest<S> {
     }
 
     /// Completes the request with `page`.
-    pub fn answer(self, page: Reply) {
+    pub fn respond(self, page: Reply) {
         self.session.push_paced(page.into());
         self.end();
     }

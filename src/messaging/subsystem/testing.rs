@@ -145,7 +145,7 @@ impl TestNode {
                 owners: &self.owners,
                 config: &self.config,
                 rules: &self.rules,
-                disk: LocalDisk::Usual,
+                disk: LocalDisk::Normal,
             },
             links: self,
             settings: &self.settings,
@@ -163,7 +163,7 @@ impl TestNode {
             Process::new(&self.view.me, Generation(1)),
             Arc::new(Budget::new(1 << 24, 100)),
         );
-        PartitionSet::new(me, (0, 1), &budget, self.view.partitions)
+        PartitionSet::new(me, 0, 1, &budget, self.view.partitions)
     }
 
     /// Returns a user whose inbox is owned by the node `owner`.

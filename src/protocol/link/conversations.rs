@@ -1,6 +1,8 @@
-//! The steps that nodes ask of the owners of rooms and users for conversations, and their results.
+//! Node-to-node requests for conversations.
 //!
-//! Each step is about one stream, and is safe to repeat. One request carries the steps for all streams of one owner.
+//! A conversation operation consists of *steps*. Each step concerns one stream, is executed by that
+//! stream's owner, and is safe to retry. A single request carries the steps for all streams that
+//! have the same owner.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
@@ -13,7 +15,7 @@ use crate::client::conversation::{
 
 /// Maximum number of steps in one request. The receiver carries them out in one go.
 pub const STEPS_MAX: usize = 256;
-/// About the size of a step or an answer with short names, in bytes.
+/// About the size of a step or its output with short names, in bytes.
 const STEP_BYTES: usize = 64;
 
 /// The steps of one request.
@@ -21,37 +23,39 @@ const STEP_BYTES: usize = 64;
 pub struct Steps {
     /// At most [`STEPS_MAX`].
     pub all: Vec<Step>,
-    /// The receiver refuses steps that [take a new version](Step::takes_new_version) once its own wall clock is past this
-    /// time, in milliseconds since the Unix epoch.
+    /// The receiver refuses steps that [take a new version](Step::takes_new_version) once its own
+    /// wall clock is past this time, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
 
 /// Work for the owner of a room or of a user.
 ///
-/// A step whose outcome is unknown is sent again. So each kind must have the same effect if it is carried out twice.
+/// A step whose outcome is unknown is sent again. So each kind must have the same effect if it is
+/// carried out twice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Changes the members of a room, and then their indexes. The answer is the [number](StepAnswer::Count) of members.
+    /// Changes the members of a room, and then their indexes. The output is the
+    /// [number](StepOutput::Count) of members.
     Update {
         room: RoomName,
         update: Box<MemberUpdate>,
         /// The changes get higher versions than this.
         above: Version,
     },
-    /// Removes an erased user from a room, unless the membership has a version after `through`. Either way the user's
-    /// index learns the result.
+    /// Removes an erased user from a room, unless the membership has a version after `through`.
+    /// Either way the user's index learns the result.
     Expel {
         room: RoomName,
         user: UserId,
         through: Version,
     },
-    /// Erases a room. The answer is the [number](StepAnswer::Count) of its messages.
+    /// Erases a room. The output is the [number](StepOutput::Count) of its messages.
     EraseRoom {
         room: RoomName,
         /// Names the erasure, if its repeats have to be recognised.
         id: Option<MessageKey>,
     },
-    /// Moves a read position. The answer is the [number](StepAnswer::Count) of its copies.
+    /// Moves a read position. The output is the [number](StepOutput::Count) of its copies.
     Read {
         room: RoomName,
         user: UserId,
@@ -61,7 +65,7 @@ pub enum Step {
     Members {
         room: RoomName,
         /// The user who asks, and has to be a member. `None` for a backend.
-        asker: Option<UserId>,
+        requester: Option<UserId>,
         query: MembersQuery,
     },
     /// Asks how a member sees a room.
@@ -72,10 +76,10 @@ pub enum Step {
         /// Without it, the data of the room and of the settings are empty.
         wants_data: bool,
     },
-    /// Asks for the [data](StepAnswer::Data) of a room.
+    /// Asks for the [data](StepOutput::Data) of a room.
     Data(RoomName),
-    /// Holds one of a user's places for a room. The answer is the highest [version](StepAnswer::Version) that the index
-    /// has for the room.
+    /// Holds one of a user's places for a room. The output is the highest
+    /// [version](StepOutput::Version) that the index has for the room.
     Reserve { user: UserId, room: RoomName },
     /// Gives such a place back, because the user is not added after all.
     Release { user: UserId, room: RoomName },
@@ -83,7 +87,8 @@ pub enum Step {
     Index(IndexWrite),
     /// Asks for the rooms in a user's index.
     Rooms(UserId),
-    /// Sets the mark "all rooms" in a user's index, and expels the user from the rooms that it covers.
+    /// Sets the mark "all rooms" in a user's index, and expels the user from the rooms that it
+    /// covers.
     EraseUser {
         user: UserId,
         /// Names the erasure, if its repeats have to be recognised.
@@ -110,8 +115,8 @@ impl Step {
         }
     }
 
-    /// Returns whether the step takes its version from the owner's clock. If it is carried out late, it wins against
-    /// calls that were made after it.
+    /// Returns whether the step takes its version from the owner's clock. If it is carried out
+    /// late, it wins against calls that were made after it.
     pub fn takes_new_version(&self) -> bool {
         matches!(
             self,
@@ -194,9 +199,9 @@ impl RoomSummary {
     }
 }
 
-/// The answer to a [`Step`] that was carried out.
+/// The output of a [`Step`] that was carried out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StepAnswer {
+pub enum StepOutput {
     Done,
     /// The user of the step is no member of the room, or the room has none. Nothing has changed.
     NotMember,
@@ -210,8 +215,8 @@ pub enum StepAnswer {
     Rooms(Vec<RoomName>),
 }
 
-impl StepAnswer {
-    /// Estimates the bytes that the answer takes in a batch.
+impl StepOutput {
+    /// Estimates the bytes that the output takes in a batch.
     pub fn size(&self) -> usize {
         let content = match self {
             Self::Done
@@ -231,8 +236,9 @@ impl StepAnswer {
     }
 }
 
-/// The answer to a step, or why there is none. [`Outcome::TooMany`] stands for the limit of members or of rooms.
-pub type StepResult = Result<StepAnswer, Outcome>;
+/// The output of a step, or why there is none. [`Outcome::TooMany`] stands for the limit of members
+/// or of rooms.
+pub type StepResult = Result<StepOutput, Outcome>;
 
 fn size_of_name(user: &UserId) -> usize {
     size_of::<UserId>() + user.as_str().len()

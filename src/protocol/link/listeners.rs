@@ -1,4 +1,5 @@
-//! What the node of a member's session learns from the owners of the user and of the user's rooms.
+//! Membership information that the owners of users and rooms send to the nodes hosting their
+//! members' sessions.
 
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::{Data, Membership, Offset, Permissions, Position, Prefs, Version};
@@ -43,7 +44,8 @@ pub enum MemberCheck {
     Removed,
     Member {
         grant: MemberGrant,
-        /// The position before the first message whose version is after the membership's start and after the asked one.
+        /// The position before the first message whose version is after the membership's start and
+        /// after the asked one.
         start: Position,
         /// The room may have dropped messages that were meant for the session, before this check.
         has_gap: bool,
@@ -64,13 +66,14 @@ pub struct ChangedData {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageReader {
     pub user: UserId,
-    /// The membership that the request relies on. If the owner knows better, it answers with a [`MemberCheck`] and no page.
+    /// The membership that the request relies on. If the owner knows better, it answers with a
+    /// [`MemberCheck`] and no page.
     pub grant: Option<MemberGrant>,
 }
 
 /// The part of a delivery that only rooms with members have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct MemberNews {
+pub struct MemberDelta {
     /// What has happened to members between the two positions of the delivery, in order.
     pub changes: Vec<MemberEvent>,
     /// The room is so small that all its listeners hear of the changes.
@@ -79,8 +82,8 @@ pub struct MemberNews {
     pub versions: Vec<Version>,
 }
 
-impl MemberNews {
-    /// Estimates the bytes that the news take in a queue and in a batch.
+impl MemberDelta {
+    /// Estimates the bytes that this delta takes in a queue and in a batch.
     pub fn size(&self) -> usize {
         let changes = self.changes.iter().map(MemberEvent::size);
         changes.sum::<usize>() + size_of_val(&self.versions[..])
@@ -112,7 +115,7 @@ impl From<MemberChange> for MemberEvent {
     fn from(MemberChange { offset, user, kind }: MemberChange) -> Self {
         let kind = match kind {
             MemberChangeKind::Added(_) => UpdateKind::Added,
-            MemberChangeKind::Permissions(_) => UpdateKind::Terms,
+            MemberChangeKind::Permissions(_) => UpdateKind::Permissions,
             MemberChangeKind::Removed(_) => UpdateKind::Removed,
             MemberChangeKind::Read(read) => UpdateKind::Read(read),
             MemberChangeKind::Data => UpdateKind::Data,
@@ -128,7 +131,7 @@ impl From<MemberChange> for MemberEvent {
 pub enum UpdateKind {
     Added,
     /// The member has other rights, or other messages are hidden from it.
-    Terms,
+    Permissions,
     Removed,
     /// A request has moved the read position to this offset.
     Read(Offset),
@@ -138,11 +141,13 @@ pub enum UpdateKind {
     Prefs(Prefs),
     /// The room has this data now.
     RoomData(Data),
-    /// No change, but a warning: the message at this offset has a change from after the member's removal.
+    /// No change, but a warning: the message at this offset has a change from after the member's
+    /// removal.
     RemovedLater,
 }
 
-/// Tells a node with sessions of a user that the user's index has changed. The answer comes when they have the change.
+/// Tells a node with sessions of a user that the user's index has changed. The answer comes when
+/// they have the change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Announcement {
     pub user: UserId,

@@ -1,4 +1,5 @@
-//! What nodes ask of each other, and what they answer. [`crate::wire`] converts these types to and from protobuf.
+//! The requests and replies that nodes exchange over a link. [`crate::wire`] converts them to and
+//! from protobuf.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use ringpost_cluster::ring::{Digest, PartitionId};
 use ringpost_replication::{OwnerTable, ReplicaMessage};
 
 use super::conversations::{Step, StepResult, Steps};
-use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageReader};
+use super::listeners::{Announcement, IndexPage, MemberCheck, MemberDelta, PageReader};
 use crate::api::sessions::{NamePattern, NodeReport, RoomList, SessionAction, SessionOrder};
 use crate::api::user::UserReport;
 use crate::client::presence::{ClientChanges, Clients, Profile};
@@ -27,9 +28,10 @@ use crate::inspect::Inspection;
 
 /// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
 pub const HOPS_MAX: u8 = 4;
-/// A change must not begin so long after it was last known to be wanted, because its caller may have given up. It is the
-/// shortest standstill, and the time for which a change is valid on its way to the owner. Callers time out after seconds,
-/// and a busy machine delays a timer for much less.
+/// A change must not begin so long after it was last known to be wanted, because its caller may
+/// have given up. It is the shortest standstill, and the time for which a change is valid on its
+/// way to the owner. Callers time out after seconds, and a busy machine delays a timer for much
+/// less.
 pub const DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// A node in one generation, from a start to its end. State from earlier generations is gone.
@@ -57,9 +59,11 @@ pub struct Envelope {
     pub except: Option<SessionId>,
     /// Number of steps between nodes so far, at most [`HOPS_MAX`].
     pub hops: u8,
-    /// True if the owner has sent this to a node where the user is a guest, which does not forward it.
+    /// True if the owner has sent this to a node where the user is a guest, which does not forward
+    /// it.
     pub to_guests: bool,
-    /// True if the receiving node may not know yet that a member was removed. Then no membership brings these messages.
+    /// True if the receiving node may not know yet that a member was removed. Then no membership
+    /// brings these messages.
     pub skips_members: bool,
     /// What the right to send the messages depends on.
     pub condition: SendCondition,
@@ -126,7 +130,8 @@ pub struct Traced {
     pub id: Box<str>,
 }
 
-/// Messages of one sender for a stream, on their way to the owner. The owner accepts them only in this order.
+/// Messages of one sender for a stream, on their way to the owner. The owner accepts them only in
+/// this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     pub to: StreamKey,
@@ -134,7 +139,8 @@ pub struct Append {
     pub messages: Vec<Message>,
     /// The sender's message before these, if it had no outcome yet.
     pub previous: Option<MessageKey>,
-    /// If the first message is an append: the parts of its text that have failed before it. The owner must have them all.
+    /// If the first message is an append: the parts of its text that have failed before it. The
+    /// owner must have them all.
     pub failed: Vec<MessageKey>,
     /// What the right to send each of the messages depends on.
     pub condition: SendCondition,
@@ -142,7 +148,8 @@ pub struct Append {
     pub trace: Option<Box<TraceContext>>,
 }
 
-/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its listeners of a room.
+/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its
+/// listeners of a room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registration {
     pub key: StreamKey,
@@ -153,11 +160,14 @@ pub struct Registration {
     pub since_ms: u64,
     /// Place after which the reader continues. `None` if it only wants transient messages.
     pub resume: Option<Resume>,
-    /// True if no owner has confirmed the reader yet, with a position if it wants one. The limit of sessions applies to it.
+    /// True if no owner has confirmed the reader yet, with a position if it wants one. The limit of
+    /// sessions applies to it.
     pub new: bool,
-    /// True once any owner has taken the reader. One that is still `new` was taken while its stream was unavailable, and its user is online.
+    /// True once any owner has taken the reader. One that is still `new` was taken while its stream
+    /// was unavailable, and its user is online.
     pub is_admitted: bool,
-    /// Time in milliseconds for which the limit of sessions ignores the session, because it was told to move. 0 if it counts.
+    /// Time in milliseconds for which the limit of sessions ignores the session, because it was
+    /// told to move. 0 if it counts.
     pub leaving_ms: u64,
 }
 
@@ -174,12 +184,12 @@ pub struct Delivery {
     /// The messages, in order, with their offsets. None if the reader has missed the last ones.
     pub messages: Vec<(Offset, Message)>,
     /// `None` unless the stream is a room that has members, or has just had some.
-    pub members: Option<Box<MemberNews>>,
+    pub members: Option<Box<MemberDelta>>,
 }
 
-/// A question about users or a room, for their owner, or about the receiver itself.
+/// A query about users or a room, for their owner, or about the receiver itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Question {
+pub enum PeerQuery {
     /// Asks which of these users are online. The receiver owns all of them.
     Online(Vec<UserId>),
     Sessions(UserId),
@@ -199,12 +209,14 @@ pub enum Question {
         key: StreamKey,
         /// The position. `None` if the client gave one that no node gave out.
         at: Option<Position>,
-        /// If not 0, asks for this number of messages before the position instead, or for the last ones of all.
+        /// If not 0, asks for this number of messages before the position instead, or for the last
+        /// ones of all.
         latest: u32,
-        /// An owner with an archive may go on there, and give an [`Answer::Page`]. Only with `latest`.
+        /// An owner with an archive may go on there, and give an [`ReplyBody::Page`]. Only with
+        /// `latest`.
         reads_archive: bool,
-        /// Asks for the page around this message, and not for the one before `at`. Only with `latest`. The outcome is
-        /// [`Outcome::NotFound`] if the reader cannot see such a message.
+        /// Asks for the page around this message, and not for the one before `at`. Only with
+        /// `latest`. The outcome is [`Outcome::NotFound`] if the reader cannot see such a message.
         around: Option<MessageName>,
         /// `None` for a backend.
         reader: Option<Box<PageReader>>,
@@ -223,7 +235,8 @@ pub enum Question {
         after: Option<UserId>,
         max: u32,
     },
-    /// Asks the owner of a room whether a user is a member, and from where a session of that user reads.
+    /// Asks the owner of a room whether a user is a member, and from where a session of that user
+    /// reads.
     Membership {
         room: RoomName,
         user: UserId,
@@ -238,8 +251,8 @@ pub enum Question {
     },
 }
 
-impl Question {
-    /// Returns the question for a page of history. `reader` is as in [`Self::History`].
+impl PeerQuery {
+    /// Returns the query for a page of history. `reader` is as in [`Self::History`].
     pub fn page(key: StreamKey, page: &Page, reader: Option<PageReader>) -> Self {
         let latest = page.latest().map_or(0, |count| count.max(1));
         let at = page.at.filter(|_| page.around.is_none());
@@ -257,11 +270,11 @@ impl Question {
 
 /// How much a report about a node's sessions in a room has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
+pub enum ReportScope {
     /// Some sessions. The others are as reported before.
     Changes,
     /// All sessions that are in the room.
-    Whole,
+    Full,
     /// None, because the receiver is no longer a holder of the room.
     Released,
 }
@@ -270,8 +283,8 @@ pub enum Extent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
     pub user: UserId,
-    /// The standing of the user, over all of its sessions on the node.
-    pub standing: PresenceState,
+    /// The presence state of the user, over all of its sessions on the node.
+    pub state: PresenceState,
     pub client: ClientReport,
 }
 
@@ -286,21 +299,22 @@ impl MemberReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientReport {
     pub session: SessionId,
-    pub standing: PresenceState,
+    pub state: PresenceState,
     /// `None` if it is as in an earlier report.
     pub profile: Option<Profile>,
     /// The profile lacks its infos, which a later report has.
     pub infos_follow: bool,
 }
 
-/// Where a user or a session stands in a room. `Came` becomes `There` once an owner has taken the report.
+/// Where a user or a session stands in a room. `Joined` becomes `Present` once an owner has taken
+/// the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PresenceState {
     #[default]
-    Came,
-    There,
+    Joined,
+    Present,
     /// The connection has ended; the user may come back.
-    Gone,
+    Disconnected,
     Left,
 }
 
@@ -317,19 +331,22 @@ pub enum Request {
     Deliver(Delivery),
     /// Marks the inbox of a user whom the receiver owns as read up to a position. Gets no reply.
     Ack(UserId, Position),
-    /// Asks the owner of a partition to remove history, because the sender is short of memory. Gets no reply.
+    /// Asks the owner of a partition to remove history, because the sender is short of memory. Gets
+    /// no reply.
     Evict(Eviction),
-    /// Asks the owner of a partition to give up events, because the sender's feed exceeds its share. Gets no reply.
+    /// Asks the owner of a partition to give up events, because the sender's feed exceeds its
+    /// share. Gets no reply.
     TrimFeed(FeedTrim),
     /// Reports how many streams of the sender wait for a copy on this ring. Gets no reply.
     UnderReplicated(u64, Digest),
-    /// Says that the sender has registered its readers at the owners of this routing. Gets no reply.
+    /// Says that the sender has registered its readers at the owners of this routing. Gets no
+    /// reply.
     Registered(Routing),
-    Ask(Question),
+    Query(PeerQuery),
     /// Reports sessions of the sender in a room whose members the receiver keeps.
     Members {
         room: RoomName,
-        extent: Extent,
+        extent: ReportScope,
         members: Vec<MemberReport>,
     },
     /// Reports changes in a room to a node with followers of it. Gets no reply.
@@ -340,32 +357,38 @@ pub enum Request {
         /// Ends the subscription instead. Then it gets no reply.
         ends: bool,
     },
-    /// Reports a changed presence to a node that watches it or has members of the room. Gets no reply.
+    /// Reports a changed presence to a node that watches it or has members of the room. Gets no
+    /// reply.
     Presence {
         key: StreamKey,
         /// Number of users in the room. For a user 1 if online, else 0.
         count: u64,
-        /// The user who has joined the room (`true`) or left it, if known. The receiver also tells its members.
+        /// The user who has joined the room (`true`) or left it, if known. The receiver also tells
+        /// its members.
         who: Option<(UserId, bool)>,
     },
     /// Delivers a message to all sessions of the receiver. Gets no reply.
     Broadcast(Shared<TransientMessages>),
-    /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
+    /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no
+    /// reply.
     Replace(UserId, SessionId),
     Remove {
         remove: Remove,
-        /// The receiver removes nothing once its own wall clock is past this time; see `Steps::not_after_ms`.
+        /// The receiver removes nothing once its own wall clock is past this time; see
+        /// `Steps::not_after_ms`.
         not_after_ms: u64,
     },
     Announce(Box<Announcement>),
     /// Adds marks to the receiver's index; see [`ringpost_chat::SentMarks`]. Gets no reply.
     SentMarks(Vec<SentMark>),
-    /// Carries out a backend's order for the receiver's sessions, whichever node owns their user.
-    Order(Box<SessionOrder>),
-    /// Asks the receiver to compact its data directory, or how far it is with the compaction of this number. The answer is
-    /// the number as an [`Answer::Count`]; see `JournalHandle::compact` for the outcomes.
+    /// Carries out a backend's command for the receiver's sessions, whichever node owns their user.
+    SessionCommand(Box<SessionOrder>),
+    /// Asks the receiver to compact its data directory, or how far it is with the compaction of
+    /// this number. The reply body is the number as an [`ReplyBody::Count`]; see
+    /// `JournalHandle::compact` for the outcomes.
     Compact(Option<u64>),
-    /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
+    /// Gives a command to the receiver's session with this secret name, whose client has no
+    /// WebSocket.
     Command([u8; 16], Box<[u8]>),
     /// Asks the owner of a partition for the next part of a backup.
     Save(Cursor),
@@ -373,15 +396,16 @@ pub enum Request {
     Restore(PartitionId, Vec<SavedStream>),
     /// Asks the owner of rooms and users to carry out steps for conversations.
     Steps(Steps),
-    /// Asks for the receiver's wall clock. The answer is an [`Answer::Count`] of milliseconds since the Unix epoch.
+    /// Asks for the receiver's wall clock. The reply body is an [`ReplyBody::Count`] of
+    /// milliseconds since the Unix epoch.
     Clock,
     /// Says that the indexes of the users in these partitions may have lost entries. Gets no reply.
     Reindex(Vec<PartitionId>),
-    /// Carries an operator's request. The answer is [`Answer::Inspected`].
+    /// Carries an operator's request. The reply body is [`ReplyBody::Inspected`].
     Inspect(Inspection),
 }
 
-/// Removes stored messages. The answer is [`Answer::Removed`].
+/// Removes stored messages. The reply body is [`ReplyBody::Removed`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remove {
     /// Sets a mark in a stream that the receiver owns.
@@ -408,10 +432,11 @@ impl Request {
     /// Returns whether the receiver reports its CPU time, so that the sender can charge a user for
     /// it. These are the three kinds of request through which an owner serves a client.
     pub fn is_metered(&self) -> bool {
-        matches!(self, Self::Append(_) | Self::Ask(_) | Self::Steps(_))
+        matches!(self, Self::Append(_) | Self::Query(_) | Self::Steps(_))
     }
 
-    /// Returns true for a client's message on its way to the owner. Only these requests count in the window.
+    /// Returns true for a client's message on its way to the owner. Only these requests count in
+    /// the window.
     pub fn is_message(&self) -> bool {
         match self {
             Self::Envelope(envelope) => !envelope.to_guests,
@@ -420,7 +445,8 @@ impl Request {
         }
     }
 
-    /// Returns the number of messages that the request forwards for their senders, and the size of their bodies in bytes.
+    /// Returns the number of messages that the request forwards for their senders, and the size of
+    /// their bodies in bytes.
     pub fn forwarded(&self) -> Option<(u64, usize)> {
         match self {
             Self::Envelope(envelope) => Some((envelope.messages(), envelope.body_bytes())),
@@ -433,7 +459,8 @@ impl Request {
         }
     }
 
-    /// Returns the partition that a request is about, unless it is about several or about the receiver itself.
+    /// Returns the partition that a request is about, unless it is about several or about the
+    /// receiver itself.
     pub fn partition(&self, view: &View) -> Option<PartitionId> {
         let name = match self {
             Self::Replica(partition, _) | Self::Restore(partition, _) => return Some(*partition),
@@ -449,29 +476,32 @@ impl Request {
             Self::Unregister(key, _)
             | Self::Watch { key, .. }
             | Self::Presence { key, .. }
-            | Self::Ask(Question::History { key, .. } | Question::Clients { key, .. }) => {
+            | Self::Query(PeerQuery::History { key, .. } | PeerQuery::Clients { key, .. }) => {
                 key.as_str()
             }
             Self::Ack(user, _)
             | Self::Replace(user, _)
-            | Self::Ask(Question::Sessions(user) | Question::IndexNames { user, .. }) => {
+            | Self::Query(PeerQuery::Sessions(user) | PeerQuery::IndexNames { user, .. }) => {
                 user.as_str()
             }
             Self::Members { room, .. }
-            | Self::Ask(
-                Question::Roster { room, .. }
-                | Question::AnnouncedUsers(room)
-                | Question::Membership { room, .. },
+            | Self::Query(
+                PeerQuery::Roster { room, .. }
+                | PeerQuery::AnnouncedUsers(room)
+                | PeerQuery::Membership { room, .. },
             ) => room.as_str(),
-            Self::Ask(
-                Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. },
+            Self::Query(
+                PeerQuery::Online(_)
+                | PeerQuery::Node
+                | PeerQuery::Owners
+                | PeerQuery::Rooms { .. },
             )
             | Self::UnderReplicated(..)
             | Self::Registered(_)
             | Self::Broadcast(_)
             | Self::Remove { .. }
             | Self::SentMarks(_)
-            | Self::Order(_)
+            | Self::SessionCommand(_)
             | Self::Compact(_)
             | Self::Command(..)
             | Self::Steps(_)
@@ -494,11 +524,11 @@ impl Request {
                 append.messages.iter().map(size).sum::<usize>() + NAME * append.failed.len()
             }
             Self::Command(_, command) => command.len(),
-            Self::Order(order) => match &order.action {
+            Self::SessionCommand(command) => match &command.action {
                 SessionAction::Subscribe(subscribe) => {
                     subscribe.data.as_deref().map_or(0, str::len)
                 }
-                _ => size_of_val(&order.sessions.spared[..]),
+                _ => size_of_val(&command.sessions.spared[..]),
             },
             Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
             Self::Steps(steps) => steps.all.iter().map(Step::size).sum(),
@@ -509,7 +539,7 @@ impl Request {
                     .iter()
                     .map(|(_, message)| size(message))
                     .sum();
-                messages + delivery.members.as_deref().map_or(0, MemberNews::size)
+                messages + delivery.members.as_deref().map_or(0, MemberDelta::size)
             }
             Self::TrimFeed(trim) => size_of_val(&trim.offsets[..]),
             Self::SentMarks(marks) => FIXED * marks.len(),
@@ -518,7 +548,7 @@ impl Request {
                 .map(|member| NAME + member.info_bytes())
                 .sum(),
             Self::Clients(changes) => changes.size(),
-            Self::Ask(Question::Online(users)) => NAME * users.len(),
+            Self::Query(PeerQuery::Online(users)) => NAME * users.len(),
             _ => 0,
         };
         FIXED + content
@@ -535,12 +565,13 @@ pub struct Routing {
 
 /// What a reply carries besides its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Answer {
+pub enum ReplyBody {
     #[default]
     None,
-    /// Answers [`Question::Online`], in the order of its users.
+    /// Answers [`PeerQuery::Online`], in the order of its users.
     Online(Vec<bool>),
-    /// Answers [`Request::Append`], with the number of copies of the accepted messages and the outcome of each message.
+    /// Answers [`Request::Append`], with the number of copies of the accepted messages and the
+    /// outcome of each message.
     Appended {
         copies: u8,
         outcomes: Vec<Outcome>,
@@ -551,14 +582,16 @@ pub enum Answer {
         position: Position,
         /// See [`ringpost_chat::Resumed::recovered`].
         recovered: Option<bool>,
-        /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by the reader.
+        /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by
+        /// the reader.
         checks_members: bool,
     },
-    /// Answers [`Question::Membership`], and a [`Question::History`] whose reader is wrong about its membership.
+    /// Answers [`PeerQuery::Membership`], and a [`PeerQuery::History`] whose reader is wrong about
+    /// its membership.
     Membership(Box<MemberCheck>),
     IndexNames(IndexPage),
     Sessions(UserReport),
-    /// Answers [`Request::Order`] with the number of sessions that it has closed.
+    /// Answers [`Request::SessionCommand`] with the number of sessions that it has closed.
     Closed(u64),
     Node(Box<NodeReport>),
     Owners(Box<OwnerTable>),
@@ -573,7 +606,7 @@ pub enum Answer {
         version: Version,
     },
     History(Box<StreamHistory>),
-    /// Answers a [`Question::History`] that may read the archive.
+    /// Answers a [`PeerQuery::History`] that may read the archive.
     Page(Box<Messages>),
     Roster(RosterPage),
     Clients(Clients),
@@ -587,8 +620,8 @@ pub enum Answer {
     Inspected(Bytes),
 }
 
-impl Answer {
-    /// Returns the messages, if this answers [`Question::page`] with some.
+impl ReplyBody {
+    /// Returns the messages, if this answers [`PeerQuery::page`] with some.
     pub fn page(&self, page: &Page) -> Option<Messages> {
         match self {
             Self::History(history) => Some(page.extract(history)),
@@ -604,19 +637,19 @@ pub struct Reply {
     /// The request's number within its stream.
     pub seq: u64,
     pub outcome: Outcome,
-    pub answer: Answer,
+    pub body: ReplyBody,
     /// The CPU time that the request took at the peer, in microseconds. Zero unless it was an
-    /// append, a question or steps.
+    /// append, a query or steps.
     pub cpu_us: u32,
 }
 
 impl Reply {
     /// Creates a reply that reports no CPU time.
-    pub fn new(seq: u64, outcome: Outcome, answer: Answer) -> Self {
+    pub fn new(seq: u64, outcome: Outcome, body: ReplyBody) -> Self {
         Self {
             seq,
             outcome,
-            answer,
+            body,
             cpu_us: 0,
         }
     }

@@ -1,17 +1,23 @@
-//! The link to another node: the queue of requests to it, and the bookkeeping of their replies.
+//! The outgoing side of a link to a peer: queues requests and matches replies to them.
 //!
-//! `messages` has the requests and replies, and [`crate::wire`] their protobuf form. A link repeats nothing: each
-//! subject repeats what it needs, and `missed` remembers the orders that a lost member did not get.
+//! This module also defines the request and reply types, which [`crate::wire`] converts to
+//! protobuf. A link never retries. Each subsystem retries its own requests, and [`missed`] buffers
+//! session commands for peers that are down.
 //!
-//! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
-//! deliveries, registrations) go first and do not count in the window, because nodes need them to answer each other's
-//! messages. Otherwise two nodes with full windows would wait for each other's copies forever.
+//! # Flow control
 //!
-//! A request waits while the connection is down, and a message also while the window is full. Each request is sent at
-//! most once (qos 0 is at most once). If the connection breaks afterwards, the outcome is [`Outcome::Unknown`]. The
-//! caller may route unsent requests anew.
+//! A link has two queues. Client messages wait while the window of in-flight messages is full. All
+//! other requests (replication, deliveries, registrations) take priority and do not count toward
+//! the window, because nodes need them in order to reply to each other's messages. Otherwise, two
+//! nodes with full windows would deadlock, each waiting for the other to replicate.
 //!
-//! *Invariant:* every context that enters through [`Link::push`] comes out exactly once, through [`Link::reply`],
+//! # Delivery
+//!
+//! Requests stay queued while the connection is down. Each request is sent at most once, as `qos` 0
+//! requires. If the connection breaks after a request was sent, its outcome is
+//! [`Outcome::Unknown`]. The caller may reroute requests that were never sent.
+//!
+//! Every context accepted by [`Link::push`] is returned exactly once, by [`Link::reply`],
 //! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
 
 pub mod conversations;
@@ -23,13 +29,13 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::listeners::{
-    Announcement, ChangedData, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews,
+    Announcement, ChangedData, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant,
     PageReader, UpdateKind,
 };
 pub use self::messages::{
-    Answer, Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, Extent, HOPS_MAX,
-    MemberReport, PeerId, PresenceState, Question, Registration, Remove, Reply, Request, Routing,
-    Traced,
+    Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, HOPS_MAX, MemberReport, PeerId,
+    PeerQuery, PresenceState, Registration, Remove, Reply, ReplyBody, ReportScope, Request,
+    Routing, Traced,
 };
 use ringpost_base::error::Outcome;
 
@@ -42,12 +48,12 @@ struct Waiting<T> {
 }
 
 #[derive(Debug)]
-struct Line<T> {
+struct Queue<T> {
     waiting: VecDeque<Waiting<T>>,
     bytes: usize,
 }
 
-impl<T> Line<T> {
+impl<T> Queue<T> {
     fn pop(&mut self) -> Option<Waiting<T>> {
         let next = self.waiting.pop_front()?;
         self.bytes -= next.bytes;
@@ -79,25 +85,25 @@ struct Sent<T> {
 #[derive(Debug)]
 pub struct Link<T> {
     window: usize,
-    /// Maximum size of the requests that wait in each line, in bytes.
+    /// Maximum size of the requests that wait in each queue, in bytes.
     queue_bytes_max: usize,
     connected: bool,
-    messages: Line<T>,
-    others: Line<T>,
+    messages: Queue<T>,
+    others: Queue<T>,
     /// `sent[i]` is the request number `first_seq + i`, or `None` once it is answered.
     sent: VecDeque<Option<Sent<T>>>,
     first_seq: u64,
     /// Number of messages that are sent and not answered.
-    pub unanswered: usize,
+    pub in_flight: usize,
     /// True if the peer is no longer a member. The link then refuses all requests.
     retired: bool,
 }
 
 impl<T> Link<T> {
-    /// Creates a link without a connection. At most `window` messages are unanswered at a time, and each line holds
-    /// `queue_bytes_max` bytes.
+    /// Creates a link without a connection. At most `window` messages are in flight at a time, and
+    /// each queue holds `queue_bytes_max` bytes.
     pub fn new(window: usize, queue_bytes_max: usize) -> Self {
-        let line = || Line {
+        let queue = || Queue {
             waiting: VecDeque::new(),
             bytes: 0,
         };
@@ -105,11 +111,11 @@ impl<T> Link<T> {
             window,
             queue_bytes_max,
             connected: false,
-            messages: line(),
-            others: line(),
+            messages: queue(),
+            others: queue(),
             sent: VecDeque::new(),
             first_seq: 1,
-            unanswered: 0,
+            in_flight: 0,
             retired: false,
         }
     }
@@ -129,17 +135,17 @@ impl<T> Link<T> {
         self.messages.waiting.len() + self.others.waiting.len()
     }
 
-    /// Returns whether a message waits only because too many others are unanswered.
+    /// Returns whether a message waits only because too many others are in flight.
     pub fn waits_for_window(&self) -> bool {
-        let is_full = self.connected && self.unanswered >= self.window;
+        let is_full = self.connected && self.in_flight >= self.window;
         is_full && !self.messages.waiting.is_empty()
     }
 
-    /// Queues a request. Without a context it gets no reply. An empty line takes a request of any size. Returns the
-    /// context as an error if the line is full, or after [`Self::take_unsent`].
+    /// Queues a request. Without a context it gets no reply. An empty queue takes a request of any
+    /// size. Returns the context as an error if the queue is full, or after [`Self::take_unsent`].
     ///
-    /// Replication is never refused for its size, because it must not have gaps while a connection lasts. It is bounded
-    /// because an owner sends nothing to a replica that does not acknowledge.
+    /// Replication is never refused for its size, because it must not have gaps while a connection
+    /// lasts. It is bounded because an owner sends nothing to a replica that does not acknowledge.
     pub fn push(
         &mut self,
         request: Request,
@@ -147,18 +153,18 @@ impl<T> Link<T> {
         deadline: Instant,
     ) -> Result<(), Option<T>> {
         let bytes = request.size();
-        let line = if request.is_message() {
+        let queue = if request.is_message() {
             &mut self.messages
         } else {
             &mut self.others
         };
         let is_bounded = !matches!(request, Request::Replica(..) | Request::SentMarks(_));
-        let full = is_bounded && line.bytes > 0 && line.bytes + bytes > self.queue_bytes_max;
+        let full = is_bounded && queue.bytes > 0 && queue.bytes + bytes > self.queue_bytes_max;
         if full || self.retired {
             return Err(context);
         }
-        line.bytes += bytes;
-        line.waiting.push_back(Waiting {
+        queue.bytes += bytes;
+        queue.waiting.push_back(Waiting {
             request,
             context,
             deadline,
@@ -167,8 +173,9 @@ impl<T> Link<T> {
         Ok(())
     }
 
-    /// Starts to use a new connection, with request numbers from 1. Drops waiting requests that are made anew on each
-    /// connection: registrations of readers, members of rooms, replication, and marks. Returns their contexts.
+    /// Starts to use a new connection, with request numbers from 1. Drops waiting requests that are
+    /// made anew on each connection: registrations of readers, members of rooms, replication, and
+    /// marks. Returns their contexts.
     pub fn connected(&mut self) -> Vec<T> {
         assert!(self.sent.is_empty(), "a link has one connection at a time");
         self.connected = true;
@@ -186,13 +193,14 @@ impl<T> Link<T> {
         })
     }
 
-    /// Takes the requests that may be sent now. Each comes with its number, or with 0 if it wants no reply.
+    /// Takes the requests that may be sent now. Each comes with its number, or with 0 if it wants
+    /// no reply.
     pub fn take_batch(&mut self, requests_max: usize, bytes_max: usize) -> Vec<(u64, Request)> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         while self.connected && batch.len() < requests_max && bytes < bytes_max {
             let next = match self.others.pop() {
-                None if self.unanswered < self.window => self.messages.pop(),
+                None if self.in_flight < self.window => self.messages.pop(),
                 next => next,
             };
             let Some(next) = next else { break };
@@ -206,7 +214,7 @@ impl<T> Link<T> {
                         deadline: next.deadline,
                         is_message,
                     }));
-                    self.unanswered += usize::from(is_message);
+                    self.in_flight += usize::from(is_message);
                     self.first_seq + self.sent.len() as u64 - 1
                 }
             };
@@ -215,35 +223,37 @@ impl<T> Link<T> {
         batch
     }
 
-    /// Returns the context of the request with this number, or `None` if it is unknown or already answered.
+    /// Returns the context of the request with this number, or `None` if it is unknown or already
+    /// answered.
     pub fn reply(&mut self, seq: u64) -> Option<T> {
         let index = usize::try_from(seq.checked_sub(self.first_seq)?).ok()?;
         let sent = self.sent.get_mut(index)?.take()?;
-        self.unanswered -= usize::from(sent.is_message);
-        self.forget_answered();
+        self.in_flight -= usize::from(sent.is_message);
+        self.pop_completed();
         Some(sent.context)
     }
 
-    fn forget_answered(&mut self) {
+    fn pop_completed(&mut self) {
         while let Some(None) = self.sent.front() {
             self.sent.pop_front();
             self.first_seq += 1;
         }
     }
 
-    /// Removes requests that have passed their deadline. The outcome of those that were sent is unknown.
+    /// Removes requests that have passed their deadline. The outcome of those that were sent is
+    /// unknown.
     pub fn expire(&mut self, now: Instant) -> Vec<(T, Outcome)> {
         let mut expired = Vec::new();
         // Deadlines depend on the kind of request, so a later request may expire first.
         for slot in &mut self.sent {
             if let Some(sent) = slot.take_if(|sent| sent.deadline <= now) {
-                self.unanswered -= usize::from(sent.is_message);
+                self.in_flight -= usize::from(sent.is_message);
                 expired.push((sent.context, Outcome::Unknown));
             }
         }
-        self.forget_answered();
-        for line in [&mut self.others, &mut self.messages] {
-            let late = line.remove(|waiting| waiting.deadline <= now);
+        self.pop_completed();
+        for queue in [&mut self.others, &mut self.messages] {
+            let late = queue.remove(|waiting| waiting.deadline <= now);
             expired.extend(
                 late.into_iter()
                     .map(|context| (context, Outcome::Unreachable)),
@@ -252,15 +262,16 @@ impl<T> Link<T> {
         expired
     }
 
-    /// Handles a broken connection. Returns the contexts of unanswered requests, whose outcome is unknown.
+    /// Handles a broken connection. Returns the contexts of unanswered requests, whose outcome is
+    /// unknown.
     pub fn disconnected(&mut self) -> Vec<T> {
         self.connected = false;
-        self.unanswered = 0;
+        self.in_flight = 0;
         self.sent.drain(..).flatten().map(|s| s.context).collect()
     }
 
-    /// Returns all requests that were never sent, in order, because the peer is no longer a member. From now on the
-    /// link refuses requests: a caller with an old view would wait forever.
+    /// Returns all requests that were never sent, in order, because the peer is no longer a member.
+    /// From now on the link refuses requests: a caller with an old view would wait forever.
     pub fn take_unsent(&mut self) -> Vec<(Request, Option<T>)> {
         self.retired = true;
         let unsent = std::iter::from_fn(|| self.others.pop().or_else(|| self.messages.pop()));
@@ -278,8 +289,8 @@ mod tests {
 
     use super::*;
 
-    fn ask(name: &str) -> Request {
-        Request::Ask(Question::Online(vec![UserId::new(name).unwrap()]))
+    fn query(name: &str) -> Request {
+        Request::Query(PeerQuery::Online(vec![UserId::new(name).unwrap()]))
     }
 
     fn message() -> Request {
@@ -311,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_bounds_the_number_of_unanswered_messages() {
+    fn the_window_limits_in_flight_messages() {
         let mut link = link_with(6, Instant::now());
         link.connected();
         assert_eq!(link.take_batch(10, 1000).len(), 4);
@@ -327,17 +338,17 @@ mod tests {
         link.connected();
         assert_eq!(link.take_batch(10, 10_000).len(), 4);
         for n in 10..12 {
-            link.push(ask("u"), Some(n), now).unwrap();
+            link.push(query("u"), Some(n), now).unwrap();
         }
         let batch = link.take_batch(10, 10_000);
-        assert_eq!(batch, [(5, ask("u")), (6, ask("u"))]);
-        assert_eq!(link.unanswered, 4);
+        assert_eq!(batch, [(5, query("u")), (6, query("u"))]);
+        assert_eq!(link.in_flight, 4);
         assert_eq!(link.reply(6), Some(11));
         assert!(link.take_batch(10, 10_000).is_empty());
     }
 
     #[test]
-    fn waits_for_window_is_true_only_if_a_message_waits_for_a_full_window() {
+    fn waits_for_window_only_when_a_message_is_blocked_by_it() {
         let mut link = Link::new(4, 1000);
         link.connected();
         let late = Instant::now() + Duration::from_secs(9);
@@ -346,7 +357,7 @@ mod tests {
         }
         assert!(!link.waits_for_window(), "no message was sent");
         assert_eq!(link.take_batch(10, 10_000).len(), 4);
-        link.push(ask("u"), Some(4), late).unwrap();
+        link.push(query("u"), Some(4), late).unwrap();
         assert!(!link.waits_for_window());
         link.push(message(), Some(5), late).unwrap();
         assert!(link.waits_for_window());
@@ -355,24 +366,24 @@ mod tests {
     }
 
     #[test]
-    fn a_request_expires_before_an_earlier_one_with_a_later_deadline() {
+    fn requests_expire_by_deadline_not_by_queue_order() {
         let now = Instant::now();
         let (soon, late) = (now + Duration::from_secs(1), now + Duration::from_secs(9));
         let mut link: Link<u8> = Link::new(4, 1000);
         link.connected();
         link.push(message(), Some(1), late).unwrap();
-        link.push(ask("u"), Some(2), late).unwrap();
-        link.push(ask("u"), Some(3), soon).unwrap();
+        link.push(query("u"), Some(2), late).unwrap();
+        link.push(query("u"), Some(3), soon).unwrap();
         assert_eq!(link.take_batch(2, 10_000).len(), 2);
-        link.push(ask("u"), Some(4), soon).unwrap();
+        link.push(query("u"), Some(4), soon).unwrap();
         assert_eq!(link.expire(now), []);
         let expired = [(3, Outcome::Unknown), (4, Outcome::Unreachable)];
         assert_eq!(link.expire(soon), expired);
-        assert_eq!((link.unanswered, link.waiting()), (0, 1));
+        assert_eq!((link.in_flight, link.waiting()), (0, 1));
     }
 
     #[test]
-    fn replies_may_come_in_any_order_and_count_once() {
+    fn accepts_out_of_order_replies_and_ignores_duplicates() {
         let mut link = link_with(3, Instant::now());
         link.connected();
         link.take_batch(10, 1000);
@@ -382,20 +393,20 @@ mod tests {
         assert_eq!(link.reply(99), None);
         assert_eq!(link.reply(0), None);
         assert_eq!(link.reply(3), Some(2));
-        assert_eq!(link.unanswered, 0);
+        assert_eq!(link.in_flight, 0);
     }
 
     #[test]
     fn a_full_queue_rejects_a_request() {
         let mut link: Link<u8> = Link::new(1, 10);
         // An empty queue accepts a request of any size. Otherwise a large one could never be sent.
-        link.push(ask("user"), Some(6), Instant::now()).unwrap();
-        let rejected = link.push(ask("u"), Some(7), Instant::now());
+        link.push(query("user"), Some(6), Instant::now()).unwrap();
+        let rejected = link.push(query("u"), Some(7), Instant::now());
         assert_eq!(rejected, Err(Some(7)));
     }
 
     #[test]
-    fn a_lost_connection_returns_sent_requests_and_keeps_the_others() {
+    fn disconnect_returns_sent_requests_and_keeps_unsent_ones() {
         let mut link = link_with(6, Instant::now());
         link.connected();
         link.take_batch(2, 1000);
@@ -410,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn only_requests_that_were_sent_have_an_unknown_outcome_at_their_deadline() {
+    fn expired_requests_have_an_unknown_outcome_only_if_sent() {
         let now = Instant::now();
         let mut link = link_with(6, now);
         link.connected();
@@ -424,15 +435,15 @@ mod tests {
                 (2, Outcome::Unreachable)
             ]
         );
-        assert_eq!((link.unanswered, link.waiting()), (0, 3));
+        assert_eq!((link.in_flight, link.waiting()), (0, 3));
     }
 
     #[test]
-    fn a_request_without_a_context_takes_no_place_in_the_window() {
+    fn one_way_requests_do_not_count_toward_the_window() {
         let mut link: Link<u8> = Link::new(4, 1000);
-        link.push(ask("u"), None, Instant::now()).unwrap();
+        link.push(query("u"), None, Instant::now()).unwrap();
         link.connected();
         assert_eq!(link.take_batch(10, 1000)[0].0, 0);
-        assert_eq!(link.unanswered, 0);
+        assert_eq!(link.in_flight, 0);
     }
 }

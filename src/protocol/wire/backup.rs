@@ -1,4 +1,4 @@
-//! The conversions of `backup.proto`: what a backup saves, and the steps of a restore.
+//! Conversions for `backup.proto`: backup contents and restore requests.
 
 use ringpost_chat::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
 
@@ -73,7 +73,7 @@ impl Wire for SavedStream {
         let is_in_order = acks.clone().is_sorted_by(|one, next| one >= next);
         ensure(is_in_order, "order of acknowledged messages")?;
         let is_allowed = !saved.stream.is_room() || !acks.any(|is_acked| is_acked);
-        ensure(is_allowed, "acknowledgement in a room")?;
+        ensure(is_allowed, "acknowledgment in a room")?;
         Ok(saved)
     }
 }
@@ -169,7 +169,8 @@ impl Wire for BackupPage {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        // Only the last page has 100 percent. This check keeps an empty or cut answer from passing for the end of a backup.
+        // Only the last page has 100 percent. This check keeps an empty or cut answer from passing
+        // for the end of a backup.
         ensure(
             proto.next.is_empty() == (proto.percent == 100),
             "end of a backup",
@@ -250,7 +251,8 @@ impl Wire for Skipped {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        // A block has far fewer than 2^32 messages. With this bound, the sums of these numbers cannot overflow.
+        // A block has far fewer than 2^32 messages. With this bound, the sums of these numbers
+        // cannot overflow.
         let count = |field: u64| number::<u32>(field).map(u64::from);
         Ok(Self {
             expired: count(proto.expired)?,

@@ -1,4 +1,5 @@
-//! The conversions of `founding.proto`: how nodes find a map, or found one.
+//! Conversions for `bootstrap.proto`: discovering an existing partition map or bootstrapping a new
+//! one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use super::proto::map as proto;
 use super::proto::map::{answer, question};
 use super::{Wire, WireError};
 
-/// Maximum number of sets of voters. During a change of voters there are two (Raft's joint consensus).
+/// Maximum number of sets of voters. During a change of voters there are two (Raft's joint
+/// consensus).
 const SETS_MAX: usize = 8;
 
 impl Wire for Voter {
@@ -48,7 +50,7 @@ impl Wire for BTreeSet<Voter> {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        ensure(!proto.voters.is_empty(), "set of voters")?;
+        ensure(!proto.voters.is_empty(), "voter set")?;
         let voters: Vec<Voter> = at_most(VOTERS_MAX, proto.voters)?;
         Ok(voters.into_iter().collect())
     }

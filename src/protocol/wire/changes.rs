@@ -1,4 +1,4 @@
-//! The conversions of the changes of messages in `store.proto`.
+//! Conversions for the message changes in `store.proto`, such as edits and appends.
 
 use bytes::Bytes;
 use ringpost_base::id::UserId;
@@ -72,7 +72,8 @@ impl Wire for ChangeKind {
     }
 }
 
-/// Converts the description of a change. Its author and target are slices of `text`, and are not copied.
+/// Converts the description of a change. Its author and target are slices of `text`, and are not
+/// copied.
 pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::MessageChange {
     proto::MessageChange {
         kind: change.kind.into_proto(),
@@ -93,7 +94,7 @@ pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<
         is_request_id(target) || kind.is_patch() && target.is_empty(),
         "target",
     )?;
-    ensure(proto.count < 1 << 21, "count of a reaction")?;
+    ensure(proto.count < 1 << 21, "reaction count")?;
     Ok(MessageChange {
         kind,
         count: proto.count,
@@ -136,10 +137,7 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
 
 /// Reads the changes of a message into its entry.
 pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result<(), WireError> {
-    ensure(
-        proto.id.is_empty() || is_request_id(&proto.id),
-        "id of a change",
-    )?;
+    ensure(proto.id.is_empty() || is_request_id(&proto.id), "change ID")?;
     let folded = Folded {
         offset: number(proto.offset)?,
         version: Wire::from_proto(proto.version)?,
@@ -169,7 +167,7 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
             "order of changes",
         )?;
     }
-    entry.set_reactions(Wire::from_proto(proto.reactions)?, reacted);
+    entry.set_reactions(Wire::from_proto(proto.reactions)?, reacted.0, reacted.1);
     let (offset, version) = (proto.ending_offset, Wire::from_proto(proto.ending_version)?);
     entry.set_changes(
         folded,

@@ -1,8 +1,9 @@
-//! The codec of the gRPC calls between nodes: prost's, with a bound on what a message may allocate.
+//! The gRPC codec for calls between nodes: prost's codec, with a limit on how much memory decoding
+//! may allocate.
 //!
-//! prost builds a whole list before the conversion can check its length, and an empty item
-//! of two bytes takes a hundred times that in memory. So the fields of a message are counted
-//! before it is decoded. Lists inside its items are bounded only by the size of the message.
+//! prost decodes an entire list before the conversion can check its length, and an empty two-byte
+//! item can occupy a hundred times that in memory. The codec therefore counts a message's top-level
+//! fields before decoding it. Nested lists are bounded only by the message size.
 
 use std::marker::PhantomData;
 
@@ -80,13 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_with_too_many_items_is_not_decoded() {
+    fn rejects_messages_with_too_many_items() {
         assert_eq!(empty_requests(FIELDS_MAX), Ok(FIELDS_MAX));
         assert_eq!(empty_requests(FIELDS_MAX + 1), Err(WireError::TooLong));
     }
 
     #[test]
-    fn a_message_that_is_cut_off_is_malformed() {
+    fn rejects_truncated_messages() {
         let batch = decode_bounded::<RequestBatch>(Bytes::from_static(&[0x0a, 5, 0]));
         assert_eq!(batch, Err(WireError::Malformed));
     }

@@ -1,18 +1,18 @@
-//! The conversions of `conversations.proto`: the steps for the owners of rooms and users, and their results.
+//! Conversions for `conversations.proto`: conversation steps and their results.
 
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::{MessageKey, Permissions, Version};
 
 use super::field::{ensure, number, optional, required};
-use super::proto::{reply, step, step_answer};
+use super::proto::{reply, step, step_output};
 use super::{Wire, WireError, proto};
 use crate::client::StoredMessage;
 use crate::client::conversation::{
     ENTRIES_MAX, Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
 };
 use crate::link::conversations::{
-    IndexWrite, RoomSummary, STEPS_MAX, Step, StepAnswer, StepResult, Steps,
+    IndexWrite, RoomSummary, STEPS_MAX, Step, StepOutput, StepResult, Steps,
 };
 
 impl Wire for Steps {
@@ -93,9 +93,13 @@ impl Wire for Step {
                 user: user.into_proto(),
                 position: position.map(Wire::into_proto),
             }),
-            Self::Members { room, asker, query } => step::Kind::Members(step::Members {
+            Self::Members {
+                room,
+                requester,
+                query,
+            } => step::Kind::Members(step::Members {
                 room: room.into_proto(),
-                asker: asker.map(Wire::into_proto),
+                requester: requester.map(Wire::into_proto),
                 after: query.after.map(Wire::into_proto),
                 limit: query.limit,
             }),
@@ -135,7 +139,7 @@ impl Wire for Step {
                 let update = MemberUpdate::new(add, remove, options);
                 Self::Update {
                     room: Wire::from_proto(request.room)?,
-                    update: Box::new(update.map_err(|_| WireError::Invalid("change of members"))?),
+                    update: Box::new(update.map_err(|_| WireError::Invalid("member update"))?),
                     above: Wire::from_proto(request.above)?,
                 }
             }
@@ -154,10 +158,10 @@ impl Wire for Step {
                 position: optional(read.position)?,
             },
             step::Kind::Members(members) => {
-                ensure((1..=ENTRIES_MAX).contains(&members.limit), "size of a page")?;
+                ensure((1..=ENTRIES_MAX).contains(&members.limit), "page size")?;
                 Self::Members {
                     room: Wire::from_proto(members.room)?,
-                    asker: optional(members.asker)?,
+                    requester: optional(members.requester)?,
                     query: MembersQuery {
                         after: optional(members.after)?,
                         limit: members.limit,
@@ -221,68 +225,70 @@ impl Wire for StepResult {
                 .err()
                 .map_or(Outcome::Done, |failure| *failure)
                 .into_proto(),
-            answer: self.ok().map(Wire::into_proto),
+            output: self.ok().map(Wire::into_proto),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match Outcome::from_proto(proto.outcome)? {
-            Outcome::Done => Ok(required(proto.answer)?),
+            Outcome::Done => Ok(required(proto.output)?),
             failure => Err(failure),
         })
     }
 }
 
-impl Wire for StepAnswer {
-    type Proto = proto::StepAnswer;
+impl Wire for StepOutput {
+    type Proto = proto::StepOutput;
 
     fn into_proto(self) -> Self::Proto {
-        use step_answer::Kind;
+        use step_output::Kind;
         let kind = match self {
             Self::Done => Kind::Done(proto::Empty {}),
             Self::NotMember => Kind::NotMember(proto::Empty {}),
             Self::UnknownPosition => Kind::UnknownPosition(proto::Empty {}),
             Self::Count(count) => Kind::Count(count),
             Self::Version(version) => Kind::Version(version.into_proto()),
-            Self::Members(page) => Kind::Members(step_answer::Members {
+            Self::Members(page) => Kind::Members(step_output::Members {
                 count: page.count,
                 members: page.members.into_proto(),
                 more: page.more,
             }),
             Self::Summary(summary) => Kind::Summary(summary.into_proto()),
             Self::Data(data) => Kind::Data(data.into_proto()),
-            Self::Rooms(rooms) => Kind::Rooms(step_answer::Rooms {
+            Self::Rooms(rooms) => Kind::Rooms(step_output::Rooms {
                 rooms: rooms.into_proto(),
             }),
         };
-        proto::StepAnswer { kind: Some(kind) }
+        proto::StepOutput { kind: Some(kind) }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        use step_answer::Kind;
-        Ok(match proto.kind.ok_or(WireError::UnknownKind("answer"))? {
-            Kind::Done(_) => Self::Done,
-            Kind::NotMember(_) => Self::NotMember,
-            Kind::UnknownPosition(_) => Self::UnknownPosition,
-            Kind::Count(count) => Self::Count(number(count)?),
-            Kind::Version(version) => Self::Version(Wire::from_proto(version)?),
-            Kind::Members(page) => Self::Members(MemberPage {
-                count: number(page.count)?,
-                members: Vec::from_proto(page.members)?,
-                more: page.more,
-            }),
-            Kind::Summary(summary) => Self::Summary(Box::new(Wire::from_proto(summary)?)),
-            Kind::Data(data) => Self::Data(Wire::from_proto(data)?),
-            Kind::Rooms(list) => Self::Rooms(Vec::from_proto(list.rooms)?),
-        })
+        use step_output::Kind;
+        Ok(
+            match proto.kind.ok_or(WireError::UnknownKind("step output"))? {
+                Kind::Done(_) => Self::Done,
+                Kind::NotMember(_) => Self::NotMember,
+                Kind::UnknownPosition(_) => Self::UnknownPosition,
+                Kind::Count(count) => Self::Count(number(count)?),
+                Kind::Version(version) => Self::Version(Wire::from_proto(version)?),
+                Kind::Members(page) => Self::Members(MemberPage {
+                    count: number(page.count)?,
+                    members: Vec::from_proto(page.members)?,
+                    more: page.more,
+                }),
+                Kind::Summary(summary) => Self::Summary(Box::new(Wire::from_proto(summary)?)),
+                Kind::Data(data) => Self::Data(Wire::from_proto(data)?),
+                Kind::Rooms(list) => Self::Rooms(Vec::from_proto(list.rooms)?),
+            },
+        )
     }
 }
 
 impl Wire for Member {
-    type Proto = step_answer::Member;
+    type Proto = step_output::Member;
 
     fn into_proto(self) -> Self::Proto {
-        step_answer::Member {
+        step_output::Member {
             user: self.user.into_proto(),
             may_write: may_write(self.permissions),
             read: Some(self.read.into_proto()),
@@ -301,17 +307,17 @@ impl Wire for Member {
 }
 
 impl Wire for RoomSummary {
-    type Proto = step_answer::Summary;
+    type Proto = step_output::Summary;
 
     fn into_proto(self) -> Self::Proto {
-        let last = self.recency.map(|recency| step_answer::Last {
+        let last = self.recency.map(|recency| step_output::Last {
             ts_ms: recency.ts_ms,
             version: recency.version.into_proto(),
             bytes: self.last_bytes,
             position: self.last.as_ref().map(|last| last.position.into_proto()),
             message: self.last.map(|last| last.message.into_proto()),
         });
-        step_answer::Summary {
+        step_output::Summary {
             may_write: may_write(self.permissions),
             unread: self.unread,
             mentions: self.mentions,

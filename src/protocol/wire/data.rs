@@ -1,4 +1,4 @@
-//! The conversions of data, settings and reactions in `store.proto`.
+//! Conversions for the custom data, member preferences and reactions in `store.proto`.
 
 use ringpost_base::id::UserId;
 use ringpost_chat::{Alerts, Data, Prefs, Reaction, Reactions, Stamp, Version, is_reaction_name};
@@ -73,7 +73,7 @@ impl Wire for Reactions {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let groups = list(proto.map_or(Vec::new(), |all| all.groups), |group| {
-            ensure(is_reaction_name(&group.name), "name of a reaction")?;
+            ensure(is_reaction_name(&group.name), "reaction name")?;
             let users = list(group.users, |user| {
                 let stamp = Stamp {
                     version: Version::from_proto(user.version)?,

@@ -1,4 +1,4 @@
-//! Examples of every kind of request, reply and change, for the tests.
+//! Test fixtures that cover every kind of request, reply and journal change.
 
 mod feed;
 pub mod map;
@@ -19,7 +19,7 @@ use ringpost_chat::{
 use ringpost_cluster::map::MapId;
 use ringpost_cluster::ring::{Digest, PartitionId};
 use ringpost_replication::{
-    Follow, IfBehind, Order, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+    Command, Follow, IfBehind, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 
 use crate::api::sessions::{
@@ -37,14 +37,14 @@ use crate::client::room::RosterPage;
 use crate::client::{Recipient, Shared, TransientMessages};
 use crate::inspect::{Inspection, TailRequest};
 use crate::link::Contents;
-use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, Steps};
+use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepOutput, Steps};
 use crate::link::{
-    Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
+    Announcement, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant, PageReader,
     UpdateKind,
 };
 use crate::link::{
-    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
-    Question, Registration, Remove, Reply, Request, Routing, Traced,
+    Append, ClientReport, Delivery, Envelope, MemberReport, PeerQuery, PresenceState, Registration,
+    Remove, Reply, ReplyBody, ReportScope, Request, Routing, Traced,
 };
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
@@ -133,12 +133,12 @@ fn trace() -> Option<Box<TraceContext>> {
 
 /// Returns named requests, with every kind but replication at least once.
 pub fn requests() -> Vec<(&'static str, Request)> {
-    let mut all = requests_of_users();
-    all.extend(orders());
-    all.extend(requests_of_rooms());
-    all.extend(requests_of_listeners());
+    let mut all = user_requests();
+    all.extend(session_commands());
+    all.extend(room_requests());
+    all.extend(listener_requests());
     all.extend(requests_with_conditions());
-    all.extend(requests_of_clients());
+    all.extend(client_requests());
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
     all.extend(steps());
@@ -218,7 +218,7 @@ fn backups() -> Vec<(&'static str, Request)> {
     ]
 }
 
-fn backup_answers() -> [(&'static str, Answer); 2] {
+fn backup_replies() -> [(&'static str, ReplyBody); 2] {
     let part = Part {
         streams: vec![saved_stream()],
         next: Some(cursor(Bookmark::Keyed(None))),
@@ -230,8 +230,8 @@ fn backup_answers() -> [(&'static str, Answer); 2] {
         overtaken: 300,
     };
     [
-        ("saved", Answer::Saved(Box::new(part))),
-        ("restored", Answer::Restored(skipped)),
+        ("saved", ReplyBody::Saved(Box::new(part))),
+        ("restored", ReplyBody::Restored(skipped)),
     ]
 }
 
@@ -269,7 +269,7 @@ fn steps() -> [(&'static str, Request); 3] {
         },
         Step::Members {
             room: room(),
-            asker: Some(user("bob")),
+            requester: Some(user("bob")),
             query,
         },
         Step::Summary {
@@ -327,7 +327,7 @@ fn inspections() -> [Inspection; 7] {
     ]
 }
 
-fn step_results() -> Answer {
+fn step_results() -> ReplyBody {
     let (permissions, read) = (Permissions::ReadWrite, position(4));
     let member = Member {
         data: data(),
@@ -355,21 +355,21 @@ fn step_results() -> Answer {
             message: message(),
         }),
     };
-    Answer::Steps(vec![
+    ReplyBody::Steps(vec![
         Err(Outcome::TooMany),
-        Ok(StepAnswer::Data(data())),
-        Ok(StepAnswer::Done),
-        Ok(StepAnswer::NotMember),
-        Ok(StepAnswer::UnknownPosition),
-        Ok(StepAnswer::Count(300)),
-        Ok(StepAnswer::Version(VERSION)),
-        Ok(StepAnswer::Members(MemberPage {
+        Ok(StepOutput::Data(data())),
+        Ok(StepOutput::Done),
+        Ok(StepOutput::NotMember),
+        Ok(StepOutput::UnknownPosition),
+        Ok(StepOutput::Count(300)),
+        Ok(StepOutput::Version(VERSION)),
+        Ok(StepOutput::Members(MemberPage {
             count: 300,
             members: vec![member],
             more: true,
         })),
-        Ok(StepAnswer::Summary(Box::new(summary))),
-        Ok(StepAnswer::Rooms(vec![RoomName::new("lobby").unwrap()])),
+        Ok(StepOutput::Summary(Box::new(summary))),
+        Ok(StepOutput::Rooms(vec![RoomName::new("lobby").unwrap()])),
     ])
 }
 
@@ -406,19 +406,19 @@ fn removals() -> Vec<(&'static str, Request)> {
     ]
 }
 
-fn orders() -> Vec<(&'static str, Request)> {
+fn session_commands() -> Vec<(&'static str, Request)> {
     let disconnect = |begun_by_ms| {
-        let mut order = SessionOrder::disconnect(user("bob"));
-        order.sessions.begun_by_ms = begun_by_ms;
-        Request::Order(Box::new(order))
+        let mut command = SessionOrder::disconnect(user("bob"));
+        command.sessions.begun_by_ms = begun_by_ms;
+        Request::SessionCommand(Box::new(command))
     };
-    let order = |action| {
+    let command = |action| {
         let sessions = Selection {
             only: Some(SessionId(7)),
             spared: vec![SessionId(8)],
             ..Selection::of(Some(user("bob")))
         };
-        Request::Order(Box::new(SessionOrder { sessions, action }))
+        Request::SessionCommand(Box::new(SessionOrder { sessions, action }))
     };
     let (room, expires_at) = (RoomName::new("lobby").unwrap(), Some(300));
     let close = CustomClose {
@@ -445,28 +445,28 @@ fn orders() -> Vec<(&'static str, Request)> {
     vec![
         ("disconnect", disconnect(None)),
         ("disconnect-again", disconnect(Some(300))),
-        ("close sessions", order(SessionAction::Close(Some(close)))),
+        ("close sessions", command(SessionAction::Close(Some(close)))),
         (
             "subscribe sessions",
-            order(SessionAction::Subscribe(Box::new(terms))),
+            command(SessionAction::Subscribe(Box::new(terms))),
         ),
         (
             "unsubscribe sessions",
-            order(SessionAction::Unsubscribe { room, nonce: 9 }),
+            command(SessionAction::Unsubscribe { room, nonce: 9 }),
         ),
-        ("expire sessions", order(SessionAction::Expire)),
+        ("expire sessions", command(SessionAction::Expire)),
         (
             "renew sessions",
-            order(SessionAction::Renew {
+            command(SessionAction::Renew {
                 expires_at,
                 info: Some("2".into()),
             }),
         ),
-        ("ask for the owners", Request::Ask(Question::Owners)),
-        ("ask about the node", Request::Ask(Question::Node)),
+        ("ask for the owners", Request::Query(PeerQuery::Owners)),
+        ("ask about the node", Request::Query(PeerQuery::Node)),
         (
             "ask for rooms",
-            Request::Ask(Question::Rooms { pattern, part: 3 }),
+            Request::Query(PeerQuery::Rooms { pattern, part: 3 }),
         ),
     ]
 }
@@ -491,13 +491,13 @@ fn client_entries() -> Vec<ClientEntry> {
     entries.map(entry).into()
 }
 
-fn requests_of_clients() -> Vec<(&'static str, Request)> {
+fn client_requests() -> Vec<(&'static str, Request)> {
     let member = |profile| MemberReport {
         user: user("bob"),
-        standing: PresenceState::There,
+        state: PresenceState::Present,
         client: ClientReport {
             session: SESSION,
-            standing: PresenceState::Came,
+            state: PresenceState::Joined,
             profile,
             infos_follow: false,
         },
@@ -521,13 +521,13 @@ fn requests_of_clients() -> Vec<(&'static str, Request)> {
     let (key, bytes_max) = (room("lobby"), 300);
     let members = profiles.chain([None]).map(member).collect();
     vec![
-        ("sessions", report(Extent::Changes, members)),
-        ("released", report(Extent::Released, Vec::new())),
+        ("sessions", report(ReportScope::Changes, members)),
+        ("released", report(ReportScope::Released, Vec::new())),
         ("client changes", Request::Clients(changes(room("lobby")))),
         ("session notice", Request::Envelope(notice)),
         (
             "clients",
-            Request::Ask(Question::Clients { key, bytes_max }),
+            Request::Query(PeerQuery::Clients { key, bytes_max }),
         ),
     ]
 }
@@ -547,8 +547,8 @@ fn owner_table() -> OwnerTable {
     }
 }
 
-fn node_report() -> Answer {
-    Answer::Node(Box::new(NodeReport {
+fn node_report() -> ReplyBody {
+    ReplyBody::Node(Box::new(NodeReport {
         version: "0.2.0".into(),
         uptime_ms: 300,
         sessions: 4,
@@ -558,9 +558,9 @@ fn node_report() -> Answer {
     }))
 }
 
-fn room_list() -> Answer {
+fn room_list() -> ReplyBody {
     let (room, sessions) = (RoomName::new("lobby").unwrap(), 2);
-    Answer::Rooms(RoomList {
+    ReplyBody::Rooms(RoomList {
         rooms: vec![ListedRoom { room, sessions }],
         is_cut: true,
         more: true,
@@ -597,11 +597,11 @@ fn requests_with_conditions() -> [(&'static str, Request); 3] {
     ]
 }
 
-fn requests_of_listeners() -> Vec<(&'static str, Request)> {
+fn listener_requests() -> Vec<(&'static str, Request)> {
     let lobby = || RoomName::new("lobby").unwrap();
     let kinds = [
         UpdateKind::Added,
-        UpdateKind::Terms,
+        UpdateKind::Permissions,
         UpdateKind::Read(18),
         UpdateKind::Removed,
         UpdateKind::RemovedLater,
@@ -609,7 +609,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         UpdateKind::Prefs(Prefs::default()),
         UpdateKind::RoomData(data()),
     ];
-    let news = MemberNews {
+    let delta = MemberDelta {
         changes: kinds
             .map(|kind| MemberEvent {
                 offset: 19,
@@ -622,7 +622,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
     };
     let delivery = Delivery {
         key: room("lobby"),
-        members: Some(Box::new(news)),
+        members: Some(Box::new(delta)),
         ..delivery()
     };
     let announce = |permissions| {
@@ -637,7 +637,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         user: user("bob"),
         grant: Some(GRANT),
     };
-    let page = Question::History {
+    let page = PeerQuery::History {
         key: room("lobby"),
         at: None,
         latest: 5,
@@ -645,12 +645,12 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         around: Some(MessageName::new("alice", "m1")),
         reader: Some(Box::new(reader)),
     };
-    let check = Question::Membership {
+    let check = PeerQuery::Membership {
         room: lobby(),
         user: user("bob"),
         not_before: VERSION,
     };
-    let names = Question::IndexNames {
+    let names = PeerQuery::IndexNames {
         user: user("bob"),
         after: Some(lobby()),
     };
@@ -658,14 +658,14 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         ("delivery with members", Request::Deliver(delivery)),
         ("announce a member", announce(Some(Permissions::Read))),
         ("announce a removal", announce(None)),
-        ("history of a member", Request::Ask(page)),
-        ("check a member", Request::Ask(check)),
-        ("names of an index", Request::Ask(names)),
+        ("history of a member", Request::Query(page)),
+        ("check a member", Request::Query(check)),
+        ("names of an index", Request::Query(names)),
     ]
 }
 
-fn answers_for_listeners() -> [(&'static str, Answer); 5] {
-    let check = |check| Answer::Membership(Box::new(check));
+fn listener_replies() -> [(&'static str, ReplyBody); 5] {
+    let check = |check| ReplyBody::Membership(Box::new(check));
     let member = MemberCheck::Member {
         changed: crate::link::ChangedData {
             room: Some(data()),
@@ -677,7 +677,7 @@ fn answers_for_listeners() -> [(&'static str, Answer); 5] {
         now: position(20),
     };
     let rooms = vec![RoomName::new("lobby").unwrap()];
-    let registered = Answer::Registered {
+    let registered = ReplyBody::Registered {
         position: position(17),
         recovered: None,
         checks_members: true,
@@ -689,19 +689,19 @@ fn answers_for_listeners() -> [(&'static str, Answer); 5] {
         ("confirmed member", check(member)),
         (
             "names of an index",
-            Answer::IndexNames(IndexPage { rooms, more: true }),
+            ReplyBody::IndexNames(IndexPage { rooms, more: true }),
         ),
     ]
 }
 
-fn requests_of_rooms() -> Vec<(&'static str, Request)> {
+fn room_requests() -> Vec<(&'static str, Request)> {
     let bob = || user("bob");
     let lobby = || RoomName::new("lobby").unwrap();
     let watch = |key, ends| Request::Watch { key, ends };
     vec![
         (
             "history",
-            Request::Ask(Question::History {
+            Request::Query(PeerQuery::History {
                 key: room("lobby"),
                 at: Some(position(17)),
                 latest: 0,
@@ -714,19 +714,19 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
             "members",
             Request::Members {
                 room: lobby(),
-                extent: Extent::Whole,
+                extent: ReportScope::Full,
                 members: [
-                    (bob(), PresenceState::Came),
-                    (user("carol"), PresenceState::There),
-                    (user("dave"), PresenceState::Gone),
+                    (bob(), PresenceState::Joined),
+                    (user("carol"), PresenceState::Present),
+                    (user("dave"), PresenceState::Disconnected),
                     (user("eve"), PresenceState::Left),
                 ]
-                .map(|(user, standing)| MemberReport {
+                .map(|(user, state)| MemberReport {
                     user,
-                    standing,
+                    state,
                     client: ClientReport {
                         session: SESSION,
-                        standing,
+                        state,
                         profile: None,
                         infos_follow: false,
                     },
@@ -736,7 +736,7 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
         ),
         (
             "roster",
-            Request::Ask(Question::Roster {
+            Request::Query(PeerQuery::Roster {
                 room: lobby(),
                 after: Some(bob()),
                 max: 1000,
@@ -773,7 +773,7 @@ fn register(resume: Option<Resume>, new: bool, is_admitted: bool, leaving_ms: u6
     })
 }
 
-fn requests_of_users() -> Vec<(&'static str, Request)> {
+fn user_requests() -> Vec<(&'static str, Request)> {
     let bob = || user("bob");
     let inbox = || inbox("bob");
     let append = |previous| {
@@ -850,9 +850,9 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         ),
         (
             "presence",
-            Request::Ask(Question::Online(vec![user("alice"), bob()])),
+            Request::Query(PeerQuery::Online(vec![user("alice"), bob()])),
         ),
-        ("sessions", Request::Ask(Question::Sessions(bob()))),
+        ("sessions", Request::Query(PeerQuery::Sessions(bob()))),
         (
             "evict",
             Request::Evict(Eviction {
@@ -865,48 +865,48 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
     ]
 }
 
-/// Returns named replies, with every outcome and every kind of answer at least once.
+/// Returns named replies, with every outcome and every kind of body at least once.
 pub fn replies() -> Vec<(&'static str, Reply)> {
-    let reply = |outcome, answer| Reply {
+    let reply = |outcome, body| Reply {
         cpu_us: 0,
         seq: 300,
         outcome,
-        answer,
+        body,
     };
-    let done = |answer| reply(Outcome::Done, answer);
-    let [saved, restored] = backup_answers().map(|(name, answer)| (name, done(answer)));
-    let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, Answer::None)));
+    let done = |body| reply(Outcome::Done, body);
+    let [saved, restored] = backup_replies().map(|(name, body)| (name, done(body)));
+    let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, ReplyBody::None)));
     let registered = |recovered| {
-        done(Answer::Registered {
+        done(ReplyBody::Registered {
             position: position(17),
             recovered,
             checks_members: false,
         })
     };
-    let known = |sessions, inbox| done(Answer::Sessions(UserReport { sessions, inbox }));
-    let appended = Answer::Appended {
+    let known = |sessions, inbox| done(ReplyBody::Sessions(UserReport { sessions, inbox }));
+    let appended = ReplyBody::Appended {
         copies: 2,
         positions: Vec::new(),
         outcomes: vec![Outcome::Done, Outcome::Repeated],
     };
     let mut all = Vec::from(bare);
     all.push(("page", done(feed::page())));
-    all.push(("inspected", done(Answer::Inspected("null".into()))));
+    all.push(("inspected", done(ReplyBody::Inspected("null".into()))));
     all.extend([
-        ("count", done(Answer::Count(300))),
+        ("count", done(ReplyBody::Count(300))),
         (
             "removed",
-            done(Answer::Removed {
+            done(ReplyBody::Removed {
                 version: VERSION,
                 messages: 300,
                 next: 1,
             }),
         ),
-        ("online", done(Answer::Online(vec![true, false]))),
+        ("online", done(ReplyBody::Online(vec![true, false]))),
         ("appended", done(appended)),
         (
             "appended for a backend",
-            done(Answer::Appended {
+            done(ReplyBody::Appended {
                 copies: 2,
                 outcomes: vec![Outcome::Done],
                 positions: vec![position(17)],
@@ -923,12 +923,12 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         saved,
         restored,
         ("node", done(node_report())),
-        ("owners", done(Answer::Owners(Box::new(owner_table())))),
+        ("owners", done(ReplyBody::Owners(Box::new(owner_table())))),
         ("rooms", done(room_list())),
-        ("closed", done(Answer::Closed(300))),
+        ("closed", done(ReplyBody::Closed(300))),
         (
             "history",
-            done(Answer::History(Box::new(StreamHistory {
+            done(ReplyBody::History(Box::new(StreamHistory {
                 position: position(17),
                 recovered: true,
                 messages: vec![(18, message())],
@@ -938,7 +938,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         ),
         (
             "clients",
-            done(Answer::Clients(Clients {
+            done(ReplyBody::Clients(Clients {
                 clients: 300,
                 users: 2,
                 entries: client_entries(),
@@ -947,14 +947,14 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         ("step results", done(step_results())),
         (
             "roster",
-            done(Answer::Roster(RosterPage {
+            done(ReplyBody::Roster(RosterPage {
                 count: 300,
                 users: vec![user("alice"), user("bob")],
                 more: true,
             })),
         ),
     ]);
-    all.extend(answers_for_listeners().map(|(name, answer)| (name, done(answer))));
+    all.extend(listener_replies().map(|(name, body)| (name, done(body))));
     all
 }
 
@@ -988,7 +988,8 @@ const OUTCOMES: [(&str, Outcome); 25] = [
 
 pub const VERSION: Version = Version(1_732_350_000_123_004);
 
-/// Returns the marks of removal and a named entry. The entries of conversations are in other examples.
+/// Returns the marks of removal and a named entry. The entries of conversations are in other
+/// examples.
 fn keyed() -> Vec<KeyedEntry> {
     let name = || Key::Named("name".into());
     let all = [
@@ -1030,13 +1031,13 @@ pub fn extent() -> CopyExtent {
     CopyExtent {
         // The second epoch has no operations, and the third starts after a gap.
         history: History(vec![epoch(1, 1, 9), epoch(4, 10, 9), epoch(7, 300, 301)]),
-        whole: 8,
+        complete_through: 8,
         tail: 300,
     }
 }
 
-pub fn order() -> Order {
-    Order {
+pub fn command() -> Command {
+    Command {
         map: u64::MAX,
         epoch: epoch_id(7),
         attempt: 2,
@@ -1050,7 +1051,7 @@ fn kept() -> Vec<KeptOperation> {
 
 pub fn follow() -> Follow {
     Follow {
-        order: order(),
+        command: command(),
         history: extent().history,
         start: 8,
         earlier: kept(),
@@ -1203,15 +1204,15 @@ pub fn replicas() -> Vec<Request> {
     ];
     messages.extend(operations.map(append));
     messages.extend(control());
-    messages.extend(of_members().into_iter().map(append));
-    messages.extend(operations_of_changes().map(append));
+    messages.extend(member_operations().into_iter().map(append));
+    messages.extend(change_operations().map(append));
     messages.push(snapshot_with_changes());
     let request = |message| Request::Replica(PartitionId(300), Box::new(message));
     messages.into_iter().map(request).collect()
 }
 
 /// Returns the operations of a room with members, and of a user's index.
-fn of_members() -> Vec<Operation> {
+fn member_operations() -> Vec<Operation> {
     let room = RoomName::new("ticket:42").unwrap();
     let stream = StreamKey::Room(room.clone());
     let uncounted = vec![Run { first: 2, last: 3 }];
@@ -1348,7 +1349,7 @@ fn message_change() -> Message {
     Message::joined("alice", "c1", meta, "\"a\"", 300, false)
 }
 
-fn operations_of_changes() -> [Operation; 3] {
+fn change_operations() -> [Operation; 3] {
     [
         Operation::Change {
             stream: room("lobby"),
@@ -1401,19 +1402,24 @@ fn snapshot_with_changes() -> ReplicaMessage {
 }
 
 fn control() -> Vec<ReplicaMessage> {
-    let (attempt, offset, question) = (2, 300, 301);
+    let (attempt, offset, round) = (2, 300, 301);
     let follow = |if_behind| {
         ReplicaMessage::Follow(Box::new(Follow {
             if_behind,
             ..follow()
         }))
     };
-    let fetch = |begin| ReplicaMessage::Fetch {
+    let fetch = |start| ReplicaMessage::Fetch {
         attempt,
         id: 3,
-        begin,
+        start,
     };
-    let begin = |whole, resume| Some(Box::new(TransferStart { whole, resume }));
+    let start = |complete_through, resume| {
+        Some(Box::new(TransferStart {
+            complete_through,
+            resume,
+        }))
+    };
     let resume = ringpost_chat::ResumePoint {
         stream: room("lobby"),
         through: 18,
@@ -1421,7 +1427,7 @@ fn control() -> Vec<ReplicaMessage> {
     };
     let report = Report {
         attempt,
-        copy: Some(extent()),
+        current: Some(extent()),
         kept_from: 8,
         operations: kept(),
         former: Some(CopyExtent::default()),
@@ -1434,27 +1440,27 @@ fn control() -> Vec<ReplicaMessage> {
     };
     vec![
         follow(IfBehind::Reject),
-        follow(IfBehind::Fill),
+        follow(IfBehind::Backfill),
         follow(IfBehind::KeepFormer),
-        ReplicaMessage::Confirm { attempt, question },
-        ReplicaMessage::Confirmed { attempt, question },
+        ReplicaMessage::Confirm { attempt, round },
+        ReplicaMessage::Confirmed { attempt, round },
         ReplicaMessage::Flush { attempt, offset },
         ReplicaMessage::Flushed { attempt, offset },
         ReplicaMessage::Rejected { attempt },
         fetch(None),
-        fetch(begin(0, None)),
-        fetch(begin(8, Some(resume))),
+        fetch(start(0, None)),
+        fetch(start(8, Some(resume))),
         ReplicaMessage::Snapshot(Some(Box::new(chunk))),
         ReplicaMessage::Snapshot(None),
         ReplicaMessage::Query {
-            order: order(),
+            command: command(),
             after: 8,
         },
         ReplicaMessage::Report(Box::new(report)),
         ReplicaMessage::Report(Box::default()),
         ReplicaMessage::Leftover,
-        ReplicaMessage::Drop(order()),
-        ReplicaMessage::FillNow { attempt },
+        ReplicaMessage::Drop(command()),
+        ReplicaMessage::BackfillNow { attempt },
         ReplicaMessage::Recall {
             id: 4,
             after: 8,

@@ -1,4 +1,4 @@
-//! The conversions of the feed in `store.proto` and `link.proto`, and of pages from the archive.
+//! Conversions for the event feed and archive pages in `store.proto` and `link.proto`.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
         return None;
     };
     let mut event = FeedEvent::clone(&reported.event).into_proto();
-    // An append already carries the message, so the event leaves it out. `read_record` puts it back.
+    // An append already carries the message, so the event leaves it out. `read_record` puts it
+    // back.
     if let (Operation::Append { .. }, Some(Kind::Message(record))) =
         (operation.plain(), &mut event.kind)
     {
@@ -90,7 +91,8 @@ impl Wire for MessageRecord {
     }
 }
 
-/// Reads a record. If its operation has `appended` a message, the record shares that message and has none of its own.
+/// Reads a record. If its operation has `appended` a message, the record shares that message and
+/// has none of its own.
 fn read_record(
     proto: proto::MessageRecord,
     appended: Option<&Message>,
@@ -184,7 +186,7 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
         Kind::Changed(record) => EventKind::Changed(Wire::from_proto(record)?),
         Kind::Reacted(record) => EventKind::Reacted(Wire::from_proto(record)?),
         Kind::Unread(unread) => {
-            ensure(!unread.users.is_empty(), "users of an event")?;
+            ensure(!unread.users.is_empty(), "event user list")?;
             EventKind::Unread {
                 users: Vec::from_proto(unread.users)?.into(),
                 record: required(unread.record)?,
@@ -208,7 +210,7 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
         Kind::Removed(removed) => {
             let (key, version) = (required(removed.key)?, Wire::from_proto(removed.version)?);
             let is_removal = matches!(key, Key::Messages | Key::MessagesFrom(_) | Key::Sent);
-            ensure(is_removal, "key of a removal")?;
+            ensure(is_removal, "removal key")?;
             EventKind::Removed { key, version }
         }
         Kind::Gap(gap) => EventKind::Gap(Gap {
@@ -237,7 +239,7 @@ impl Wire for FeedEntry {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        ensure(proto.offset > 0, "offset of an event")?;
+        ensure(proto.offset > 0, "event offset")?;
         Ok(Self {
             consumer: Wire::from_proto(proto.consumer)?,
             offset: number(proto.offset)?,

@@ -1,4 +1,4 @@
-//! The fields that all messages are made of: numbers, names, lists, and fields that may be absent.
+//! Helpers for decoding and validating common fields: numbers, names, lists and optional values.
 
 use std::any::type_name;
 
@@ -21,7 +21,8 @@ pub fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError
     field.map(T::from_proto).transpose()
 }
 
-/// Reads a `uint64` or `uint32`. It must be below 2^53, so that sums do not overflow and JSON readers keep it exact.
+/// Reads a `uint64` or `uint32`. It must be below 2^53, so that sums do not overflow and JSON
+/// readers keep it exact.
 pub fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
     match field.into() {
         value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),

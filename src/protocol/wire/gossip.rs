@@ -1,4 +1,4 @@
-//! The conversions of `gossip.proto`: the packets of the failure detector, and exchanges of member lists.
+//! Conversions for `gossip.proto`: failure detector packets and member list exchanges.
 
 use std::sync::Arc;
 
@@ -176,13 +176,14 @@ impl Wire for Disk {
             proto::DiskState::Working => DiskState::Working,
             proto::DiskState::Rejecting => DiskState::Rejecting,
             proto::DiskState::Failed => DiskState::Failed,
-            proto::DiskState::Unspecified => return Err(WireError::UnknownKind("state of a disk")),
+            proto::DiskState::Unspecified => return Err(WireError::UnknownKind("disk state")),
         };
         Ok(Self { state })
     }
 }
 
-/// Reads the URL of a member, to which clients connect, or its `host:port`. Neither has control characters or spaces.
+/// Reads the URL of a member, to which clients connect, or its `host:port`. Neither has control
+/// characters or spaces.
 fn address(field: String) -> Result<Arc<str>, WireError> {
     let is_visible = field.bytes().all(|byte| byte.is_ascii_graphic());
     ensure(is_visible && field.len() <= ADDRESS_BYTES_MAX, "address")?;

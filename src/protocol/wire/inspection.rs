@@ -1,4 +1,4 @@
-//! The conversions of the requests with which operators inspect a node.
+//! Conversions for `inspection.proto`: operator requests that inspect a node.
 
 use super::field::{number, required};
 use super::proto::inspection::{Kind, Rooms, Tail};

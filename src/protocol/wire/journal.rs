@@ -1,4 +1,4 @@
-//! The conversions of `journal.proto`: the changes of copies, as they are written to disk.
+//! Conversions for `journal.proto`: the on-disk format of replica changes.
 
 use ringpost_chat::{CopyChange, JournalRecord, RecordLocation};
 use ringpost_cluster::ring::PartitionId;

@@ -1,4 +1,4 @@
-//! The conversions of the keyed entries in `store.proto`.
+//! Conversions for the keyed entries in `store.proto`, such as memberships and tombstones.
 
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ impl Wire for Key {
             key::Kind::Room(room) => Self::Room(Wire::from_proto(room)?),
             key::Kind::Message(name) => Self::Message(Wire::from_proto(name)?),
             key::Kind::Named(name) => {
-                ensure((1..=NAME_BYTES_MAX).contains(&name.len()), "name of a key")?;
+                ensure((1..=NAME_BYTES_MAX).contains(&name.len()), "key name")?;
                 Self::Named(name.into())
             }
         })
@@ -80,7 +80,7 @@ impl Wire for MessageName {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let is_valid = UserId::check(&proto.sender).is_ok() && is_request_id(&proto.id);
-        ensure(is_valid, "name of a message")?;
+        ensure(is_valid, "message name")?;
         Ok(Self::new(&proto.sender, &proto.id))
     }
 }
@@ -269,7 +269,7 @@ impl Wire for Tally {
             "order of runs",
         )?;
         let is_rising = trail.is_sorted_by(|one, next| one.number < next.number);
-        ensure(is_rising && trail.len() <= TRAIL_MAX, "trail of a tally")?;
+        ensure(is_rising && trail.len() <= TRAIL_MAX, "tally trail")?;
         Ok(tally)
     }
 }

@@ -1,4 +1,4 @@
-//! The conversions of `link.proto`: the batches of a link, their requests, and their replies.
+//! Conversions for `link.proto`: requests, replies and the batches that carry them.
 
 use bytes::Bytes;
 use ringpost_base::error::{MessageState, Outcome};
@@ -14,7 +14,7 @@ use ringpost_replication::OwnerTable;
 
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::request::{self, Kind, remove};
-use super::proto::{envelope, question, reply, resume, transient_messages};
+use super::proto::{envelope, peer_query, reply, resume, transient_messages};
 use super::store::{is_rising, read_meta, write_meta};
 use super::{Wire, WireError, proto};
 use crate::api::user::{InboxReport, UserReport, UserSession};
@@ -23,19 +23,21 @@ use crate::client::room::RosterPage;
 use crate::client::{Recipient, Shared, TransientMessages};
 use crate::link::Contents;
 use crate::link::{
-    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
-    Question, Registration, Remove, Reply, Request, Routing, Traced,
+    Append, ClientReport, Delivery, Envelope, MemberReport, PeerQuery, PresenceState, Registration,
+    Remove, Reply, ReplyBody, ReportScope, Request, Routing, Traced,
 };
 
 /// Maximum number of items in a received batch. Nodes send at most 256.
 const ITEMS_MAX: usize = 1024;
 
-/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0 gets no reply.
+/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0
+/// gets no reply.
 pub type Requests = Batch<(u64, Request)>;
 /// The replies to requests, in any order.
 pub type Replies = Batch<Reply>;
 
-/// Requests or replies that are sent together. An invalid one is refused alone, so that the link can go on.
+/// Requests or replies that are sent together. An invalid one is refused alone, so that the link
+/// can go on.
 #[derive(Debug)]
 pub struct Batch<T> {
     pub items: Vec<T>,
@@ -50,7 +52,7 @@ impl<T: Wire> Batch<T> {
         Self { items, rejected }
     }
 
-    /// Sorts received items into the valid and the refused ones.
+    /// Sorts received items into the valid and the rejected ones.
     fn received(items: Vec<T::Proto>, seq_of: fn(&T::Proto) -> u64) -> Result<Self, WireError> {
         if items.len() > ITEMS_MAX {
             return Err(WireError::TooLong);
@@ -144,9 +146,9 @@ impl Wire for Request {
                 members,
             } => Kind::Members(request::Members {
                 room: room.into_proto(),
-                whole: extent != Extent::Changes,
+                is_full: extent != ReportScope::Changes,
                 users: members.into_proto(),
-                is_released: extent == Extent::Released,
+                is_released: extent == ReportScope::Released,
             }),
             Self::Clients(changes) => Kind::Clients((*changes).clone().into_proto()),
             Self::Watch { key, ends } => Kind::Watch(request::Watch {
@@ -158,12 +160,12 @@ impl Wire for Request {
                 count,
                 change: who.map(Wire::into_proto),
             }),
-            Self::Ask(question) => Kind::Ask(question.into_proto()),
+            Self::Query(query) => Kind::Query(query.into_proto()),
             Self::Replace(user, session) => Kind::Replace(request::Replace {
                 user: user.into_proto(),
                 session: session.0,
             }),
-            Self::Order(order) => Kind::Order(order.into_proto()),
+            Self::SessionCommand(command) => Kind::SessionCommand(command.into_proto()),
             Self::Command(session, command) => Kind::Command(request::Command {
                 session: Bytes::copy_from_slice(&session),
                 command: command.into(),
@@ -233,10 +235,10 @@ impl Wire for Request {
             }
             Kind::Members(report) => Self::Members {
                 room: RoomName::from_proto(report.room)?,
-                extent: match (report.whole, report.is_released) {
-                    (false, _) => Extent::Changes,
-                    (true, false) => Extent::Whole,
-                    (true, true) => Extent::Released,
+                extent: match (report.is_full, report.is_released) {
+                    (false, _) => ReportScope::Changes,
+                    (true, false) => ReportScope::Full,
+                    (true, true) => ReportScope::Released,
                 },
                 members: Vec::from_proto(report.users)?,
             },
@@ -250,16 +252,18 @@ impl Wire for Request {
                 count: number(presence.count)?,
                 who: optional(presence.change)?,
             },
-            Kind::Ask(question) => Self::Ask(Wire::from_proto(question)?),
+            Kind::Query(query) => Self::Query(Wire::from_proto(query)?),
             Kind::Replace(replace) => Self::Replace(
                 UserId::from_proto(replace.user)?,
                 SessionId(replace.session),
             ),
-            Kind::Order(order) => Self::Order(Box::new(Wire::from_proto(order)?)),
+            Kind::SessionCommand(command) => {
+                Self::SessionCommand(Box::new(Wire::from_proto(command)?))
+            }
             Kind::Compact(compact) => Self::Compact(compact.number.map(number).transpose()?),
             Kind::Command(command) => {
                 let session = command.session[..].try_into();
-                let session = session.map_err(|_| WireError::Invalid("name of a session"))?;
+                let session = session.map_err(|_| WireError::Invalid("session name"))?;
                 Self::Command(session, command.command[..].into())
             }
             Kind::Announce(announcement) => {
@@ -372,7 +376,8 @@ fn write_transient(messages: &Shared<TransientMessages>) -> proto::TransientMess
     }
 }
 
-/// Reads transient messages for a recipient. It copies them, because a slice would keep the whole received buffer.
+/// Reads transient messages for a recipient. It copies them, because a slice would keep the whole
+/// received buffer.
 fn read_transient(
     proto: proto::TransientMessages,
     to: Recipient,
@@ -545,7 +550,7 @@ impl Wire for Delivery {
             after: Some(self.after.into_proto()),
             position: Some(self.position.into_proto()),
             messages: self.messages.into_proto(),
-            members: self.members.map(|news| news.into_proto()),
+            members: self.members.map(|delta| delta.into_proto()),
         }
     }
 
@@ -560,10 +565,10 @@ impl Wire for Delivery {
             members: optional(proto.members)?.map(Box::new),
         };
         ensure_in_order(&delivery.messages, delivery.position)?;
-        if let Some(news) = &delivery.members {
+        if let Some(delta) = &delivery.members {
             ensure(
-                news.versions.len() == delivery.messages.len(),
-                "versions of messages",
+                delta.versions.len() == delivery.messages.len(),
+                "message version list",
             )?;
         }
         Ok(delivery)
@@ -592,12 +597,12 @@ fn ensure_in_order(messages: &[(Offset, Message)], end: Position) -> Result<(), 
 }
 
 impl Wire for MemberReport {
-    type Proto = request::UserStanding;
+    type Proto = request::UserState;
 
     fn into_proto(self) -> Self::Proto {
-        request::UserStanding {
+        request::UserState {
             user: self.user.into_proto(),
-            standing: self.standing.into_proto(),
+            state: self.state.into_proto(),
             client: Some(self.client.into_proto()),
         }
     }
@@ -605,20 +610,20 @@ impl Wire for MemberReport {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             user: UserId::from_proto(proto.user)?,
-            standing: PresenceState::from_proto(proto.standing)?,
+            state: PresenceState::from_proto(proto.state)?,
             client: required(proto.client)?,
         })
     }
 }
 
 impl Wire for ClientReport {
-    type Proto = request::ClientStanding;
+    type Proto = request::ClientState;
 
     fn into_proto(self) -> Self::Proto {
-        request::ClientStanding {
+        request::ClientState {
             session: self.session.0,
             infos_follow: self.infos_follow,
-            standing: self.standing.into_proto(),
+            state: self.state.into_proto(),
             profile: self.profile.map(Wire::into_proto),
         }
     }
@@ -627,7 +632,7 @@ impl Wire for ClientReport {
         Ok(Self {
             infos_follow: proto.infos_follow,
             session: SessionId(proto.session),
-            standing: PresenceState::from_proto(proto.standing)?,
+            state: PresenceState::from_proto(proto.state)?,
             profile: optional(proto.profile)?,
         })
     }
@@ -638,20 +643,22 @@ impl Wire for PresenceState {
 
     fn into_proto(self) -> Self::Proto {
         i32::from(match self {
-            Self::Came => proto::Standing::Came,
-            Self::There => proto::Standing::There,
-            Self::Gone => proto::Standing::Gone,
-            Self::Left => proto::Standing::Left,
+            Self::Joined => proto::PresenceState::Joined,
+            Self::Present => proto::PresenceState::Present,
+            Self::Disconnected => proto::PresenceState::Disconnected,
+            Self::Left => proto::PresenceState::Left,
         })
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        match proto::Standing::try_from(proto) {
-            Ok(proto::Standing::Came) => Ok(Self::Came),
-            Ok(proto::Standing::There) => Ok(Self::There),
-            Ok(proto::Standing::Gone) => Ok(Self::Gone),
-            Ok(proto::Standing::Left) => Ok(Self::Left),
-            Ok(proto::Standing::Unspecified) | Err(_) => Err(WireError::UnknownKind("standing")),
+        match proto::PresenceState::try_from(proto) {
+            Ok(proto::PresenceState::Joined) => Ok(Self::Joined),
+            Ok(proto::PresenceState::Present) => Ok(Self::Present),
+            Ok(proto::PresenceState::Disconnected) => Ok(Self::Disconnected),
+            Ok(proto::PresenceState::Left) => Ok(Self::Left),
+            Ok(proto::PresenceState::Unspecified) | Err(_) => {
+                Err(WireError::UnknownKind("presence state"))
+            }
         }
     }
 }
@@ -672,19 +679,19 @@ impl Wire for (UserId, bool) {
     }
 }
 
-impl Wire for Question {
-    type Proto = proto::Question;
+impl Wire for PeerQuery {
+    type Proto = proto::PeerQuery;
 
     fn into_proto(self) -> Self::Proto {
         let kind = match self {
-            Self::Online(users) => question::Kind::Online(question::Online {
+            Self::Online(users) => peer_query::Kind::Online(peer_query::Online {
                 users: users.into_proto(),
             }),
-            Self::Sessions(user) => question::Kind::Sessions(user.into_proto()),
-            Self::AnnouncedUsers(room) => question::Kind::AnnouncedUsers(room.into_proto()),
-            Self::Owners => question::Kind::Owners(proto::Empty {}),
-            Self::Node => question::Kind::Node(proto::Empty {}),
-            Self::Rooms { pattern, part } => question::Kind::Rooms(question::Rooms {
+            Self::Sessions(user) => peer_query::Kind::Sessions(user.into_proto()),
+            Self::AnnouncedUsers(room) => peer_query::Kind::AnnouncedUsers(room.into_proto()),
+            Self::Owners => peer_query::Kind::Owners(proto::Empty {}),
+            Self::Node => peer_query::Kind::Node(proto::Empty {}),
+            Self::Rooms { pattern, part } => peer_query::Kind::Rooms(peer_query::Rooms {
                 pattern: pattern.map(Wire::into_proto),
                 part,
             }),
@@ -692,13 +699,13 @@ impl Wire for Question {
                 room,
                 user,
                 not_before,
-            } => question::Kind::Membership(proto::MembershipQuestion {
+            } => peer_query::Kind::Membership(proto::MembershipQuery {
                 room: room.into_proto(),
                 user: user.into_proto(),
                 not_before: not_before.into_proto(),
             }),
             Self::IndexNames { user, after } => {
-                question::Kind::IndexNames(proto::IndexNamesQuestion {
+                peer_query::Kind::IndexNames(proto::IndexNamesQuery {
                     user: user.into_proto(),
                     after: after.map(Wire::into_proto),
                 })
@@ -710,7 +717,7 @@ impl Wire for Question {
                 reads_archive,
                 around,
                 reader,
-            } => question::Kind::History(question::History {
+            } => peer_query::Kind::History(peer_query::History {
                 stream: Some(key.into_proto()),
                 at: at.map(Wire::into_proto),
                 latest,
@@ -718,61 +725,59 @@ impl Wire for Question {
                 around: around.map(Wire::into_proto),
                 reader: reader.map(|reader| reader.into_proto()),
             }),
-            Self::Clients { key, bytes_max } => question::Kind::Clients(question::Clients {
+            Self::Clients { key, bytes_max } => peer_query::Kind::Clients(peer_query::Clients {
                 stream: Some(key.into_proto()),
                 bytes_max,
             }),
-            Self::Roster { room, after, max } => question::Kind::Roster(question::Roster {
+            Self::Roster { room, after, max } => peer_query::Kind::Roster(peer_query::Roster {
                 room: room.into_proto(),
                 after: after.map(Wire::into_proto),
                 max,
             }),
         };
-        proto::Question { kind: Some(kind) }
+        proto::PeerQuery { kind: Some(kind) }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(
-            match proto.kind.ok_or(WireError::UnknownKind("question"))? {
-                question::Kind::Online(online) => Self::Online(Vec::from_proto(online.users)?),
-                question::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
-                question::Kind::AnnouncedUsers(room) => {
-                    Self::AnnouncedUsers(RoomName::from_proto(room)?)
-                }
-                question::Kind::Owners(_) => Self::Owners,
-                question::Kind::Node(_) => Self::Node,
-                question::Kind::Rooms(rooms) => Self::Rooms {
-                    pattern: optional(rooms.pattern)?,
-                    part: rooms.part,
-                },
-                question::Kind::History(history) => Self::History {
-                    key: required(history.stream)?,
-                    at: optional(history.at)?,
-                    latest: history.latest,
-                    reads_archive: history.reads_archive,
-                    around: optional(history.around)?,
-                    reader: optional(history.reader)?.map(Box::new),
-                },
-                question::Kind::Membership(membership) => Self::Membership {
-                    room: RoomName::from_proto(membership.room)?,
-                    user: UserId::from_proto(membership.user)?,
-                    not_before: Wire::from_proto(membership.not_before)?,
-                },
-                question::Kind::IndexNames(index) => Self::IndexNames {
-                    user: UserId::from_proto(index.user)?,
-                    after: optional(index.after)?,
-                },
-                question::Kind::Clients(clients) => Self::Clients {
-                    key: required(clients.stream)?,
-                    bytes_max: clients.bytes_max,
-                },
-                question::Kind::Roster(roster) => Self::Roster {
-                    room: RoomName::from_proto(roster.room)?,
-                    after: optional(roster.after)?,
-                    max: roster.max,
-                },
+        Ok(match proto.kind.ok_or(WireError::UnknownKind("query"))? {
+            peer_query::Kind::Online(online) => Self::Online(Vec::from_proto(online.users)?),
+            peer_query::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
+            peer_query::Kind::AnnouncedUsers(room) => {
+                Self::AnnouncedUsers(RoomName::from_proto(room)?)
+            }
+            peer_query::Kind::Owners(_) => Self::Owners,
+            peer_query::Kind::Node(_) => Self::Node,
+            peer_query::Kind::Rooms(rooms) => Self::Rooms {
+                pattern: optional(rooms.pattern)?,
+                part: rooms.part,
             },
-        )
+            peer_query::Kind::History(history) => Self::History {
+                key: required(history.stream)?,
+                at: optional(history.at)?,
+                latest: history.latest,
+                reads_archive: history.reads_archive,
+                around: optional(history.around)?,
+                reader: optional(history.reader)?.map(Box::new),
+            },
+            peer_query::Kind::Membership(membership) => Self::Membership {
+                room: RoomName::from_proto(membership.room)?,
+                user: UserId::from_proto(membership.user)?,
+                not_before: Wire::from_proto(membership.not_before)?,
+            },
+            peer_query::Kind::IndexNames(index) => Self::IndexNames {
+                user: UserId::from_proto(index.user)?,
+                after: optional(index.after)?,
+            },
+            peer_query::Kind::Clients(clients) => Self::Clients {
+                key: required(clients.stream)?,
+                bytes_max: clients.bytes_max,
+            },
+            peer_query::Kind::Roster(roster) => Self::Roster {
+                room: RoomName::from_proto(roster.room)?,
+                after: optional(roster.after)?,
+                max: roster.max,
+            },
+        })
     }
 }
 
@@ -872,7 +877,7 @@ impl Wire for Reply {
         proto::Reply {
             seq: self.seq,
             outcome: self.outcome.into_proto(),
-            answer: Some(self.answer.into_proto()),
+            body: Some(self.body.into_proto()),
             cpu_us: self.cpu_us,
         }
     }
@@ -881,7 +886,7 @@ impl Wire for Reply {
         Ok(Self {
             seq: number(proto.seq)?,
             outcome: Outcome::from_proto(proto.outcome)?,
-            answer: Answer::from_proto(proto.answer.ok_or(WireError::UnknownKind("answer"))?)?,
+            body: ReplyBody::from_proto(proto.body.ok_or(WireError::UnknownKind("reply body"))?)?,
             cpu_us: proto.cpu_us,
         })
     }
@@ -954,18 +959,18 @@ impl Wire for Outcome {
     }
 }
 
-impl Wire for Answer {
-    type Proto = reply::Answer;
+impl Wire for ReplyBody {
+    type Proto = reply::Body;
 
     fn into_proto(self) -> Self::Proto {
         match self {
-            Self::None => reply::Answer::None(proto::Empty {}),
-            Self::Online(online) => reply::Answer::Online(reply::Online { online }),
+            Self::None => reply::Body::None(proto::Empty {}),
+            Self::Online(online) => reply::Body::Online(reply::Online { online }),
             Self::Appended {
                 copies,
                 outcomes,
                 positions,
-            } => reply::Answer::Appended(reply::Appended {
+            } => reply::Body::Appended(reply::Appended {
                 copies: copies.into(),
                 outcomes: outcomes.into_proto(),
                 positions: positions.into_proto(),
@@ -974,34 +979,34 @@ impl Wire for Answer {
                 position,
                 recovered,
                 checks_members,
-            } => reply::Answer::Registered(reply::Registered {
+            } => reply::Body::Registered(reply::Registered {
                 position: Some(position.into_proto()),
                 recovered,
                 checks_members,
             }),
-            Self::Membership(check) => reply::Answer::Membership(check.into_proto()),
-            Self::IndexNames(page) => reply::Answer::IndexNames(page.into_proto()),
-            Self::Sessions(report) => reply::Answer::Sessions(report.into_proto()),
-            Self::Closed(sessions) => reply::Answer::Closed(sessions),
-            Self::Owners(table) => reply::Answer::Owners(table.into_proto()),
-            Self::Node(report) => reply::Answer::Node(report.into_proto()),
-            Self::Rooms(list) => reply::Answer::Rooms(list.into_proto()),
-            Self::Inspected(json) => reply::Answer::Inspected(json),
-            Self::Count(users) => reply::Answer::Count(users),
-            Self::History(history) => reply::Answer::History(history.into_proto()),
-            Self::Page(page) => reply::Answer::Page(page.into_proto()),
-            Self::Saved(part) => reply::Answer::Saved(part.into_proto()),
-            Self::Steps(results) => reply::Answer::Steps(reply::StepResults {
+            Self::Membership(check) => reply::Body::Membership(check.into_proto()),
+            Self::IndexNames(page) => reply::Body::IndexNames(page.into_proto()),
+            Self::Sessions(report) => reply::Body::Sessions(report.into_proto()),
+            Self::Closed(sessions) => reply::Body::Closed(sessions),
+            Self::Owners(table) => reply::Body::Owners(table.into_proto()),
+            Self::Node(report) => reply::Body::Node(report.into_proto()),
+            Self::Rooms(list) => reply::Body::Rooms(list.into_proto()),
+            Self::Inspected(json) => reply::Body::Inspected(json),
+            Self::Count(users) => reply::Body::Count(users),
+            Self::History(history) => reply::Body::History(history.into_proto()),
+            Self::Page(page) => reply::Body::Page(page.into_proto()),
+            Self::Saved(part) => reply::Body::Saved(part.into_proto()),
+            Self::Steps(results) => reply::Body::Steps(reply::StepResults {
                 results: results.into_proto(),
             }),
-            Self::Restored(skipped) => reply::Answer::Restored(skipped.into_proto()),
-            Self::Clients(clients) => reply::Answer::Clients(clients.into_proto()),
-            Self::Roster(page) => reply::Answer::Roster(page.into_proto()),
+            Self::Restored(skipped) => reply::Body::Restored(skipped.into_proto()),
+            Self::Clients(clients) => reply::Body::Clients(clients.into_proto()),
+            Self::Roster(page) => reply::Body::Roster(page.into_proto()),
             Self::Removed {
                 messages,
                 next,
                 version,
-            } => reply::Answer::Removed(reply::Removed {
+            } => reply::Body::Removed(reply::Removed {
                 messages,
                 next,
                 version: version.into_proto(),
@@ -1011,37 +1016,35 @@ impl Wire for Answer {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
-            reply::Answer::None(_) => Self::None,
-            reply::Answer::Online(answer) => Self::Online(list(answer.online, Ok)?),
-            reply::Answer::Appended(appended) => Self::Appended {
+            reply::Body::None(_) => Self::None,
+            reply::Body::Online(body) => Self::Online(list(body.online, Ok)?),
+            reply::Body::Appended(appended) => Self::Appended {
                 copies: number(appended.copies)?,
                 outcomes: Vec::from_proto(appended.outcomes)?,
                 positions: Vec::from_proto(appended.positions)?,
             },
-            reply::Answer::Registered(registered) => Self::Registered {
+            reply::Body::Registered(registered) => Self::Registered {
                 position: required(registered.position)?,
                 recovered: registered.recovered,
                 checks_members: registered.checks_members,
             },
-            reply::Answer::Membership(check) => {
-                Self::Membership(Box::new(Wire::from_proto(check)?))
-            }
-            reply::Answer::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
-            reply::Answer::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
-            reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
-            reply::Answer::Owners(table) => Self::Owners(Box::new(Wire::from_proto(table)?)),
-            reply::Answer::Node(report) => Self::Node(Box::new(Wire::from_proto(report)?)),
-            reply::Answer::Rooms(list) => Self::Rooms(Wire::from_proto(list)?),
-            reply::Answer::Inspected(json) => Self::Inspected(json),
-            reply::Answer::Count(users) => Self::Count(number(users)?),
-            reply::Answer::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
-            reply::Answer::Page(page) => Self::Page(Box::new(Wire::from_proto(page)?)),
-            reply::Answer::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
-            reply::Answer::Steps(steps) => Self::Steps(Vec::from_proto(steps.results)?),
-            reply::Answer::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
-            reply::Answer::Clients(clients) => Self::Clients(Wire::from_proto(clients)?),
-            reply::Answer::Roster(page) => Self::Roster(Wire::from_proto(page)?),
-            reply::Answer::Removed(removed) => Self::Removed {
+            reply::Body::Membership(check) => Self::Membership(Box::new(Wire::from_proto(check)?)),
+            reply::Body::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
+            reply::Body::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
+            reply::Body::Closed(sessions) => Self::Closed(number(sessions)?),
+            reply::Body::Owners(table) => Self::Owners(Box::new(Wire::from_proto(table)?)),
+            reply::Body::Node(report) => Self::Node(Box::new(Wire::from_proto(report)?)),
+            reply::Body::Rooms(list) => Self::Rooms(Wire::from_proto(list)?),
+            reply::Body::Inspected(json) => Self::Inspected(json),
+            reply::Body::Count(users) => Self::Count(number(users)?),
+            reply::Body::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
+            reply::Body::Page(page) => Self::Page(Box::new(Wire::from_proto(page)?)),
+            reply::Body::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
+            reply::Body::Steps(steps) => Self::Steps(Vec::from_proto(steps.results)?),
+            reply::Body::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
+            reply::Body::Clients(clients) => Self::Clients(Wire::from_proto(clients)?),
+            reply::Body::Roster(page) => Self::Roster(Wire::from_proto(page)?),
+            reply::Body::Removed(removed) => Self::Removed {
                 messages: number(removed.messages)?,
                 next: removed.next,
                 version: Wire::from_proto(removed.version)?,

@@ -1,4 +1,5 @@
-//! The conversions of `listeners.proto`: what the sessions of members learn from owners.
+//! Conversions for `listeners.proto`: the membership information that owners send to members'
+//! sessions.
 
 use ringpost_chat::{Permissions, Prefs, Version};
 
@@ -6,7 +7,7 @@ use super::field::{ensure, list, number, optional, required};
 use super::proto::{member_check, member_event};
 use super::{Wire, WireError, proto};
 use crate::link::{
-    Announcement, ChangedData, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews,
+    Announcement, ChangedData, IndexPage, MemberCheck, MemberDelta, MemberEvent, MemberGrant,
     PageReader, UpdateKind,
 };
 
@@ -104,11 +105,11 @@ impl Wire for PageReader {
     }
 }
 
-impl Wire for MemberNews {
-    type Proto = proto::MemberNews;
+impl Wire for MemberDelta {
+    type Proto = proto::MemberDelta;
 
     fn into_proto(self) -> Self::Proto {
-        proto::MemberNews {
+        proto::MemberDelta {
             changes: self.changes.into_proto(),
             is_for_all: self.is_for_all,
             versions: self.versions.into_proto(),
@@ -135,7 +136,7 @@ impl Wire for MemberEvent {
     fn into_proto(self) -> Self::Proto {
         let kind = match self.kind {
             UpdateKind::Added => member_event::Kind::Added(proto::Empty {}),
-            UpdateKind::Terms => member_event::Kind::Terms(proto::Empty {}),
+            UpdateKind::Permissions => member_event::Kind::Permissions(proto::Empty {}),
             UpdateKind::Removed => member_event::Kind::Removed(proto::Empty {}),
             UpdateKind::Read(offset) => member_event::Kind::Read(offset),
             UpdateKind::Data => member_event::Kind::Data(proto::Empty {}),
@@ -153,7 +154,7 @@ impl Wire for MemberEvent {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let kind = match proto.kind.ok_or(WireError::UnknownKind("change"))? {
             member_event::Kind::Added(_) => UpdateKind::Added,
-            member_event::Kind::Terms(_) => UpdateKind::Terms,
+            member_event::Kind::Permissions(_) => UpdateKind::Permissions,
             member_event::Kind::Removed(_) => UpdateKind::Removed,
             member_event::Kind::Read(offset) => UpdateKind::Read(number(offset)?),
             member_event::Kind::Data(_) => UpdateKind::Data,

@@ -1,4 +1,4 @@
-//! The conversions of `map.proto`: the partition map and its records.
+//! Conversions for `map.proto`: the partition map and its records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -274,10 +274,7 @@ impl Wire for EntryChange {
             partition: PartitionId::from_proto(proto.partition)?,
             epoch: required(proto.epoch)?,
             version: number(proto.version)?,
-            kind: match proto
-                .kind
-                .ok_or(WireError::UnknownKind("change of an entry"))?
-            {
+            kind: match proto.kind.ok_or(WireError::UnknownKind("entry change"))? {
                 Kind::Elect(incarnation) => EntryChangeKind::Elect(Incarnation(incarnation)),
                 Kind::HandOver(incarnation) => EntryChangeKind::HandOver(Incarnation(incarnation)),
                 Kind::Name(copies) => EntryChangeKind::Name(at_most(MEMBERS_MAX, copies.all)?),

@@ -1,8 +1,10 @@
-//! Converts between the types that a node works with and the protobuf messages that it sends and writes to disk.
+//! Converts between a node's internal types and the protobuf messages that it sends to peers and
+//! writes to disk.
 //!
-//! The messages are declared in `proto/ringpost/{peer,store,disk,backup,map}/v1`, and prost generates [`proto`]
-//! from them. Each file there has its conversions in one file here. Protobuf checks only the types of fields, so
-//! [`Wire::from_proto`] checks everything else that the node relies on: required fields, names, bounds and orders.
+//! The messages are declared in `proto/ringpost/{peer,store,disk,backup,map}/v1`, from which prost
+//! generates [`proto`]. The submodules that implement the conversions mirror those files. Protobuf
+//! validates only field types, so [`Wire::from_proto`] checks every other invariant that the node
+//! relies on: required fields, name syntax, bounds and ordering.
 
 mod backup;
 mod bootstrap;
@@ -43,7 +45,8 @@ pub mod proto {
     pub use self::peer::v1::*;
     pub use self::store::v1::*;
 
-    /// The partition map. It has a module of its own, because Raft and replication use the same words for different things.
+    /// The partition map. It has a module of its own, because Raft and replication use the same
+    /// words for different things.
     pub mod map {
         pub use self::v1::*;
 
@@ -75,15 +78,16 @@ pub mod proto {
     }
 }
 
-/// The version of the protocol between nodes. A node refuses peers with another one, so raising it would end
-/// rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
+/// The version of the protocol between nodes. A node refuses peers with another one, so raising it
+/// would end rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
 pub const PROTOCOL_VERSION: u32 = 37;
 
-/// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
+/// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes
+/// would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The bytes are not the expected protobuf message.
-    #[error("bytes that are malformed or cut off")]
+    #[error("malformed or truncated bytes")]
     Malformed,
     /// A required field with this generated type is absent.
     #[error("a missing {0}")]
@@ -142,7 +146,8 @@ pub trait Wire: Sized {
     where
         Self::Proto: prost::Message + Default,
     {
-        // Copy once into `Bytes`. From a plain slice prost would copy each `bytes` field separately.
+        // Copy once into `Bytes`. From a plain slice prost would copy each `bytes` field
+        // separately.
         Self::from_proto(Self::Proto::decode(Bytes::copy_from_slice(bytes))?)
     }
 }

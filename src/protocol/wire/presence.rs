@@ -1,4 +1,4 @@
-//! The conversions of `presence.proto`: the clients of a stream, and their changes.
+//! Conversions for `presence.proto`: a stream's client list and changes to it.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ impl Wire for Profile {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let info = |info: String| {
             let is_valid = (1..=Meta::TEXT_BYTES_MAX).contains(&info.len());
-            ensure(is_valid, "length of an info").map(|()| Arc::from(info))
+            ensure(is_valid, "info length").map(|()| Arc::from(info))
         };
         Ok(Self::from(ProfileFields {
             session_info: proto.session_info.map(info).transpose()?,
@@ -91,10 +91,7 @@ impl Wire for ClientChanges {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        ensure(
-            proto.clients.is_empty() == proto.is_gap,
-            "clients of a change",
-        )?;
+        ensure(proto.clients.is_empty() == proto.is_gap, "client list")?;
         Ok(Self {
             stream: required(proto.stream)?,
             joined: proto.joined,

@@ -1,8 +1,8 @@
-//! The conversions of `replication.proto`: the messages between the owner of a partition and the other nodes.
+//! Conversions for `replication.proto`: the messages of the replication protocol.
 
 use ringpost_chat::{History, KeptOperation};
 use ringpost_replication::{
-    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+    Command, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 
 use super::field::{ensure, number, optional, required};
@@ -23,7 +23,8 @@ impl Wire for ReplicaMessage {
             } => Kind::Append(replication::Append {
                 attempt,
                 before,
-                // Send the distance instead of the offset. It is mostly 0, which takes no space in protobuf.
+                // Send the distance instead of the offset. It is mostly 0, which takes no space in
+                // protobuf.
                 uncommitted: before.saturating_sub(committed),
                 operations: operations.into_proto(),
             }),
@@ -36,25 +37,25 @@ impl Wire for ReplicaMessage {
                 offset,
                 tail,
             }),
-            Self::Confirm { attempt, question } => {
-                Kind::Confirm(replication::Confirm { attempt, question })
+            Self::Confirm { attempt, round } => {
+                Kind::Confirm(replication::Confirm { attempt, round })
             }
-            Self::Confirmed { attempt, question } => {
-                Kind::Confirmed(replication::Confirm { attempt, question })
+            Self::Confirmed { attempt, round } => {
+                Kind::Confirmed(replication::Confirm { attempt, round })
             }
             Self::Flush { attempt, offset } => Kind::Flush(replication::Flush { attempt, offset }),
             Self::Flushed { attempt, offset } => {
                 Kind::Flushed(replication::Flush { attempt, offset })
             }
             Self::Rejected { attempt } => Kind::Rejected(attempt),
-            Self::Fetch { attempt, id, begin } => Kind::Fetch(replication::Fetch {
+            Self::Fetch { attempt, id, start } => Kind::Fetch(replication::Fetch {
                 attempt,
                 id,
-                begin: begin.map(|begin| begin.into_proto()),
+                start: start.map(|start| start.into_proto()),
             }),
             Self::Snapshot(Some(chunk)) => Kind::SnapshotChunk(chunk.into_proto()),
             Self::Snapshot(None) => Kind::NoSnapshot(super::proto::Empty {}),
-            Self::FillNow { attempt } => Kind::FillNow(attempt),
+            Self::BackfillNow { attempt } => Kind::BackfillNow(attempt),
             Self::Recall {
                 id,
                 after,
@@ -65,13 +66,13 @@ impl Wire for ReplicaMessage {
                 is_first,
             }),
             Self::Recalled(report) => Kind::Recalled(report.into_proto()),
-            Self::Query { order, after } => Kind::Query(replication::Query {
-                order: Some(order.into_proto()),
+            Self::Query { command, after } => Kind::Query(replication::Query {
+                command: Some(command.into_proto()),
                 after,
             }),
             Self::Report(report) => Kind::Report(report.into_proto()),
             Self::Leftover => Kind::Leftover(super::proto::Empty {}),
-            Self::Drop(order) => Kind::Drop(order.into_proto()),
+            Self::Drop(command) => Kind::Drop(command.into_proto()),
         }
     }
 
@@ -91,11 +92,11 @@ impl Wire for ReplicaMessage {
             },
             Kind::Confirm(confirm) => Self::Confirm {
                 attempt: confirm.attempt,
-                question: number(confirm.question)?,
+                round: number(confirm.round)?,
             },
             Kind::Confirmed(confirm) => Self::Confirmed {
                 attempt: confirm.attempt,
-                question: number(confirm.question)?,
+                round: number(confirm.round)?,
             },
             Kind::Flush(flush) => Self::Flush {
                 attempt: flush.attempt,
@@ -109,11 +110,11 @@ impl Wire for ReplicaMessage {
             Kind::Fetch(fetch) => Self::Fetch {
                 attempt: fetch.attempt,
                 id: fetch.id,
-                begin: optional(fetch.begin)?.map(Box::new),
+                start: optional(fetch.start)?.map(Box::new),
             },
             Kind::SnapshotChunk(chunk) => Self::Snapshot(Some(Box::new(Wire::from_proto(chunk)?))),
             Kind::NoSnapshot(_) => Self::Snapshot(None),
-            Kind::FillNow(attempt) => Self::FillNow { attempt },
+            Kind::BackfillNow(attempt) => Self::BackfillNow { attempt },
             Kind::Recall(recall) => Self::Recall {
                 id: recall.id,
                 after: number(recall.after)?,
@@ -121,21 +122,21 @@ impl Wire for ReplicaMessage {
             },
             Kind::Recalled(report) => Self::Recalled(Box::new(Wire::from_proto(report)?)),
             Kind::Query(query) => Self::Query {
-                order: required(query.order)?,
+                command: required(query.command)?,
                 after: number(query.after)?,
             },
             Kind::Report(report) => Self::Report(Box::new(Wire::from_proto(report)?)),
             Kind::Leftover(_) => Self::Leftover,
-            Kind::Drop(order) => Self::Drop(Wire::from_proto(order)?),
+            Kind::Drop(command) => Self::Drop(Wire::from_proto(command)?),
         })
     }
 }
 
-impl Wire for Order {
-    type Proto = replication::Order;
+impl Wire for Command {
+    type Proto = replication::Command;
 
     fn into_proto(self) -> Self::Proto {
-        replication::Order {
+        replication::Command {
             map: self.map,
             epoch: Some(self.epoch.into_proto()),
             attempt: self.attempt,
@@ -157,11 +158,11 @@ impl Wire for Follow {
     fn into_proto(self) -> Self::Proto {
         let if_behind = match self.if_behind {
             IfBehind::Reject => replication::IfBehind::Reject,
-            IfBehind::Fill => replication::IfBehind::Fill,
+            IfBehind::Backfill => replication::IfBehind::Backfill,
             IfBehind::KeepFormer => replication::IfBehind::KeepFormer,
         };
         replication::Follow {
-            order: Some(self.order.into_proto()),
+            command: Some(self.command.into_proto()),
             history: self.history.into_proto(),
             start: self.start,
             earlier: self.earlier.into_proto(),
@@ -174,20 +175,22 @@ impl Wire for Follow {
         let follow = Self {
             if_behind: match proto.if_behind() {
                 replication::IfBehind::Reject => IfBehind::Reject,
-                replication::IfBehind::Fill => IfBehind::Fill,
+                replication::IfBehind::Backfill => IfBehind::Backfill,
                 replication::IfBehind::KeepFormer => IfBehind::KeepFormer,
-                replication::IfBehind::Unspecified => return Err(WireError::UnknownKind("order")),
+                replication::IfBehind::Unspecified => {
+                    return Err(WireError::UnknownKind("`if_behind` policy"));
+                }
             },
-            order: required(proto.order)?,
+            command: required(proto.command)?,
             history: History::from_proto(proto.history)?,
             start: number(proto.start)?,
             earlier: Vec::from_proto(proto.earlier)?,
             forgotten: number(proto.forgotten)?,
         };
         let history = &follow.history;
-        let is_of_owner = history.position(0).epoch == follow.order.epoch;
+        let is_owner_epoch = history.position(0).epoch == follow.command.epoch;
         ensure(
-            is_of_owner && begins_at_one(history) && follow.start <= history.end(),
+            is_owner_epoch && starts_at_one(history) && follow.start <= history.end(),
             "history",
         )?;
         Ok(follow)
@@ -196,7 +199,7 @@ impl Wire for Follow {
 
 /// Returns true if a history's first epoch begins at offset 1. Then it has an epoch
 /// for wherever a copy ends, and the copy can take operations.
-fn begins_at_one(history: &History) -> bool {
+fn starts_at_one(history: &History) -> bool {
     history.0.first().is_some_and(|root| root.first == 1)
 }
 
@@ -206,7 +209,7 @@ impl Wire for Report {
     fn into_proto(self) -> Self::Proto {
         replication::Report {
             attempt: self.attempt,
-            copy: self.copy.map(Wire::into_proto),
+            current: self.current.map(Wire::into_proto),
             kept_from: self.kept_from,
             operations: self.operations.into_proto(),
             former: self.former.map(Wire::into_proto),
@@ -216,7 +219,7 @@ impl Wire for Report {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             attempt: proto.attempt,
-            copy: optional(proto.copy)?,
+            current: optional(proto.current)?,
             kept_from: number(proto.kept_from)?,
             operations: Vec::<KeptOperation>::from_proto(proto.operations)?,
             former: optional(proto.former)?,
@@ -229,14 +232,14 @@ impl Wire for TransferStart {
 
     fn into_proto(self) -> Self::Proto {
         replication::TransferStart {
-            whole: self.whole,
+            complete_through: self.complete_through,
             resume: self.resume.map(Wire::into_proto),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            whole: number(proto.whole)?,
+            complete_through: number(proto.complete_through)?,
             resume: optional(proto.resume)?,
         })
     }
@@ -261,7 +264,8 @@ impl Wire for SnapshotChunk {
             content: required(proto.content)?,
             is_last: proto.is_last,
         };
-        // Without this check, the next operation could put its message behind one with a higher offset.
+        // Without this check, the next operation could put its message behind one with a higher
+        // offset.
         let mut streams = chunk.content.streams.iter();
         ensure(
             streams.all(|state| state.through <= chunk.end),

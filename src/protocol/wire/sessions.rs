@@ -1,4 +1,4 @@
-//! The conversions of the orders for sessions in `link.proto`, and of the reports about a node's sessions.
+//! Conversions for the session commands and session reports in `link.proto`.
 
 use std::sync::Arc;
 
@@ -33,7 +33,9 @@ impl Wire for SessionOrder {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         ensure(proto.spared.len() <= SPARED_MAX, "list of spared sessions")?;
-        let action = proto.action.ok_or(WireError::UnknownKind("order"))?;
+        let action = proto
+            .action
+            .ok_or(WireError::UnknownKind("session command"))?;
         Ok(Self {
             sessions: Selection {
                 user: optional(proto.user)?,
@@ -101,7 +103,7 @@ impl Wire for CustomClose {
             close_code_is_valid(code) && close_code_is_valid(other_code),
             "close code",
         )?;
-        ensure(proto.reason.len() <= REASON_BYTES_MAX, "reason of a close")?;
+        ensure(proto.reason.len() <= REASON_BYTES_MAX, "close reason")?;
         Ok(Self {
             code,
             other_code,

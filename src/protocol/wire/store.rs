@@ -1,4 +1,4 @@
-//! The conversions of `store.proto`: what a partition stores. Links and the journal share them.
+//! Conversions for `store.proto`: partition data, in the format shared by links and the journal.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ impl Wire for StreamKey {
             stream_key::Kind::Inbox(user) => UserId::new(text(&user)?).map(Self::Inbox),
             stream_key::Kind::Room(room) => RoomName::new(text(&room)?).map(Self::Room),
         };
-        key.map_err(|_| WireError::Invalid("name of a stream"))
+        key.map_err(|_| WireError::Invalid("stream name"))
     }
 }
 
@@ -50,7 +50,8 @@ impl Wire for Message {
     type Proto = proto::Message;
 
     fn into_proto(self) -> Self::Proto {
-        // The sender, the id, the meta and the body are consecutive parts of one text. The fields are slices of it, not copies.
+        // The sender, the id, the meta and the body are consecutive parts of one text. The fields
+        // are slices of it, not copies.
         let mut text = Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(self.text())));
         let (meta, body) = self.meta_and_body();
         proto::Message {
@@ -151,7 +152,7 @@ pub(super) fn read_meta(
     let is_short = |text: &&str| text.len() <= Meta::TEXT_BYTES_MAX;
     ensure(
         meta.texts().iter().chain([&meta.reactions]).all(is_short),
-        "length of an info, of tags or of reactions",
+        "info, tags or reactions length",
     )?;
     ensure(meta.mentions.is_none_or(Mentions::is_valid), "mentions")?;
     Ok(meta)
@@ -261,10 +262,7 @@ impl Wire for Epoch {
             lossy: proto.lossy,
         };
         ensure(epoch.id.number > 0, "epoch")?;
-        ensure(
-            (1..=epoch.last + 1).contains(&epoch.first),
-            "range of an epoch",
-        )?;
+        ensure((1..=epoch.last + 1).contains(&epoch.first), "epoch range")?;
         Ok(epoch)
     }
 }
@@ -290,7 +288,7 @@ impl Wire for CopyExtent {
     fn into_proto(self) -> Self::Proto {
         proto::CopyExtent {
             epochs: self.history.into_proto(),
-            whole: self.whole,
+            complete_through: self.complete_through,
             tail: self.tail,
         }
     }
@@ -298,7 +296,7 @@ impl Wire for CopyExtent {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             history: History::from_proto(proto.epochs)?,
-            whole: number(proto.whole)?,
+            complete_through: number(proto.complete_through)?,
             tail: number(proto.tail)?,
         })
     }
@@ -591,7 +589,7 @@ impl Wire for StreamState {
             "order of unchanged entries",
         )?;
         let is_within = |entry: &Entry| !entry.is_touched_after(stream.last);
-        ensure(stream.entries.iter().all(is_within), "offset of a change")?;
+        ensure(stream.entries.iter().all(is_within), "change offset")?;
         Ok(stream)
     }
 }

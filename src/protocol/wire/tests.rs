@@ -17,7 +17,7 @@ use ringpost_replication::{Follow, ReplicaMessage};
 
 use super::examples::map::{map_records, partition_map};
 use super::examples::{
-    changes, delivery, envelope, extent, follow, inbox, message, meta, order, position, replicas,
+    changes, command, delivery, envelope, extent, follow, inbox, message, meta, position, replicas,
     replies, requests, saved_stream, stream, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
@@ -25,7 +25,8 @@ use crate::api::backup::Block;
 use crate::client::presence::{ClientChanges, Profile};
 use crate::link::Contents;
 use crate::link::{
-    Answer, Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, Request,
+    Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, ReplyBody,
+    Request,
 };
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
@@ -44,7 +45,7 @@ fn changed<T: Wire>(mut value: T, change: fn(&mut T)) -> Result<T, WireError> {
 }
 
 /// Changes the protobuf form of a value, as only another program could, and converts it back.
-fn forged<T: Wire>(value: T, change: impl FnOnce(&mut T::Proto)) -> Result<T, WireError> {
+fn tampered<T: Wire>(value: T, change: impl FnOnce(&mut T::Proto)) -> Result<T, WireError> {
     let mut proto = value.into_proto();
     change(&mut proto);
     T::from_proto(proto)
@@ -56,7 +57,7 @@ fn all_requests() -> Vec<Request> {
 }
 
 #[test]
-fn requests_and_replies_survive_encoding() {
+fn requests_and_replies_round_trip() {
     let requests: Vec<_> = (1..).zip(all_requests()).collect();
     let sent = Requests::new(requests.clone()).encode_to_vec();
     let received = Requests::decode(&sent).unwrap();
@@ -70,7 +71,7 @@ fn requests_and_replies_survive_encoding() {
 }
 
 #[test]
-fn the_changes_of_a_journal_survive_encoding() {
+fn journal_records_round_trip() {
     assert_eq!(
         JournalRecord::decode(&changes().encode_to_vec()),
         Ok(changes())
@@ -78,7 +79,7 @@ fn the_changes_of_a_journal_survive_encoding() {
 }
 
 #[test]
-fn the_partition_map_and_its_records_survive_encoding() {
+fn partition_map_and_records_round_trip() {
     assert_eq!(decode(&encoded(&partition_map())), Ok(partition_map()));
     for record in map_records() {
         assert_eq!(decode(&encoded(&record)), Ok(record));
@@ -87,20 +88,20 @@ fn the_partition_map_and_its_records_survive_encoding() {
 
 #[test]
 fn a_partition_map_with_an_invalid_member_is_rejected() {
-    let forgeries: [fn(&mut proto::map::PartitionMap); 5] = [
+    let tamperings: [fn(&mut proto::map::PartitionMap); 5] = [
         |map| map.members.push(map.members[0].clone()),
         |map| map.members[0].node = "n 1".to_owned(),
         |map| map.members[0].place = None,
         |map| map.members[0].version = u64::MAX,
         |map| map.stamp = None,
     ];
-    for forgery in forgeries {
-        assert!(forged(partition_map(), forgery).is_err());
+    for tampering in tamperings {
+        assert!(tampered(partition_map(), tampering).is_err());
     }
 }
 
 #[test]
-fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
+fn message_meta_round_trips_through_journal_and_backup() {
     let meta = Meta {
         session: Some(SessionId(7)),
         session_info: "\"Zoë\"",
@@ -138,26 +139,27 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
 }
 
 #[test]
-fn only_a_gap_is_a_change_without_clients() {
+fn empty_client_changes_are_valid_only_as_a_gap() {
     let gap = ClientChanges::gap(inbox("bob"));
     assert_eq!(decode(&encoded(&gap)), Ok(gap.clone()));
-    assert!(forged(gap, |proto| proto.is_gap = false).is_err());
+    assert!(tampered(gap, |proto| proto.is_gap = false).is_err());
 }
 
 #[test]
-fn a_report_says_whether_infos_follow() {
+fn client_reports_round_trip() {
     let report = ClientReport {
         session: SessionId(7),
-        standing: PresenceState::There,
+        state: PresenceState::Present,
         profile: Some(Profile::default()),
         infos_follow: true,
     };
     assert_eq!(decode(&encoded(&report)), Ok(report));
 }
 
-/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk if the journal has it.
+/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk if
+/// the journal has it.
 #[test]
-fn the_encoding_of_all_messages_is_unchanged() {
+fn encoding_matches_the_golden_file() {
     let replication = replicas()
         .into_iter()
         .map(|request| ("replication", request));
@@ -173,7 +175,9 @@ fn the_encoding_of_all_messages_is_unchanged() {
         ("disk", encoded(&disk())),
         (
             "opinion",
-            proto::MemberList::from(answer()).encode_to_vec().into(),
+            proto::MemberList::from(exchange_response())
+                .encode_to_vec()
+                .into(),
         ),
         ("journal", encoded(&changes())),
         ("partition map", encoded(&partition_map())),
@@ -197,12 +201,12 @@ fn the_encoding_of_all_messages_is_unchanged() {
 }
 
 #[test]
-fn the_nodes_of_version_0_3_0_are_accepted_as_peers() {
+fn protocol_version_is_compatible_with_0_3_0() {
     assert_eq!(super::PROTOCOL_VERSION, 37);
 }
 
 #[test]
-fn unknown_fields_are_skipped_and_an_unknown_request_is_rejected_alone() {
+fn skips_unknown_fields_and_rejects_unknown_requests_individually() {
     // Field 15 with one byte.
     let unknown = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
     assert_eq!(Delivery::decode(&unknown), Ok(delivery()));
@@ -217,7 +221,7 @@ fn unknown_fields_are_skipped_and_an_unknown_request_is_rejected_alone() {
 }
 
 #[test]
-fn a_malformed_or_too_long_batch_is_rejected() {
+fn rejects_malformed_and_oversized_batches() {
     let request = (7, Request::UnderReplicated(1, Digest(7)));
     let batch = |count| Requests::new(vec![request.clone(); count]).encode_to_vec();
     assert!(Requests::decode(&batch(1024)).is_ok());
@@ -227,14 +231,14 @@ fn a_malformed_or_too_long_batch_is_rejected() {
 }
 
 #[test]
-fn a_list_that_is_too_long_is_rejected() {
-    let online = |count| Answer::Online(vec![false; count]);
+fn rejects_oversized_lists() {
+    let online = |count| ReplyBody::Online(vec![false; count]);
     assert!(changed(online(1 << 24), |_| {}).is_ok());
     assert!(changed(online((1 << 24) + 1), |_| {}).is_err());
 }
 
 #[test]
-fn the_protobuf_form_of_a_message_shares_its_body() {
+fn encoding_does_not_copy_the_message_body() {
     let message = message();
     let body = message.clone().into_proto().body;
     assert_eq!(body.as_ptr(), message.body().as_ptr());
@@ -278,7 +282,7 @@ fn bodies(request: &Request) -> Vec<&[u8]> {
 }
 
 #[test]
-fn stored_bodies_do_not_keep_the_received_buffer() {
+fn stored_bodies_do_not_retain_the_receive_buffer() {
     let lies_in = |body: &[u8], received: &Bytes| received.as_ptr_range().contains(&body.as_ptr());
     let mut checked = 0;
     for request in all_requests() {
@@ -295,12 +299,12 @@ fn stored_bodies_do_not_keep_the_received_buffer() {
     let envelope: Envelope = decode(&received).unwrap();
     assert!(
         matches!(&envelope.payload, Contents::Messages(messages) if !lies_in(messages.text().as_bytes(), &received)),
-        "transient messages do not keep it either"
+        "transient messages must not retain the buffer either"
     );
 }
 
 #[test]
-fn a_replicated_message_is_little_larger_than_the_message_itself() {
+fn replication_overhead_per_message_is_small() {
     let (from, id) = (
         user("user-000000000001"),
         "6f1e0c9a-5b1d-4a7e-9c3f-2d8b7a6e5f40",
@@ -330,7 +334,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
 #[test]
 fn invalid_requests_are_rejected() {
     let with = |change: fn(&mut proto::TransientMessages)| {
-        forged(envelope(), |proto| match &mut proto.payload {
+        tampered(envelope(), |proto| match &mut proto.payload {
             Some(proto::envelope::Payload::Messages(messages)) => change(messages),
             other => panic!("{other:?}"),
         })
@@ -344,9 +348,9 @@ fn invalid_requests_are_rejected() {
     assert!(with(|messages| messages.items[1].id = Bytes::new()).is_err());
     assert!(with(|messages| messages.items[1].body = Bytes::from_static(b"\xff")).is_err());
 
-    assert!(forged(envelope(), |proto| proto.payload = None).is_err());
-    assert!(forged(envelope(), |proto| proto.hops = 256).is_err());
-    assert!(forged(envelope(), |proto| proto.to = None).is_err());
+    assert!(tampered(envelope(), |proto| proto.payload = None).is_err());
+    assert!(tampered(envelope(), |proto| proto.hops = 256).is_err());
+    assert!(tampered(envelope(), |proto| proto.to = None).is_err());
 
     let append = Append {
         to: inbox("bob"),
@@ -358,7 +362,7 @@ fn invalid_requests_are_rejected() {
     };
     assert!(changed(append.clone(), |_| {}).is_ok());
     assert!(changed(append.clone(), |append| append.messages.clear()).is_err());
-    assert!(forged(append, |proto| proto.traceparent = Some("00-1".into())).is_err());
+    assert!(tampered(append, |proto| proto.traceparent = Some("00-1".into())).is_err());
 
     let with = |change: fn(&mut Delivery)| changed(delivery(), change);
     assert!(with(|_| {}).is_ok());
@@ -372,7 +376,7 @@ fn invalid_requests_are_rejected() {
     assert!(with(|registration| registration.leaving_ms = u64::MAX).is_err());
 
     let remove = |partition| {
-        let message = ReplicaMessage::Drop(order());
+        let message = ReplicaMessage::Drop(command());
         let request = Request::Replica(PartitionId(partition), Box::new(message));
         changed(request, |_| {})
     };
@@ -414,13 +418,13 @@ fn invalid_names_are_rejected() {
     assert!(message("alice", "").is_err() && message("alice", &"m".repeat(65)).is_err());
     assert!(message("alice\n", "m").is_err());
     let valid = self::message;
-    assert!(forged(valid(), |proto| proto.sender = Bytes::new()).is_err());
-    assert!(forged(valid(), |proto| proto.id = vec![b'm'; 70_000].into()).is_err());
-    assert!(forged(valid(), |proto| proto.body = Bytes::from_static(b"\xff")).is_err());
+    assert!(tampered(valid(), |proto| proto.sender = Bytes::new()).is_err());
+    assert!(tampered(valid(), |proto| proto.id = vec![b'm'; 70_000].into()).is_err());
+    assert!(tampered(valid(), |proto| proto.body = Bytes::from_static(b"\xff")).is_err());
 }
 
 #[test]
-fn invalid_copies_are_rejected() {
+fn invalid_replica_data_is_rejected() {
     let with = |change: fn(&mut StreamState)| changed(stream(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|state| state.read = 1 << 53).is_err());
@@ -456,11 +460,11 @@ fn invalid_copies_are_rejected() {
 
     let with = |change: fn(&mut Follow)| changed(follow(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|follow| follow.order.epoch.number += 1).is_err());
+    assert!(with(|follow| follow.command.epoch.number += 1).is_err());
     assert!(with(|follow| follow.history.0.clear()).is_err());
     assert!(with(|follow| follow.history.0[0].first = 2).is_err());
     assert!(with(|follow| follow.start = follow.history.end() + 1).is_err());
-    assert!(forged(follow(), |follow| follow.if_behind = 0).is_err());
+    assert!(tampered(follow(), |follow| follow.if_behind = 0).is_err());
 
     let with = |change: fn(&mut CopyExtent)| changed(extent(), change);
     assert!(with(|_| {}).is_ok());
@@ -472,7 +476,7 @@ fn invalid_copies_are_rejected() {
 }
 
 #[test]
-fn an_epoch_given_by_a_client_may_have_any_value() {
+fn accepts_any_client_supplied_epoch() {
     let epoch = EpochId {
         generation: u32::MAX,
         number: 0,
@@ -506,7 +510,7 @@ fn disk() -> Disk {
 }
 
 #[test]
-fn a_disk_survives_encoding() {
+fn disk_state_round_trips() {
     assert_eq!(decode(&encoded(&disk())), Ok(disk()));
 }
 
@@ -514,8 +518,8 @@ fn record() -> Record {
     Record::new(Identity::new(node("n1")), 9, foca::State::Suspect)
 }
 
-/// Returns the answer of an unsteady node in an exchange.
-fn answer() -> Exchange {
+/// Returns the response of an unstable node in an exchange.
+fn exchange_response() -> Exchange {
     let (is_late, falls) = (true, 3);
     let from = Member {
         unstable: Some(Unstable::Flapping),
@@ -530,9 +534,12 @@ fn answer() -> Exchange {
 }
 
 #[test]
-fn unsteadiness_and_opinions_survive_encoding() {
-    let read = Exchange::try_from(proto::MemberList::from(answer())).unwrap();
-    assert_eq!((read.from, read.opinion), (answer().from, answer().opinion));
+fn instability_and_health_feedback_round_trip() {
+    let read = Exchange::try_from(proto::MemberList::from(exchange_response())).unwrap();
+    assert_eq!(
+        (read.from, read.opinion),
+        (exchange_response().from, exchange_response().opinion)
+    );
 }
 
 /// Returns a header of every kind.
@@ -575,7 +582,7 @@ fn headers() -> Vec<foca::Header<Identity>> {
 }
 
 #[test]
-fn gossip_packets_survive_encoding() {
+fn gossip_packets_round_trip() {
     for header in headers() {
         let mut packet = Vec::new();
         GossipCodec.encode_header(&header, &mut packet).unwrap();
@@ -589,14 +596,18 @@ fn gossip_packets_survive_encoding() {
 #[test]
 fn a_member_that_does_not_fit_leaves_the_buffer_unchanged() {
     let member = record();
-    let mut whole = Vec::new();
-    GossipCodec.encode_member(&member, &mut whole).unwrap();
-    for room in 0..whole.len() {
-        let mut buffer = Vec::new().limit(room);
+    let mut encoded_member = Vec::new();
+    GossipCodec
+        .encode_member(&member, &mut encoded_member)
+        .unwrap();
+    for capacity in 0..encoded_member.len() {
+        let mut buffer = Vec::new().limit(capacity);
         assert!(GossipCodec.encode_member(&member, &mut buffer).is_err());
         assert!(buffer.get_ref().is_empty());
     }
-    let read = GossipCodec.decode_member(whole.as_slice()).unwrap();
+    let read = GossipCodec
+        .decode_member(encoded_member.as_slice())
+        .unwrap();
     assert_eq!(read, member);
 }
 
@@ -619,15 +630,15 @@ fn invalid_members_are_rejected() {
     let in_zone =
         with(|member| member.zone = ringpost_base::id::ZoneName::new("eu-1a").ok()).unwrap();
     assert_eq!(in_zone.zone.as_ref().unwrap().as_str(), "eu-1a");
-    assert!(forged(in_zone, |proto| proto.zone = "eu\n1a".into()).is_err());
-    assert!(forged(record(), |proto| proto.liveness = 0).is_err());
-    assert!(forged(record(), |proto| proto.incarnation = 1 << 16).is_err());
+    assert!(tampered(in_zone, |proto| proto.zone = "eu\n1a".into()).is_err());
+    assert!(tampered(record(), |proto| proto.liveness = 0).is_err());
+    assert!(tampered(record(), |proto| proto.incarnation = 1 << 16).is_err());
     assert!(GossipCodec.decode_header(&b"\xff\xff\xff\x7f"[..]).is_err());
 }
 
 proptest! {
     #[test]
-    fn a_damaged_message_is_rejected_or_decodes_to_a_valid_value(
+    fn corrupted_messages_are_rejected_or_decode_to_valid_values(
         which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(),
         byte in any::<u8>(), cut in any::<bool>(),
     ) {
@@ -657,7 +668,7 @@ fn an_empty_reply_is_rejected() {
         cpu_us: 0,
         seq: 7,
         outcome: Outcome::Done,
-        answer: Answer::None,
+        body: ReplyBody::None,
     };
     let bytes = encoded(&reply);
     assert_eq!(decode(&bytes), Ok(reply));
@@ -665,8 +676,8 @@ fn an_empty_reply_is_rejected() {
 }
 
 #[test]
-fn a_reply_with_an_unknown_kind_of_answer_is_rejected() {
+fn rejects_replies_with_an_unknown_body() {
     // The number 7, the outcome `Done`, and an empty field 100.
     let unknown = Reply::decode(b"\x08\x07\x10\x01\xa2\x06\x00");
-    assert_eq!(unknown, Err(WireError::UnknownKind("answer")));
+    assert_eq!(unknown, Err(WireError::UnknownKind("reply body")));
 }

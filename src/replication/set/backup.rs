@@ -1,4 +1,4 @@
-//! Saves and restores the streams of a partition.
+//! Backs up and restores the streams of a partition.
 
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
@@ -20,17 +20,17 @@ impl<T> PartitionSet<T> {
         let partition = cursor.partition;
         let machine = &self.all[self.index_of(partition)];
         let served = machine.served().filter(|_| ctx.has_majority);
-        let (copy, committed) = served.ok_or_else(|| rejection(ctx, partition))?;
-        self.listings.read(ctx, copy, committed, cursor)
+        let (replica, committed) = served.ok_or_else(|| rejection(ctx, partition))?;
+        self.listings.read(ctx, replica, committed, cursor)
     }
 
     /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best
-    /// copy, which may lack data.
+    /// replica, which may lack data.
     pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
-        match self.all[self.index_of(cursor.partition)].copy() {
-            Some(copy) => Ok(Part {
+        match self.all[self.index_of(cursor.partition)].replica() {
+            Some(replica) => Ok(Part {
                 may_lack: true,
-                ..self.listings.read(ctx, copy, copy.end(), cursor)?
+                ..self.listings.read(ctx, replica, replica.end(), cursor)?
             }),
             None => Ok(Part {
                 streams: Vec::new(),
@@ -59,18 +59,18 @@ impl<T> PartitionSet<T> {
             step.feed = step.feed.for_restore();
             let mut skipped = Skipped::default();
             let restored = streams.into_iter().try_fold(0, |_, saved| {
-                let (copy, _) = writable(ctx, partition, machine)?;
+                let (replica, _) = writable(ctx, partition, machine)?;
                 if ctx.partition(&saved.stream) != partition {
                     return Err(Outcome::Unreachable);
                 }
-                let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);
+                let is_conversation = saved.has_tally() || replica.is_conversation(&saved.stream);
                 let age_max_ms = ctx.limits_as(&saved.stream, is_conversation).age_max_ms;
                 let (operations, more) =
-                    copy.restore_operations(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
+                    replica.restore_operations(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
                 skipped += more;
                 machine.append_all(step, &operations);
-                // A repeat adds nothing, but has to wait for the copies of the first attempt.
-                Ok(machine.copy().map_or(0, PartitionLog::end))
+                // A repeat adds nothing, but has to wait for the replicas of the first attempt.
+                Ok(machine.replica().map_or(0, PartitionLog::end))
             });
             match restored {
                 Ok(0) => machine.wait(step, waiter(skipped), vec![(0, Outcome::Done)]),
@@ -78,14 +78,14 @@ impl<T> PartitionSet<T> {
                 Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
             }
         });
-        // Add the restored marks about senders to the node's index. Only the inboxes of this part
-        // are read, because a search of all keyed entries for each part would take quadratic time.
-        let (copy, left_ms) = (
-            self.of(partition).copy(),
-            ctx.config.sent_marks_ms(ctx.rules),
+        // Add the restored sender tombstones to the node's index. Only the inboxes of this part are
+        // read, because a search of all keyed entries for each part would take quadratic time.
+        let (replica, left_ms) = (
+            self.of(partition).replica(),
+            ctx.config.sender_tombstones_ms(ctx.rules),
         );
-        let marks = senders.into_iter().filter_map(|inbox| {
-            let version = copy?.keyed(&inbox, &Key::Sent)?.version;
+        let tombstones = senders.into_iter().filter_map(|inbox| {
+            let version = replica?.keyed(&inbox, &Key::Sent)?.version;
             match inbox {
                 StreamKey::Inbox(sender) => Some(SentMark {
                     sender,
@@ -95,8 +95,8 @@ impl<T> PartitionSet<T> {
                 StreamKey::Room(_) => None,
             }
         });
-        let new: Vec<_> = marks
-            .filter(|mark| ctx.sent.add(millis(ctx.now), mark))
+        let new: Vec<_> = tombstones
+            .filter(|tombstone| ctx.sent.add(millis(ctx.now), tombstone))
             .collect();
         if !new.is_empty() {
             self.effects.push_back(Effect::SentMarks(new));

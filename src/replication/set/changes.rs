@@ -1,5 +1,7 @@
-//! Accepts changes of messages, folds them into their targets, and closes open messages whose
-//! senders have fallen silent or that may have lost an append.
+//! Handles changes to existing messages, such as edits, appends and reactions.
+//!
+//! The owner validates each change and later compacts it into its target message. It also closes
+//! open messages that have timed out or may have lost an append.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use ringpost_chat::{
 };
 use ringpost_cluster::ring::PartitionId;
 
-use super::upkeep::{STEP_BYTES_MAX, UrgentFold};
+use super::upkeep::{STEP_BYTES_MAX, UrgentCompaction};
 use super::{Effect, PartitionSet};
 use crate::context::Context;
 use crate::machine::Partition;
@@ -25,8 +27,8 @@ pub(super) struct ChangeTarget {
     pub offset: Offset,
     /// Offset of its last change so far.
     pub after: Offset,
-    /// The change is folded as soon as it is committed, because it replaces text that must not stay
-    /// readable, or because memory is short.
+    /// The change is compacted as soon as it is committed, because it replaces text that must not
+    /// stay readable, or because memory is short.
     pub is_urgent: bool,
     /// The operations that delete older messages with the same id, each with the offset of its
     /// message.
@@ -35,16 +37,17 @@ pub(super) struct ChangeTarget {
 
 impl ChangeTarget {
     /// Appends the operation of an accepted change, and returns its offset. Adds what is to be
-    /// folded soon to `urgent`.
+    /// compacted soon to `urgent`.
     pub(super) fn apply<T>(
         self,
         machine: &mut Partition<T>,
         step: &mut Step<'_, T>,
         stream: &StreamKey,
-        (key, version): (MessageKey, Version),
-        urgent: &mut Vec<UrgentFold>,
+        key: MessageKey,
+        version: Version,
+        urgent: &mut Vec<UrgentCompaction>,
     ) -> Option<Offset> {
-        // The sender's change comes last, because it has the id. So a repeat is recognised only if
+        // The sender's change comes last, because it has the id. So a repeat is recognized only if
         // the older messages are deleted, too.
         let operation = Operation::Change {
             stream: stream.clone(),
@@ -57,18 +60,21 @@ impl ChangeTarget {
         let mut last = None;
         for (target, operation) in self.namesakes.into_iter().chain([(self.offset, operation)]) {
             last = machine.append(step, &operation);
-            urgent.extend(last.filter(|_| self.is_urgent).map(|offset| UrgentFold {
-                offset,
-                target,
-                stream: stream.clone(),
-            }));
+            urgent.extend(
+                last.filter(|_| self.is_urgent)
+                    .map(|offset| UrgentCompaction {
+                        offset,
+                        target,
+                        stream: stream.clone(),
+                    }),
+            );
         }
         last
     }
 }
 
 impl<T> PartitionSet<T> {
-    /// Folds old changes and closes silent messages, in the partitions in which that is due.
+    /// Compacts old changes and closes silent messages, in the partitions in which that is due.
     pub(super) fn visit_changing(&mut self, ctx: &Context<'_>) {
         let now = millis(ctx.now);
         let due = self
@@ -77,27 +83,29 @@ impl<T> PartitionSet<T> {
             .filter(|(_, upkeep)| upkeep.due_ms <= now);
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             let served = self.all[self.index_of(partition)].served();
-            let served = served.filter(|(copy, _)| copy.is_changing());
-            let Some(((copy, committed), upkeep)) = served.zip(self.changing.get_mut(&partition))
+            let served = served.filter(|(replica, _)| replica.is_changing());
+            let Some(((replica, committed), upkeep)) =
+                served.zip(self.changing.get_mut(&partition))
             else {
                 self.changing.remove(&partition);
                 continue;
             };
-            let operations = upkeep.visit(now, ctx.clock(), copy, committed);
+            let operations = upkeep.visit(now, ctx.clock(), replica, committed);
             self.apply_upkeep(ctx, partition, operations);
         }
     }
 
     /// Closes the open messages that may have lost an append. Every new owner does this before it
-    /// accepts a write, because the first owner after the loss may have failed before committing it.
+    /// accepts a write, because the first owner after the loss may have failed before committing
+    /// it.
     pub(super) fn close_interrupted(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        if let Some((copy, _)) = self.of(partition).served() {
-            let operations = copy.interrupt_operations(ctx.clock());
+        if let Some((replica, _)) = self.of(partition).served() {
+            let operations = replica.interrupt_operations(ctx.clock());
             self.apply_upkeep(ctx, partition, operations);
         }
     }
 
-    /// Applies folds and timeouts. A message that times out becomes unread.
+    /// Applies compactions and timeouts. A message that times out becomes unread.
     fn apply_upkeep(&mut self, ctx: &Context<'_>, partition: PartitionId, all: Vec<Operation>) {
         let timed_out: Vec<_> = all
             .iter()
@@ -105,8 +113,8 @@ impl<T> PartitionSet<T> {
             .filter_map(Operation::stream)
             .cloned()
             .collect();
-        let before = self.of(partition).copy().map_or(0, PartitionLog::end);
-        self.apply_folds(ctx, partition, all);
+        let before = self.of(partition).replica().map_or(0, PartitionLog::end);
+        self.apply_compactions(ctx, partition, all);
         for stream in &timed_out {
             self.await_read(ctx, stream, before);
         }
@@ -115,31 +123,31 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Folds the reactions in a stream as soon as they are committed, because some of them take off
-    /// those of an erased user.
-    pub(super) fn fold_reactions_soon(&mut self, ctx: &Context<'_>, key: &StreamKey) {
+    /// Compacts the reactions in a stream as soon as they are committed, because some of them take
+    /// off those of an erased user.
+    pub(super) fn compact_reactions_soon(&mut self, ctx: &Context<'_>, key: &StreamKey) {
         let partition = ctx.partition(key);
-        let copy = self.all[self.index_of(partition)].copy();
-        let Some((copy, upkeep)) = copy.zip(self.changing.get_mut(&partition)) else {
+        let replica = self.all[self.index_of(partition)].replica();
+        let Some((replica, upkeep)) = replica.zip(self.changing.get_mut(&partition)) else {
             return;
         };
-        let changing = copy.stream(key).into_iter().flat_map(Stream::changing);
+        let changing = replica.stream(key).into_iter().flat_map(Stream::changing);
         let reacted = changing.filter(|entry| !entry.reaction_steps().is_empty());
-        upkeep.urgent.extend(reacted.map(|entry| UrgentFold {
-            offset: copy.end(),
+        upkeep.urgent.extend(reacted.map(|entry| UrgentCompaction {
+            offset: replica.end(),
             target: entry.offset,
             stream: key.clone(),
         }));
-        self.fold_urgent(ctx, partition);
+        self.compact_urgent(ctx, partition);
     }
 
-    /// Folds the urgent changes of a partition that are committed.
-    pub(super) fn fold_urgent(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+    /// Compacts the urgent changes of a partition that are committed.
+    pub(super) fn compact_urgent(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let index = self.index_of(partition);
         let Some(upkeep) = self.changing.get_mut(&partition) else {
             return;
         };
-        let Some((copy, through)) = self.all[index].served() else {
+        let Some((replica, through)) = self.all[index].served() else {
             return;
         };
         let count = upkeep
@@ -147,20 +155,25 @@ impl<T> PartitionSet<T> {
             .partition_point(|urgent| urgent.offset <= through);
         let due = upkeep.urgent.drain(..count);
         let due: BTreeMap<_, _> = due.map(|urgent| (urgent.target, urgent.stream)).collect();
-        let folds = due.into_iter().filter_map(|(target, stream)| {
-            let can_fold = copy.stream(&stream)?.entry(target)?.can_fold(through);
+        let compactions = due.into_iter().filter_map(|(target, stream)| {
+            let can_fold = replica.stream(&stream)?.entry(target)?.can_fold(through);
             can_fold.then_some(Operation::Fold {
                 stream,
                 target,
                 through,
             })
         });
-        self.apply_folds(ctx, partition, folds.collect());
+        self.apply_compactions(ctx, partition, compactions.collect());
     }
 
     /// Applies operations that may make messages larger, and then drops the history that exceeds
     /// its limits.
-    fn apply_folds(&mut self, ctx: &Context<'_>, partition: PartitionId, all: Vec<Operation>) {
+    fn apply_compactions(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        all: Vec<Operation>,
+    ) {
         let mut streams: Vec<_> = all.iter().filter_map(Operation::stream).cloned().collect();
         streams.dedup();
         self.apply(ctx, partition, all);
@@ -170,20 +183,21 @@ impl<T> PartitionSet<T> {
     }
 }
 
-/// Checks whether a change fits its target and the limits. Returns `None` for a reaction that changes
-/// nothing. `is_next` is as in [`in_order`].
+/// Checks whether a change fits its target and the limits. Returns `None` for a reaction that
+/// changes nothing. `is_next` is as in [`in_order`].
 pub(super) fn check(
     ctx: &Context<'_>,
-    copy: &PartitionLog,
+    replica: &PartitionLog,
     key: &StreamKey,
-    (change, version): (&Message, Version),
+    change: &Message,
+    version: Version,
     is_next: bool,
 ) -> Result<Option<ChangeTarget>, Outcome> {
-    let found = copy
+    let found = replica
         .stream(key)
         .ok_or(Outcome::NotFound)
         .and_then(|stream| {
-            let member = copy.member(key, &change.sender());
+            let member = replica.member(key, &change.sender());
             let entry = stream.target_of(
                 change,
                 member.map_or(Version::default(), |member| member.visible_from()),
@@ -196,7 +210,7 @@ pub(super) fn check(
     let kind = change.kind();
     let (mut namesakes, mut stored) = (Vec::new(), Some(change.clone()));
     if kind == Some(ChangeKind::Delete) {
-        let older = stream.namesakes(entry);
+        let older = stream.older_with_same_id(entry);
         namesakes.extend(
             older.map(|namesake| (namesake.offset, namesake.delete_operation(key, version))),
         );
@@ -206,18 +220,18 @@ pub(super) fn check(
     }
     match kind {
         Some(ChangeKind::Delete) if entry.message.is_of_backend() => {
-            copy.admit_mark(key, &entry.message, change)?;
+            replica.admit_mark(key, &entry.message, change)?;
         }
         // A message is deleted or cancelled only once, and it already counts in its sender's share.
         // So these changes need no limit, and text can be deleted even in a full node.
         Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
         Some(ChangeKind::React | ChangeKind::Unreact) => {
-            let accepted = copy.accepted_reaction(key, entry, change);
+            let accepted = replica.accepted_reaction(key, entry, change);
             stored = accepted.map_err(|outcome| in_order(outcome, is_next))?;
             stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
         }
         _ => {
-            copy.budget.check_fits(entry.charge_of(change))?;
+            replica.budget.check_fits(entry.charge_of(change))?;
             stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
         }
     }
@@ -231,8 +245,8 @@ pub(super) fn check(
     }))
 }
 
-/// Returns the outcome for a change that does not fit what it is about. If an earlier message of its
-/// sender has not been accepted yet, that may make it fit, so the refusal is not final.
+/// Returns the outcome for a change that does not fit what it is about. If an earlier message of
+/// its sender has not been accepted yet, that may make it fit, so the refusal is not final.
 pub(super) fn in_order(outcome: Outcome, is_next: bool) -> Outcome {
     match outcome {
         Outcome::NotFound

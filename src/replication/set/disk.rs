@@ -1,4 +1,4 @@
-//! Actions that wait for the node's disk: acknowledgements, commits and flushes.
+//! Defers acknowledgments, commits and flush responses until the journal has been written to disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ impl<T> PartitionSet<T> {
         partition: PartitionId,
         to: Process,
         ack: ReplicaMessage,
-        is_just_filled: bool,
+        completes_backfill: bool,
     ) {
-        // Wait for the disk if the journal demands it. Also wait if the copy has just become whole:
-        // the owner may then drop other copies, so this one must survive a crash.
+        // Wait for the disk if the journal demands it. Also wait if the replica has just become
+        // complete: the owner may then drop other replicas, so this one must survive a crash.
         let needs_disk = self.journal.as_ref().is_some_and(|journal| {
-            journal.count() > journal.written() && (is_just_filled || journal.delays_acks())
+            journal.count() > journal.written() && (completes_backfill || journal.delays_acks())
         });
-        // No acknowledgement overtakes another one of its partition.
+        // No acknowledgment overtakes another one of its partition.
         let is_before = |(_, id, step): &(_, _, DiskWait)| {
             *id == partition && matches!(step, DiskWait::Ack(..))
         };
@@ -32,10 +32,10 @@ impl<T> PartitionSet<T> {
             return self.effects.push_back(Effect::Send(to, partition, ack));
         }
         if self.journal.iter().any(|journal| journal.rejects()) {
-            // With a failed disk the node acknowledges nothing. But it keeps the acknowledgement of
-            // a copy that has just become whole, because that is given only once. It replaces the
-            // earlier ones that wait.
-            if !is_just_filled {
+            // With a failed disk the node acknowledges nothing. But it keeps the acknowledgment of
+            // a replica that has just become complete, because that is given only once. It replaces
+            // the earlier ones that wait.
+            if !completes_backfill {
                 return;
             }
             self.unwritten
@@ -44,7 +44,7 @@ impl<T> PartitionSet<T> {
         if needs_disk {
             self.await_disk(partition, DiskWait::Ack(to, ack));
         } else {
-            // This acknowledgement only keeps its order. If it waited for a write of its own, it
+            // This acknowledgment only keeps its order. If it waited for a write of its own, it
             // would hold back the next one in turn, and so on for as long as operations come.
             self.unwritten
                 .push_back((0, partition, DiskWait::Ack(to, ack)));
@@ -87,14 +87,14 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         partition: PartitionId,
         to: Option<Process>,
-        answer: ReplicaMessage,
+        response: ReplicaMessage,
     ) {
         match &self.journal {
             Some(journal) if journal.has_failed() => {}
             Some(journal) if journal.count() > journal.written() => {
-                self.await_disk(partition, DiskWait::Flushed(to, answer));
+                self.await_disk(partition, DiskWait::Flushed(to, response));
             }
-            _ => self.confirm_flush(ctx, partition, to, answer),
+            _ => self.confirm_flush(ctx, partition, to, response),
         }
     }
 
@@ -114,16 +114,16 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see
+    /// Keeps all replicas on disk from now on. Takes this shard's part of `replicas`; see
     /// [`crate::Partition::attach_journal`].
     pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,
-        copies: &mut BTreeMap<PartitionId, Vec<PartitionLog>>,
+        replicas: &mut BTreeMap<PartitionId, Vec<PartitionLog>>,
     ) {
         for (id, partition) in self.ids().zip(&mut self.all) {
-            let copies = copies.remove(&id).unwrap_or_default();
-            partition.attach_journal(journal, copies);
+            let replicas = replicas.remove(&id).unwrap_or_default();
+            partition.attach_journal(journal, replicas);
         }
         self.journal = Some(Arc::clone(journal));
     }

@@ -1,4 +1,5 @@
-//! Gives the events of the feed to their consumers, and removes those that are taken or given up.
+//! Exposes queued feed events to their consumers, and removes events once they are delivered or
+//! dropped.
 
 use std::sync::Arc;
 
@@ -23,10 +24,10 @@ impl<T> PartitionSet<T> {
     /// Returns the streams that this node serves and that have events for a consumer.
     pub fn lanes(&self, consumer: Consumer) -> impl Iterator<Item = (&StreamKey, &Lane)> {
         let served = self.reporting.iter().filter_map(|id| self.of(*id).served());
-        served.flat_map(move |(copy, _)| copy.feed.lanes(consumer))
+        served.flat_map(move |(replica, _)| replica.feed.lanes(consumer))
     }
 
-    /// Returns the copy with a stream and its last committed offset, if this node may send its
+    /// Returns the replica with a stream and its last committed offset, if this node may send its
     /// events now.
     fn sending(&self, ctx: &Context<'_>, stream: &StreamKey) -> Option<(&PartitionLog, Offset)> {
         let machine = self.of(ctx.partition(stream));
@@ -44,9 +45,9 @@ impl<T> PartitionSet<T> {
         consumer: Consumer,
         stream: &StreamKey,
     ) -> Option<impl Iterator<Item = (Position, &'a Arc<FeedEvent>)> + use<'a, T>> {
-        let (copy, committed) = self.sending(ctx, stream)?;
-        let lane = copy.feed.lane(consumer, stream)?;
-        let gaps = copy.feed.gaps(consumer).filter(|(of, _)| *of == stream);
+        let (replica, committed) = self.sending(ctx, stream)?;
+        let lane = replica.feed.lane(consumer, stream)?;
+        let gaps = replica.feed.gaps(consumer).filter(|(of, _)| *of == stream);
         let gaps: Vec<Offset> = gaps.map(|(_, offset)| offset).collect();
         let first = gaps
             .clone()
@@ -57,7 +58,7 @@ impl<T> PartitionSet<T> {
                 .filter(move |(offset, _)| !gaps.contains(offset)),
         );
         let committed = all.take_while(move |(offset, _)| **offset <= committed);
-        Some(committed.map(|(offset, event)| (copy.history().position(*offset), event)))
+        Some(committed.map(|(offset, event)| (replica.history().position(*offset), event)))
     }
 
     /// Returns one of the [waiting events](Self::waiting_events) as it is to be sent now, if this
@@ -69,16 +70,16 @@ impl<T> PartitionSet<T> {
         stream: &StreamKey,
         at: Position,
     ) -> Option<Arc<FeedEvent>> {
-        let (copy, committed) = self.sending(ctx, stream)?;
-        let event = copy.committed_event((consumer, stream, at.offset), committed, ctx.sent);
-        event.filter(|_| copy.history().position(at.offset) == at)
+        let (replica, committed) = self.sending(ctx, stream)?;
+        let event = replica.committed_event(consumer, stream, at.offset, committed, ctx.sent);
+        event.filter(|_| replica.history().position(at.offset) == at)
     }
 
     /// Returns true if this node owns a stream and is still in this epoch.
     pub fn owns_since(&self, ctx: &Context<'_>, stream: &StreamKey, epoch: EpochId) -> bool {
         let machine = self.of(ctx.partition(stream));
-        let copy = machine.copy().filter(|_| machine.is_owner());
-        copy.is_some_and(|copy| copy.history().position(0).epoch == epoch)
+        let replica = machine.replica().filter(|_| machine.is_owner());
+        replica.is_some_and(|replica| replica.history().position(0).epoch == epoch)
     }
 
     /// Returns true if an event to which this node has given a position is still in its feed.
@@ -102,8 +103,8 @@ impl<T> PartitionSet<T> {
         stream: &StreamKey,
         offset: Offset,
     ) -> Option<&Arc<FeedEvent>> {
-        let copy = self.of(ctx.partition(stream)).copy()?;
-        copy.feed.event(consumer, stream, offset)
+        let replica = self.of(ctx.partition(stream)).replica()?;
+        replica.feed.event(consumer, stream, offset)
     }
 
     /// Removes events of a stream that their consumer has taken.
@@ -128,12 +129,13 @@ impl<T> PartitionSet<T> {
     /// Adds a gap for one [part](FeedEvent::part) of an event that its consumer has refused.
     /// `is_last` says that no other part is still to be sent, and removes the event. The user of an
     /// `unread` gets no substitute, which a receiver that refuses them all would only refuse again.
-    pub fn give_up_part(
+    pub fn drop_part(
         &mut self,
         ctx: &Context<'_>,
         consumer: Consumer,
         stream: &StreamKey,
-        (offset, part): (Offset, usize),
+        offset: Offset,
+        part: usize,
         is_last: bool,
     ) {
         if let Some(event) = self.stored_event(ctx, consumer, stream, offset) {
@@ -147,7 +149,7 @@ impl<T> PartitionSet<T> {
 
     /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among
     /// them may get another one.
-    fn give_up(
+    fn replace_with_gap(
         &mut self,
         ctx: &Context<'_>,
         consumer: Consumer,
@@ -172,50 +174,54 @@ impl<T> PartitionSet<T> {
     ) {
         let partition = ctx.partition(stream);
         let machine = self.of(partition);
-        if let Some(copy) = machine.copy().filter(|_| machine.is_owner()) {
+        if let Some(replica) = machine.replica().filter(|_| machine.is_owner()) {
             let operations =
-                copy.give_up_operations(consumer, stream, dropped, ctx.config.feed.bytes_max);
+                replica.give_up_operations(consumer, stream, dropped, ctx.config.feed.bytes_max);
             self.apply(ctx, partition, operations);
             let count = dropped.events.iter().map(|event| event.parts()).sum();
-            let given_up = Effect::GivenUp(consumer, stream.clone(), count);
-            self.effects
-                .extend((consumer != Consumer::Readers).then_some(given_up));
+            if consumer != Consumer::Readers {
+                self.effects
+                    .push_back(Effect::EventsDropped(consumer, stream.clone(), count));
+            }
         }
     }
 
     /// Drops the events that a node with a full feed has chosen, if this node serves the partition.
     pub fn trim_feed(&mut self, ctx: &Context<'_>, trim: &FeedTrim) {
         let served = self.of(trim.partition).served();
-        for (stream, offsets) in served.map_or(Vec::new(), |(copy, _)| copy.trimmed_by(trim)) {
-            self.give_up(ctx, trim.consumer, &stream, offsets);
+        for (stream, offsets) in served.map_or(Vec::new(), |(replica, _)| replica.trimmed_by(trim))
+        {
+            self.replace_with_gap(ctx, trim.consumer, &stream, offsets);
         }
     }
 
     /// Drops the old events that this node sends nowhere. Events about removals, and gaps, stay for
-    /// as long as marks do.
+    /// as long as tombstones do.
     pub(super) fn expire_events(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let Some((copy, _)) = self.of(partition).served() else {
+        let Some((replica, _)) = self.of(partition).served() else {
             return;
         };
         let is_unserved = |consumer: &Consumer| !ctx.config.feed.filter.serves(*consumer);
         let age_ms = |event: &FeedEvent| ctx.unix_ms().saturating_sub(event.at.unix_ms());
         let mut expired = Vec::new();
         for consumer in Consumer::ALL.into_iter().filter(is_unserved) {
-            let goes = |event: &FeedEvent| {
+            let can_expire = |event: &FeedEvent| {
                 consumer == Consumer::Readers
                     || event.is_expendable()
                     || age_ms(event) >= ctx.config.absence_ms
             };
-            for (stream, lane) in copy.feed.lanes(consumer) {
+            for (stream, lane) in replica.feed.lanes(consumer) {
                 let old = lane
                     .iter()
-                    .filter(|(_, event)| age_ms(event) >= UNSENT_MS && goes(event));
+                    .filter(|(_, event)| age_ms(event) >= UNSENT_MS && can_expire(event));
                 let offsets: Vec<Offset> = old.map(|(offset, _)| *offset).collect();
-                expired.extend((!offsets.is_empty()).then(|| (consumer, stream.clone(), offsets)));
+                if !offsets.is_empty() {
+                    expired.push((consumer, stream.clone(), offsets));
+                }
             }
         }
         for (consumer, stream, offsets) in expired {
-            self.give_up(ctx, consumer, &stream, offsets);
+            self.replace_with_gap(ctx, consumer, &stream, offsets);
         }
     }
 
@@ -227,9 +233,9 @@ impl<T> PartitionSet<T> {
         let by_clock = ctx.unix_ms() * OFFSETS_PER_MS;
         if ctx.config.feed.filter.serves(Consumer::Archive)
             && let partition = ctx.partition(stream)
-            && let Some((copy, _)) = self.of(partition).accepting()
+            && let Some((replica, _)) = self.of(partition).accepting()
             // An end far below the clock shows that the partition has not skipped yet.
-            && copy.end() < by_clock / 2
+            && replica.end() < by_clock / 2
         {
             self.apply(ctx, partition, vec![Operation::SkipTo(by_clock)]);
         }

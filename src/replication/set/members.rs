@@ -1,8 +1,8 @@
-//! Changes the members of rooms, their read positions, and the indexes of users.
+//! Updates room memberships, read positions and each user's room index.
 //!
-//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if
-//! this node does not serve the partition now, and one that writes fails with
-//! [`Outcome::Unreachable`] if too few replicas follow. A function that fails has changed nothing.
+//! Unless noted otherwise, methods fail with [`Outcome::NotOwner`] or [`Outcome::Busy`] if this
+//! node is not currently serving the partition. Writes also fail with [`Outcome::Unreachable`] if
+//! too few replicas are available. A failed call has no effect.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use ringpost_chat::{
 };
 use ringpost_cluster::ring::PartitionId;
 
-use super::removal::{finish_removal, is_repeat};
+use super::removal::{finish_removal, is_retry};
 use super::{PartitionSet, rejection, writable};
 use crate::context::Context;
 use crate::conversation::Conversation;
@@ -50,74 +50,76 @@ pub enum ReadError {
 #[derive(Debug, Clone, Copy)]
 pub struct UserIndex<'a> {
     user: &'a UserId,
-    copy: &'a PartitionLog,
+    replica: &'a PartitionLog,
 }
 
 impl<'a> UserIndex<'a> {
     /// Returns the rooms by name, each with the version of the membership.
     pub fn rooms(&self) -> impl Iterator<Item = (&'a RoomName, Version)> + use<'a> {
-        self.copy.rooms_of(self.user)
+        self.replica.rooms_of(self.user)
     }
 
     /// Returns the number of rooms.
     pub fn count(&self) -> usize {
-        self.copy.count_live(&self.user.into())
+        self.replica.count_live(&self.user.into())
     }
 
     /// Returns true if the index has this room.
     pub fn has(&self, room: &RoomName) -> bool {
         let inbox = StreamKey::from(self.user);
-        let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
+        let state = self.replica.keyed(&inbox, &Key::Room(room.clone()));
         state.is_some_and(|state| {
-            !state.value.is_mark() && Some(state.version) > self.copy.erased(&inbox)
+            !state.value.is_mark() && Some(state.version) > self.replica.erased(&inbox)
         })
     }
 
-    /// Returns the highest version that the index has for a room, or in its mark "all rooms".
+    /// Returns the highest version that the index has for a room, or in its tombstone "all rooms".
     pub fn version(&self, room: &RoomName) -> Version {
         let inbox = StreamKey::from(self.user);
-        let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
+        let state = self.replica.keyed(&inbox, &Key::Room(room.clone()));
         state
             .map(|state| state.version)
-            .max(self.copy.erased(&inbox))
+            .max(self.replica.erased(&inbox))
             .unwrap_or_default()
     }
 
-    /// Returns the memberships that still have to be removed because the mark "all rooms" covers
-    /// them; see [`PartitionSet::covered_rooms`].
+    /// Returns the memberships that still have to be removed because the tombstone "all rooms"
+    /// covers them; see [`PartitionSet::covered_rooms`].
     pub fn covered(&self) -> impl Iterator<Item = IndexChange> + use<'a> {
         let user = self.user;
-        self.copy
+        self.replica
             .covered(Offset::MAX)
             .filter(move |change| change.user == *user)
     }
 
     /// Returns true if the node has memory for this room in the index.
     pub fn has_space_for(&self, room: &RoomName) -> bool {
-        self.copy.check_fits(size_of_member(room.as_str())).is_ok()
+        self.replica
+            .check_fits(size_of_member(room.as_str()))
+            .is_ok()
     }
 }
 
-/// Returns the copy of a partition that [`writable`] has accepted in this step.
-fn owner_copy<T>(machine: &Partition<T>) -> &PartitionLog {
-    machine.copy().expect("an owner has a copy")
+/// Returns the replica of a partition that [`writable`] has accepted in this step.
+fn owner_replica<T>(machine: &Partition<T>) -> &PartitionLog {
+    machine.replica().expect("an owner always has a replica")
 }
 
 /// Checks the limit of members and the budget for an update as a whole.
 fn admit(
-    copy: &PartitionLog,
+    replica: &PartitionLog,
     room: &StreamKey,
     update: &MemberUpdate,
     members_max: usize,
 ) -> Result<(), Outcome> {
-    let is_member = |user: &&UserId| copy.member(room, user).is_some();
+    let is_member = |user: &&UserId| replica.member(room, user).is_some();
     let new: BTreeSet<_> = update.add.iter().filter(|user| !is_member(user)).collect();
     let gone: BTreeSet<_> = update.remove.iter().filter(is_member).collect();
-    if new.len() > gone.len() && copy.count_live(room) + new.len() - gone.len() > members_max {
+    if new.len() > gone.len() && replica.count_live(room) + new.len() - gone.len() > members_max {
         return Err(Outcome::TooMany);
     }
     let all = update.add.iter().chain(&update.remove);
-    let unknown = all.filter(|user| copy.keyed(room, &Key::Member((*user).clone())).is_none());
+    let unknown = all.filter(|user| replica.keyed(room, &Key::Member((*user).clone())).is_none());
     let data = update.add.len() * update.grant.data.as_ref().map_or(0, Data::size);
     match unknown
         .map(|user| size_of_member(user.as_str()))
@@ -125,7 +127,7 @@ fn admit(
         + data
     {
         0 => Ok(()),
-        bytes => copy.check_fits(bytes),
+        bytes => replica.check_fits(bytes),
     }
 }
 
@@ -148,10 +150,10 @@ impl<T> PartitionSet<T> {
         room: &RoomName,
     ) -> Option<Conversation<'_>> {
         let machine = self.of(ctx.view.partition(room.as_str()));
-        let ((copy, committed), log) = machine.served().zip(machine.member_log())?;
+        let ((replica, committed), log) = machine.served().zip(machine.member_log())?;
         Some(Conversation {
             room: StreamKey::Room(room.clone()),
-            copy,
+            replica,
             log,
             committed,
         })
@@ -166,7 +168,7 @@ impl<T> PartitionSet<T> {
         key: &StreamKey,
     ) -> Option<Conversation<'_>> {
         match key {
-            StreamKey::Room(room) if served.copy.members_changed(key) > 0 => {
+            StreamKey::Room(room) if served.replica.members_changed(key) > 0 => {
                 self.live_conversation(ctx, room)
             }
             _ => None,
@@ -190,17 +192,19 @@ impl<T> PartitionSet<T> {
         let stream = StreamKey::Room(room.clone());
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
-            let (copy, _) = writable(ctx, partition, machine)?;
-            admit(copy, &stream, update, ctx.config.room_members_max)?;
-            let version = copy.next_version(step.clock.max(update.above.next()));
-            let removal = |user| match copy.member(&stream, user) {
+            let (replica, _) = writable(ctx, partition, machine)?;
+            admit(replica, &stream, update, ctx.config.room_members_max)?;
+            let version = replica.next_version(step.clock.max(update.above.next()));
+            let removal = |user| match replica.member(&stream, user) {
                 Some(later) if update.only_up_to.is_some_and(|bound| later.version > bound) => {
-                    copy.add_member_operation(&stream, user, &Grant::default(), later.version)
+                    replica.add_member_operation(&stream, user, &Grant::default(), later.version)
                 }
                 // A removal with a bound gets that version instead of a new one, so that a later
                 // addition which is still on its way wins over it.
                 _ => {
-                    let known = copy.index_change(room, user).map(|change| change.version);
+                    let known = replica
+                        .index_change(room, user)
+                        .map(|change| change.version);
                     let bound = update
                         .only_up_to
                         .map(|bound| bound.max(known.unwrap_or(bound)));
@@ -209,17 +213,20 @@ impl<T> PartitionSet<T> {
             };
             let mut operations: Vec<_> = update.remove.iter().map(removal).collect();
             if !update.add.is_empty() {
-                operations.extend(copy.start_tally_operation(&stream, version));
+                operations.extend(replica.start_tally_operation(&stream, version));
             }
             machine.append_all(step, &operations);
             let addition = |user| {
-                owner_copy(machine).add_member_operation(&stream, user, &update.grant, version)
+                owner_replica(machine).add_member_operation(&stream, user, &update.grant, version)
             };
             let operations: Vec<_> = update.add.iter().map(addition).collect();
             machine.append_all(step, &operations);
-            let (copy, users) = (owner_copy(machine), update.add.iter().chain(&update.remove));
-            let changes = users.filter_map(|user| copy.index_change(room, user));
-            let (to, end) = (waiter(changes.collect()), copy.end());
+            let (replica, users) = (
+                owner_replica(machine),
+                update.add.iter().chain(&update.remove),
+            );
+            let changes = users.filter_map(|user| replica.index_change(room, user));
+            let (to, end) = (waiter(changes.collect()), replica.end());
             if update.remove.is_empty() {
                 machine.wait(step, to, vec![(end, Outcome::Done)]);
             } else {
@@ -231,11 +238,11 @@ impl<T> PartitionSet<T> {
 
     /// Removes the members, the data and all committed messages of a room. The members become
     /// [pending](Self::pending_changes) removals. `waiter` gets the numbers of messages and of
-    /// members. The sender that it returns is answered once enough disks have the marks. A repeat,
-    /// which has a known `id`, removes nothing.
+    /// members. The sender that it returns is answered once enough disks have the tombstones. A
+    /// repeat, which has a known `id`, removes nothing.
     ///
     /// # Errors
-    /// Also [`Outcome::NodeFull`] if the marks free nothing and have no space.
+    /// Also [`Outcome::NodeFull`] if the tombstones free nothing and have no space.
     pub fn erase_room(
         &mut self,
         ctx: &Context<'_>,
@@ -246,21 +253,21 @@ impl<T> PartitionSet<T> {
         let stream = StreamKey::Room(room.clone());
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
-            let (copy, committed) = writable(ctx, partition, machine)?;
-            if is_repeat(machine, id) {
+            let (replica, committed) = writable(ctx, partition, machine)?;
+            if is_retry(machine, id) {
                 let end = finish_removal(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, 0), end);
                 return Ok(());
             }
-            let entries = copy.messages(&stream);
+            let entries = replica.messages(&stream);
             let messages = entries
                 .take_while(|entry| entry.offset <= committed)
                 .count();
-            let members = copy.count_live(&stream);
-            if messages + members == 0 && copy.erased(&stream).is_none() {
-                copy.check_fits(2 * size_of_member(room.as_str()))?;
+            let members = replica.count_live(&stream);
+            if messages + members == 0 && replica.erased(&stream).is_none() {
+                replica.check_fits(2 * size_of_member(room.as_str()))?;
             }
-            let has_data = copy.keyed(&stream, &Key::Data).is_some();
+            let has_data = replica.keyed(&stream, &Key::Data).is_some();
             machine.put(step, &stream, Key::Members, Value::Removed);
             if has_data {
                 machine.put(step, &stream, Key::Data, Value::Removed);
@@ -286,21 +293,21 @@ impl<T> PartitionSet<T> {
         let stream = StreamKey::Room(room.clone());
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
-            let (copy, committed) =
+            let (replica, committed) =
                 writable(ctx, partition, machine).map_err(ReadError::Rejected)?;
-            let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
-            let through = copy.read_at(copy.with_epoch(position), committed);
+            let before = replica.member(&stream, user).ok_or(ReadError::NotMember)?;
+            let through = replica.read_at(replica.with_epoch(position), committed);
             let through = through.ok_or(ReadError::UnknownPosition)?;
-            if let Some(operation) = copy.read_operation(&stream, user, through) {
+            if let Some(operation) = replica.read_operation(&stream, user, through) {
                 machine.append(step, &operation);
             }
-            let copy = owner_copy(machine);
-            let read = copy.member(&stream, user).unwrap_or(before).read;
-            let offset = copy.keyed_offset(&stream, &Key::Member(user.clone()));
+            let replica = owner_replica(machine);
+            let read = replica.member(&stream, user).unwrap_or(before).read;
+            let offset = replica.keyed_offset(&stream, &Key::Member(user.clone()));
             // Do not wait for an operation that is committed already. A replica that is being
             // filled may lack it, and the outcome would then be unknown.
             let offset = if offset > committed { offset } else { 0 };
-            let to = waiter(copy.history().position(read));
+            let to = waiter(replica.history().position(read));
             machine.wait(step, to, vec![(offset, Outcome::Done)]);
             Ok(())
         })
@@ -308,23 +315,23 @@ impl<T> PartitionSet<T> {
 
     /// Lets the conversations of a partition count again, if a loss has taken their tallies.
     pub(super) fn restart_tallies(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        if let Some((copy, _)) = self.of(partition).served() {
-            let operations = copy.missing_tally_operations(ctx.clock());
+        if let Some((replica, _)) = self.of(partition).served() {
+            let operations = replica.missing_tally_operations(ctx.clock());
             self.apply(ctx, partition, operations);
         }
     }
 
-    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last
-    /// committed offset.
-    fn copies_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
+    /// Returns the served replicas that [need repair](PartitionLog::needs_repair), each with its
+    /// last committed offset.
+    fn replicas_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
         self.repairing.iter().filter_map(|id| self.of(*id).served())
     }
 
     /// Returns the committed changes of members that their users' indexes are not known to have, in
     /// all partitions that this node serves. It takes time only for those that the caller takes.
     pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
-        self.copies_to_repair()
-            .flat_map(|(copy, committed)| copy.pending(committed))
+        self.replicas_to_repair()
+            .flat_map(|(replica, committed)| replica.pending(committed))
     }
 
     /// Returns the committed memberships of a partition by room and user, from the first one or
@@ -338,8 +345,8 @@ impl<T> PartitionSet<T> {
         let after =
             after.map(|(room, user)| (StreamKey::Room(room.clone()), Key::Member(user.clone())));
         let served = self.of(partition).served().into_iter();
-        served.flat_map(move |(copy, committed)| {
-            let entries = copy.keyed_entries(after.as_ref());
+        served.flat_map(move |(replica, committed)| {
+            let entries = replica.keyed_entries(after.as_ref());
             // Each read also changes the entry, so an uncommitted offset does not mean an
             // uncommitted membership. Only a pending one can be that.
             let entries = entries.filter(move |entry| {
@@ -347,7 +354,7 @@ impl<T> PartitionSet<T> {
                     || matches!(&entry.state.value, Value::Member(record) if !record.is_pending)
             });
             entries.filter_map(|entry| match (&entry.stream, &entry.key) {
-                (StreamKey::Room(room), Key::Member(user)) => copy
+                (StreamKey::Room(room), Key::Member(user)) => replica
                     .index_change(room, user)
                     .filter(|change| change.is_member),
                 _ => None,
@@ -362,10 +369,10 @@ impl<T> PartitionSet<T> {
         for changes in changes.chunk_by(|one, next| one.room == next.room) {
             let partition = ctx.view.partition(changes[0].room.as_str());
             let machine = self.of(partition);
-            if let Some((copy, _)) = machine.served().and(machine.accepting()) {
+            if let Some((replica, _)) = machine.served().and(machine.accepting()) {
                 let operations = changes
                     .iter()
-                    .filter_map(|change| copy.clear_pending_operation(change));
+                    .filter_map(|change| replica.clear_pending_operation(change));
                 self.apply(ctx, partition, operations.collect());
             }
         }
@@ -379,8 +386,8 @@ impl<T> PartitionSet<T> {
     ) -> Result<UserIndex<'a>, Outcome> {
         let partition = ctx.view.partition(user.as_str());
         let served = self.of(partition).served();
-        let (copy, _) = served.ok_or_else(|| rejection(ctx, partition))?;
-        Ok(UserIndex { user, copy })
+        let (replica, _) = served.ok_or_else(|| rejection(ctx, partition))?;
+        Ok(UserIndex { user, replica })
     }
 
     /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the
@@ -402,23 +409,23 @@ impl<T> PartitionSet<T> {
                 return Err(Outcome::NotOwner);
             }
             for change in changes {
-                if let Some(operation) = owner_copy(machine).index_operation(change) {
+                if let Some(operation) = owner_replica(machine).index_operation(change) {
                     machine.append(step, &operation);
                 }
             }
             // A repeat adds nothing, but has to wait for the commit of the first attempt.
-            let end = Some(owner_copy(machine).end()).filter(|end| *end > committed);
+            let end = Some(owner_replica(machine).end()).filter(|end| *end > committed);
             machine.wait(step, waiter(), vec![(end.unwrap_or(0), Outcome::Done)]);
             Ok(())
         })
     }
 
-    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that
-    /// it returns is answered once enough disks have the mark. A repeat, which has a known `id`,
-    /// leaves the mark as it is.
+    /// Sets a user's tombstone "all rooms". `waiter` gets the removals that it asks for. The sender
+    /// that it returns is answered once enough disks have the tombstone. A repeat, which has a
+    /// known `id`, leaves the tombstone as it is.
     ///
     /// # Errors
-    /// Also [`Outcome::NodeFull`] if the mark frees nothing and has no space.
+    /// Also [`Outcome::NodeFull`] if the tombstone frees nothing and has no space.
     pub fn erase_index(
         &mut self,
         ctx: &Context<'_>,
@@ -429,27 +436,27 @@ impl<T> PartitionSet<T> {
         let inbox = StreamKey::from(user);
         let partition = ctx.partition(&inbox);
         self.change(ctx, partition, |machine, step| {
-            let (copy, _) = writable(ctx, partition, machine)?;
-            if !is_repeat(machine, id) {
-                if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
-                    copy.check_fits(size_of_member(user.as_str()))?;
+            let (replica, _) = writable(ctx, partition, machine)?;
+            if !is_retry(machine, id) {
+                if replica.count_live(&inbox) == 0 && replica.erased(&inbox).is_none() {
+                    replica.check_fits(size_of_member(user.as_str()))?;
                 }
                 let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
                 put.ok_or(Outcome::Busy)?;
             }
             let offset = finish_removal(machine, step, id)?;
-            let copy = owner_copy(machine);
-            let to = waiter(UserIndex { user, copy }.covered().collect());
+            let replica = owner_replica(machine);
+            let to = waiter(UserIndex { user, replica }.covered().collect());
             machine.wait_for_disks(step, to, offset);
             Ok(())
         })
     }
 
-    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node
-    /// serves. Each is a removal to ask the room for, with the version for
+    /// Returns the entries that committed tombstones "all rooms" cover, in all partitions that this
+    /// node serves. Each is a removal to ask the room for, with the version for
     /// [`MemberUpdate::only_up_to`].
     pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
-        self.copies_to_repair()
-            .flat_map(|(copy, committed)| copy.covered(committed))
+        self.replicas_to_repair()
+            .flat_map(|(replica, committed)| replica.covered(committed))
     }
 }

@@ -1,4 +1,4 @@
-//! Serves readers: finds the offset from which they read on, and builds pages of history.
+//! The read path: resolves the offset at which a reader resumes, and builds history pages.
 
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
@@ -79,12 +79,14 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         key: &StreamKey,
         before: Option<Position>,
-        (count, bytes_max): (usize, usize),
+        count: usize,
+        bytes_max: usize,
         viewer: Viewer<'_>,
     ) -> Result<StreamHistory, Outcome> {
         let served = self.served_or_rejection(ctx, key)?;
-        let wanted = before.map(|at| served.copy.with_epoch(at));
-        let before = wanted.filter(|at| served.is_ahead(*at) || served.copy.history().knows(*at));
+        let wanted = before.map(|at| served.replica.with_epoch(at));
+        let before =
+            wanted.filter(|at| served.is_ahead(*at) || served.replica.history().knows(*at));
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
         let stream = served.stream.into_iter();
@@ -120,7 +122,8 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         key: &StreamKey,
         name: &MessageName,
-        (count, bytes_max): (usize, usize),
+        count: usize,
+        bytes_max: usize,
         viewer: Viewer<'_>,
     ) -> Result<StreamHistory, Outcome> {
         let served = self.served_or_rejection(ctx, key)?;
@@ -136,7 +139,7 @@ impl<T> PartitionSet<T> {
         let sizes = later().map(|entry| entry.shown(served.committed, viewer.user).size());
         let (taken, bytes_max) = later_half(sizes, count, bytes_max);
         let before = later().nth(taken).map(|next| served.position(next.offset));
-        self.latest(ctx, key, before, (count, bytes_max), viewer)
+        self.latest(ctx, key, before, count, bytes_max, viewer)
     }
 
     /// Like [`Self::served`], but returns the outcome for the request if this node does not serve
@@ -153,12 +156,12 @@ impl<T> PartitionSet<T> {
     /// Returns a stream that this node serves, or `None` while its readers have to subscribe again.
     pub fn served(&self, ctx: &Context<'_>, key: &StreamKey) -> Option<Served<'_>> {
         let partition = ctx.partition(key);
-        let (copy, committed) = self.of(partition).served()?;
+        let (replica, committed) = self.of(partition).served()?;
         let is_open = !self.opened.contains(&partition);
         is_open.then(|| Served {
-            copy,
-            stream: copy.stream(key),
-            amendments: copy.amendments(key),
+            replica,
+            stream: replica.stream(key),
+            amendments: replica.amendments(key),
             committed,
             viewer: Viewer::default(),
         })

@@ -1,4 +1,5 @@
-//! Sets marks of removal, and applies the node's index of marks about senders.
+//! Removes messages by writing tombstones, and applies the node-wide index of sender tombstones to
+//! each partition.
 
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
@@ -14,24 +15,24 @@ use crate::context::Context;
 use crate::machine::Partition;
 use crate::step::Step;
 
-/// Marks about senders may exceed the node's budget by 1/16.
+/// Sender tombstones may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;
 
-/// The messages that a mark of removal covers.
+/// The messages that a tombstone covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MarkScope {
-    /// All that are committed, by a mark with a new version.
+pub enum TombstoneScope {
+    /// All that are committed, by a tombstone with a new version.
     Committed {
-        /// The mark gets a higher version than this one.
+        /// The tombstone gets a higher version than this one.
         above: Version,
         /// If the partition remembers this id, the removal is a repeat and covers nothing more.
         id: Option<MessageKey>,
     },
-    /// Those up to the version of an earlier mark.
+    /// Those up to the version of an earlier tombstone.
     UpTo(Version),
 }
 
-impl MarkScope {
+impl TombstoneScope {
     /// All committed messages, whether or not the removal is a repeat.
     pub const ALL: Self = Self::Committed {
         above: Version(0),
@@ -40,70 +41,73 @@ impl MarkScope {
 }
 
 /// Returns true if a removal with this id has been carried out, within `--dedupe-window`.
-pub(super) fn is_repeat<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bool {
+pub(super) fn is_retry<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bool {
     machine
-        .copy()
+        .replica()
         .zip(id)
-        .is_some_and(|(copy, id)| copy.accepted(&id).is_some())
+        .is_some_and(|(replica, id)| replica.accepted(&id).is_some())
 }
 
-/// Appends the id of a removal after its marks, and returns the offset for which the answer has to
-/// wait. So every later owner recognises the repeat of a removal that has been answered.
+/// Appends the id of a removal after its tombstones, and returns the offset for which the answer
+/// has to wait. So every later owner recognizes the repeat of a removal that has been answered.
 pub(super) fn finish_removal<T>(
     machine: &mut Partition<T>,
     step: &mut Step<'_, T>,
     id: Option<MessageKey>,
 ) -> Result<Offset, Outcome> {
     let offset = match id {
-        None => machine.copy().map(PartitionLog::end),
+        None => machine.replica().map(PartitionLog::end),
         // A repeat needs an operation to wait for, because the first try may not be on enough disks
         // yet. Remembering the id again would extend its dedupe window.
-        Some(_) if is_repeat(machine, id) => machine.append(step, &Operation::Barrier),
+        Some(_) if is_retry(machine, id) => machine.append(step, &Operation::Barrier),
         Some(id) => machine.append(step, &Operation::RememberId(id, None)),
     };
     offset.ok_or(Outcome::Busy)
 }
 
 impl<T> PartitionSet<T> {
-    /// Sets a mark of removal, and removes the messages of the stream that it is about and covers.
-    /// `waiter` gets their number and the mark's version. The sender that it returns is answered
-    /// once enough disks have the mark.
+    /// Sets a tombstone, and removes the messages of the stream that it is about and covers.
+    /// `waiter` gets their number and the tombstone's version. The sender that it returns is
+    /// answered once enough disks have the tombstone.
     ///
     /// # Errors
     /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now,
-    /// [`Outcome::Unreachable`] if too few replicas follow, and [`Outcome::NodeFull`] if the mark
-    /// frees nothing and has no space. Nothing is removed then.
+    /// [`Outcome::Unreachable`] if too few replicas follow, and [`Outcome::NodeFull`] if the
+    /// tombstone frees nothing and has no space. Nothing is removed then.
     pub fn remove(
         &mut self,
         ctx: &Context<'_>,
         stream: &StreamKey,
         key: Key,
-        scope: MarkScope,
+        scope: TombstoneScope,
         waiter: impl FnOnce(u64, Version) -> T,
     ) -> Result<(), Outcome> {
         let partition = ctx.partition(stream);
         self.change(ctx, partition, |machine, step| {
-            let (copy, committed) = writable(ctx, partition, machine)?;
+            let (replica, committed) = writable(ctx, partition, machine)?;
             let (id, is_covered): (_, &dyn Fn(&Entry) -> bool) = match scope {
-                MarkScope::Committed { id, .. } => (id, &|entry| entry.offset <= committed),
-                MarkScope::UpTo(version) => (None, &move |entry| entry.version <= version),
+                TombstoneScope::Committed { id, .. } => (id, &|entry| entry.offset <= committed),
+                TombstoneScope::UpTo(version) => (None, &move |entry| entry.version <= version),
             };
-            if is_repeat(machine, id) {
-                // Answer with the version of the present mark. If that is from a later removal,
-                // that removal has asked for all that it covers anyway.
-                let version = copy.keyed(stream, &key).map(|mark| mark.version);
+            if is_retry(machine, id) {
+                // Answer with the version of the present tombstone. If that is from a later
+                // removal, that removal has asked for all that it covers anyway.
+                let version = replica
+                    .keyed(stream, &key)
+                    .map(|tombstone| tombstone.version);
                 let offset = finish_removal(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, version.unwrap_or_default()), offset);
                 return Ok(());
             }
-            let covered = copy.messages(stream).filter(|entry| is_covered(entry));
+            let covered = replica.messages(stream).filter(|entry| is_covered(entry));
             let count = covered.filter(|entry| key.is_about(&entry.message)).count();
             let is_new = count == 0
-                && copy.keyed(stream, &key).is_none()
-                && !copy.replaces_marks(stream, &key);
-            let bytes = copy.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
-            // A mark about a sender frees nothing by itself, but the search that follows it may
-            // free much. So a full node still accepts it, from a reserve.
+                && replica.keyed(stream, &key).is_none()
+                && !replica.replaces_marks(stream, &key);
+            let bytes =
+                replica.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
+            // A sender tombstone frees nothing by itself, but the search that follows it may free
+            // much. So a full node still accepts it, from a reserve.
             let bytes_max = ctx.config.node_bytes_max;
             let reserve = if key == Key::Sent {
                 bytes_max / SENT_RESERVE
@@ -115,21 +119,21 @@ impl<T> PartitionSet<T> {
             }
             let stream = stream.clone();
             let (version, operation) = match scope {
-                MarkScope::Committed { above, .. } => {
-                    let version = copy.next_version(step.clock.max(above.next()));
-                    let mark = Operation::Put {
+                TombstoneScope::Committed { above, .. } => {
+                    let version = replica.next_version(step.clock.max(above.next()));
+                    let tombstone = Operation::Put {
                         stream,
                         key,
                         state: Versioned::removed(version),
                         through: committed,
                     };
-                    (version, mark)
+                    (version, tombstone)
                 }
-                MarkScope::UpTo(version) => {
-                    let mark =
-                        copy.put_if_newer_operation(stream, key, &Versioned::removed(version));
-                    // If the stream has the mark already, that may not be on enough disks yet.
-                    (version, mark.unwrap_or(Operation::Barrier))
+                TombstoneScope::UpTo(version) => {
+                    let tombstone =
+                        replica.put_if_newer_operation(stream, key, &Versioned::removed(version));
+                    // If the stream has the tombstone already, that may not be on enough disks yet.
+                    (version, tombstone.unwrap_or(Operation::Barrier))
                 }
             };
             machine.append(step, &operation).ok_or(Outcome::Busy)?;
@@ -137,35 +141,37 @@ impl<T> PartitionSet<T> {
             machine.wait_for_disks(step, waiter(count as u64, version), offset);
             Ok(())
         })?;
-        self.fold_reactions_soon(ctx, stream);
+        self.compact_reactions_soon(ctx, stream);
         Ok(())
     }
 
-    /// Adds the marks about senders in a partition's inboxes to the node's index.
-    pub(super) fn index_sent_marks(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let (now, left_ms) = (millis(ctx.now), ctx.config.sent_marks_ms(ctx.rules));
-        let copy = self.of(partition).copy();
-        let new = copy.map_or(Vec::new(), |copy| ctx.sent.add_from(now, copy, left_ms));
+    /// Adds the sender tombstones in a partition's inboxes to the node's index.
+    pub(super) fn index_sender_tombstones(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let (now, left_ms) = (millis(ctx.now), ctx.config.sender_tombstones_ms(ctx.rules));
+        let replica = self.of(partition).replica();
+        let new = replica.map_or(Vec::new(), |replica| {
+            ctx.sent.add_from(now, replica, left_ms)
+        });
         if !new.is_empty() {
             self.effects.push_back(Effect::SentMarks(new));
         }
     }
 
-    /// Removes the messages that the node's index of marks covers from all partitions that this
-    /// node serves.
+    /// Removes the messages that the node's index of tombstones covers from all partitions that
+    /// this node serves.
     pub fn remove_sent(&mut self, ctx: &Context<'_>) {
         self.ids().for_each(|id| self.remove_sent_from(ctx, id));
     }
 
     pub(super) fn remove_sent_from(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let Some((copy, _)) = self.of(partition).served() else {
+        let Some((replica, _)) = self.of(partition).served() else {
             return;
         };
-        let needed = ctx.sent.needed_by(copy).into_iter();
-        let mark = |((stream, key), version)| {
-            copy.put_if_newer_operation(stream, key, &Versioned::removed(version))
+        let needed = ctx.sent.needed_by(replica).into_iter();
+        let tombstone = |((stream, key), version)| {
+            replica.put_if_newer_operation(stream, key, &Versioned::removed(version))
         };
-        let operations = needed.filter_map(mark).collect();
+        let operations = needed.filter_map(tombstone).collect();
         self.apply(ctx, partition, operations);
     }
 }

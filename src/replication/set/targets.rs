@@ -1,8 +1,8 @@
-//! Looks up the archived messages that edits, deletes and reactions are about.
+//! Looks up the archived messages that edits, deletes and reactions refer to.
 //!
-//! An owner cannot wait for a database. So it answers such a change with `Busy`, and asks for the
-//! message to be looked up. The sender's queue repeats the change until the answer is there, which
-//! also keeps the order of that sender's messages.
+//! An owner cannot block on a database query, so it rejects such a change with `Busy` and starts a
+//! lookup. The send queue retries the change until the result is available, which also preserves
+//! the order of that sender's messages.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const LOOKUPS_MAX: usize = 256;
 /// Maximum number of those that one [account](UserId::account) has, or all backends together.
 const SENDER_LOOKUPS_MAX: usize = 64;
 /// Time after which a lookup is forgotten, because its change was not repeated.
-const KEPT_MS: Millis = 5000;
+const RETENTION_MS: Millis = 5000;
 
 /// Asks for the last archived message with a name.
 #[derive(Debug, Clone)]
@@ -33,12 +33,12 @@ pub struct Lookup {
 #[derive(Debug)]
 struct PendingLookup {
     at_ms: Millis,
-    /// The end of the copy at that time. The answer has the changes up to there.
+    /// The end of the replica at that time. The answer has the changes up to there.
     since: Offset,
     target: MessageName,
     /// The account of [`Lookup::user`]. The anonymous clients of one address share one.
     account: Option<UserId>,
-    answer: Option<Result<MessageRecord, Outcome>>,
+    result: Option<Result<MessageRecord, Outcome>>,
 }
 
 /// The lookups of a shard.
@@ -53,12 +53,7 @@ impl ArchivedTargets {
     /// Starts a lookup, unless its change has one. A change that is not next in its sender's queue
     /// may use only half of the sender's limit, so that later changes cannot block the one that
     /// they wait for.
-    pub(super) fn look_up(
-        &mut self,
-        (now, since): (Millis, Offset),
-        lookup: Lookup,
-        is_next: bool,
-    ) {
+    pub(super) fn look_up(&mut self, now: Millis, since: Offset, lookup: Lookup, is_next: bool) {
         if self.by_change.len() >= LOOKUPS_MAX || self.by_change.contains_key(&lookup.change) {
             return;
         }
@@ -73,7 +68,7 @@ impl ArchivedTargets {
                 since,
                 target: lookup.target.clone(),
                 account,
-                answer: None,
+                result: None,
             };
             self.by_change.insert(lookup.change, started);
             self.new.push(lookup);
@@ -82,33 +77,38 @@ impl ArchivedTargets {
 
     /// Keeps the answer to a lookup. After [`Outcome::Busy`] the next
     /// repeat starts another one.
-    pub fn answer(&mut self, change: MessageKey, answer: Result<MessageRecord, Outcome>) {
-        if answer == Err(Outcome::Busy) {
+    pub fn complete(&mut self, change: MessageKey, result: Result<MessageRecord, Outcome>) {
+        if result == Err(Outcome::Busy) {
             self.by_change.remove(&change);
         } else if let Some(started) = self.by_change.get_mut(&change) {
-            started.answer = Some(answer);
+            started.result = Some(result);
         }
     }
 
-    /// Takes the answer for a change, and the offset at which its lookup began. It is [`Outcome::Busy`] while there is none.
+    /// Takes the answer for a change, and the offset at which its lookup began. It is
+    /// [`Outcome::Busy`] while there is none.
     pub(super) fn take(
         &mut self,
         change: MessageKey,
         target: &MessageName,
     ) -> Result<(MessageRecord, Offset), Outcome> {
         let started = self.by_change.get_mut(&change).ok_or(Outcome::Busy)?;
-        let answer = started.answer.take().ok_or(Outcome::Busy)?;
-        let answer = answer.map(|record| (record, started.since));
+        let result = started.result.take().ok_or(Outcome::Busy)?;
+        let result = result.map(|record| (record, started.since));
         // A sender may have given one id to two changes.
-        let is_right = started.target == *target;
+        let is_same_target = started.target == *target;
         self.by_change.remove(&change);
-        if is_right { answer } else { Err(Outcome::Busy) }
+        if is_same_target {
+            result
+        } else {
+            Err(Outcome::Busy)
+        }
     }
 
     /// Forgets old lookups.
     pub(super) fn expire(&mut self, now: Millis) {
         self.by_change
-            .retain(|_, started| now < started.at_ms + KEPT_MS);
+            .retain(|_, started| now < started.at_ms + RETENTION_MS);
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_anonymous_clients_of_one_address_share_the_lookups_of_one_user() {
+    fn anonymous_clients_from_one_address_share_a_lookup_limit() {
         let lookup = |address: u64, number: u8| {
             let user = UserId::anonymous(address, number.into());
             Lookup {
@@ -129,10 +129,10 @@ mod tests {
         };
         let mut targets = ArchivedTargets::default();
         for number in 1..=u8::MAX {
-            targets.look_up((0, 0), lookup(1, number), true);
+            targets.look_up(0, 0, lookup(1, number), true);
         }
         assert_eq!(targets.new.len(), SENDER_LOOKUPS_MAX);
-        targets.look_up((0, 0), lookup(2, 0), true);
+        targets.look_up(0, 0, lookup(2, 0), true);
         assert_eq!(targets.new.len(), SENDER_LOOKUPS_MAX + 1);
     }
 }

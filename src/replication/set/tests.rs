@@ -21,7 +21,7 @@ use ringpost_messaging::auth::access::Rules;
 use super::*;
 use crate::context::PartitionConfig;
 use crate::placement::{Owners, Placement};
-use crate::{Follow, IfBehind, LocalDisk, Order};
+use crate::{Command, Follow, IfBehind, LocalDisk};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -116,7 +116,7 @@ impl World {
 
     fn partitions(&self) -> PartitionSet<()> {
         let me = Process::from(&self.view.members[0]);
-        let mut partitions = PartitionSet::new(me, (0, 1), &self.budget, self.view.partitions);
+        let mut partitions = PartitionSet::new(me, 0, 1, &self.budget, self.view.partitions);
         partitions.update(&self.context(), true);
         partitions
     }
@@ -134,7 +134,7 @@ impl World {
             owners: &self.owners,
             config: &self.config,
             rules: &self.rules,
-            disk: LocalDisk::Usual,
+            disk: LocalDisk::Normal,
         }
     }
 }
@@ -144,19 +144,19 @@ fn effects(partitions: &mut PartitionSet<()>) -> Vec<Effect<()>> {
 }
 
 #[test]
-fn the_zones_of_the_view_decide_which_node_stands_in_for_a_silent_one() {
+fn zones_determine_the_replacement_for_an_unresponsive_node() {
     let mut world = World::new(&["n1", "n2", "n3", "n4"]);
     for (member, zone) in world.view.members.iter_mut().zip(["a", "b", "a", "b"]) {
         member.zone = ZoneName::new(zone).ok();
     }
     world.placement = placement(&world.view);
     let all = &world.placement.processes;
-    let wanted = members(&world.context(), all, &[]).wanted_without(&[all[1]]);
-    assert_eq!(wanted, [all[0], all[3]]);
+    let desired = members(&world.context(), all, &[]).desired_without(&[all[1]]);
+    assert_eq!(desired, [all[0], all[3]]);
 }
 
 #[test]
-fn a_message_its_id_and_its_low_watermark_are_forgotten_in_time() {
+fn messages_ids_and_low_watermarks_expire_on_time() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     let user = UserId::new("alice").unwrap();
@@ -185,19 +185,22 @@ fn a_message_its_id_and_its_low_watermark_are_forgotten_in_time() {
                 _ => 0,
             });
         expired += counts.sum::<usize>();
-        let copy = partitions.of(partition).copy().unwrap();
-        seconds.push((copy.stream(&inbox).is_some(), copy.accepted(&key).is_some()));
+        let replica = partitions.of(partition).replica().unwrap();
+        seconds.push((
+            replica.stream(&inbox).is_some(),
+            replica.accepted(&key).is_some(),
+        ));
     }
     let last = |is_there: fn(&(bool, bool)) -> bool| seconds.iter().rposition(is_there).unwrap();
     assert_eq!(expired, 1);
     assert!((19..23).contains(&last(|(message, _)| *message)));
     assert!((39..55).contains(&last(|(_, id)| *id)));
-    assert!(partitions.of(partition).copy().unwrap().is_empty());
+    assert!(partitions.of(partition).replica().unwrap().is_empty());
     assert_eq!(world.budget.usage().total(), 0);
 }
 
 #[test]
-fn a_rejected_message_stops_the_new_ones_behind_it() {
+fn a_rejected_message_blocks_later_new_messages() {
     let world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     let user = UserId::new("alice").unwrap();
@@ -214,13 +217,14 @@ fn a_rejected_message_stops_the_new_ones_behind_it() {
             SendCondition::Always,
             (),
         );
-        let answers = effects(&mut partitions)
-            .into_iter()
-            .filter_map(|effect| match effect {
-                Effect::Settled { outcomes, .. } => Some(outcomes),
-                _ => None,
-            });
-        answers.flatten().collect::<Vec<_>>()
+        let outcome_lists =
+            effects(&mut partitions)
+                .into_iter()
+                .filter_map(|effect| match effect {
+                    Effect::Settled { outcomes, .. } => Some(outcomes),
+                    _ => None,
+                });
+        outcome_lists.flatten().collect::<Vec<_>>()
     };
     assert_eq!(append(&["old"]), [Outcome::Done]);
     assert_eq!(
@@ -237,7 +241,7 @@ fn a_rejected_message_stops_the_new_ones_behind_it() {
 }
 
 #[test]
-fn the_highest_replica_count_of_all_live_nodes_applies() {
+fn uses_the_highest_replica_count_among_live_nodes() {
     let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     view.members[1].replicas = 3;
     view.members[2].replicas = 5;
@@ -245,7 +249,7 @@ fn the_highest_replica_count_of_all_live_nodes_applies() {
 }
 
 #[test]
-fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
+fn routes_to_the_first_ring_node_without_a_live_owner() {
     let all = view(&[("n1", Alive), ("n2", Alive), ("n3", Alive)]);
     let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     let owners = Owners::new(all.partitions);
@@ -269,7 +273,7 @@ fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
 }
 
 #[test]
-fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the_clock_says() {
+fn sender_tombstone_removes_only_earlier_messages_despite_clock_skew() {
     let world = World::new(&["n1"]);
     let (mut partitions, ctx) = (world.partitions(), world.context());
     let (sender, inbox) = (
@@ -285,12 +289,12 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
         SendCondition::Always,
         (),
     );
-    let mark = SentMark {
+    let tombstone = SentMark {
         sender: sender.clone(),
         version: Version::at_ms(ctx.unix_ms() + 60_000),
         left_ms: 1000,
     };
-    assert!(world.sent.add(0, &mark));
+    assert!(world.sent.add(0, &tombstone));
     partitions.append(
         &ctx,
         &inbox,
@@ -300,8 +304,8 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
         (),
     );
     partitions.remove_sent(&ctx);
-    let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
-    let ids: Vec<&str> = copy
+    let replica = partitions.of(ctx.partition(&inbox)).replica().unwrap();
+    let ids: Vec<&str> = replica
         .messages(&inbox)
         .map(|entry| entry.message.id())
         .collect();
@@ -320,7 +324,7 @@ fn save(partitions: &mut PartitionSet<()>, world: &World) -> Result<bool, Outcom
 }
 
 #[test]
-fn a_backup_lacks_nothing_and_needs_a_majority() {
+fn backups_are_complete_and_require_a_quorum() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     assert_eq!(save(&mut partitions, &world), Ok(false));
@@ -329,14 +333,14 @@ fn a_backup_lacks_nothing_and_needs_a_majority() {
 }
 
 #[test]
-fn a_restored_mark_about_a_sender_is_passed_on_once() {
+fn a_restored_sender_tombstone_is_propagated_once() {
     let world = World::new(&["n1"]);
     let (mut partitions, ctx) = (world.partitions(), world.context());
     let inbox = StreamKey::Inbox(UserId::new("ann").unwrap());
     let partition = ctx.partition(&inbox);
-    let mark = SavedStream::of_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
+    let tombstone = SavedStream::of_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
     for expected in [1, 0] {
-        partitions.restore(&ctx, partition, vec![mark.clone()], |_| ());
+        partitions.restore(&ctx, partition, vec![tombstone.clone()], |_| ());
         let effects = effects(&mut partitions).into_iter();
         let passed = effects.filter(|effect| matches!(effect, Effect::SentMarks(_)));
         assert_eq!(
@@ -349,14 +353,14 @@ fn a_restored_mark_about_a_sender_is_passed_on_once() {
 /// Returns the partitions of a node whose disk writes nothing by itself.
 fn with_journal(world: &World) -> (PartitionSet<()>, Arc<Journal>) {
     let me = Process::from(&world.view.members[0]);
-    let mut partitions = PartitionSet::new(me, (0, 1), &world.budget, world.view.partitions);
+    let mut partitions = PartitionSet::new(me, 0, 1, &world.budget, world.view.partitions);
     let journal = Arc::new(Journal::new(false));
     partitions.attach_journal(&journal, &mut BTreeMap::new());
     (partitions, journal)
 }
 
 #[test]
-fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages() {
+fn an_owner_with_a_slow_disk_throttles_only_the_flooding_sender() {
     let mut world = World::new(&["n1"]);
     world.budget = Arc::default();
     let (mut partitions, journal) = with_journal(&world);
@@ -373,8 +377,8 @@ fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages(
             SendCondition::Always,
             (),
         );
-        let copy = partitions.of(world.context().partition(&inbox)).copy();
-        copy.unwrap().stream(&inbox).is_some()
+        let replica = partitions.of(world.context().partition(&inbox)).replica();
+        replica.unwrap().stream(&inbox).is_some()
     };
     let accepted = (0..200).take_while(|number| send("loud", *number)).count();
     assert!((60..90).contains(&accepted), "{accepted}");
@@ -384,27 +388,27 @@ fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages(
 }
 
 #[test]
-fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operations() {
+fn a_follower_with_a_slow_disk_delays_acks_and_then_ignores_appends() {
     let mut world = World::new(&["n1", "n2"]);
     world.budget = Arc::default();
     let (mut partitions, journal) = with_journal(&world);
     let (ctx, owner) = (world.context(), Process::from(&world.view.members[1]));
     let is_theirs = |partition: &PartitionId| world.view.home(*partition).next() == Some(1);
     let partition = world.view.partitions.all().find(is_theirs).unwrap();
-    let order = Order {
+    let command = Command {
         map: world.map.stamp.map.name,
         epoch: world.map.entries.of(partition).epoch,
         attempt: 1,
     };
     let mut history = History::default();
-    history.open(order.epoch, false);
+    history.open(command.epoch, false);
     let follow = ReplicaMessage::Follow(Box::new(Follow {
-        order,
+        command,
         history,
         start: 0,
         earlier: Vec::new(),
         forgotten: 0,
-        if_behind: IfBehind::Fill,
+        if_behind: IfBehind::Backfill,
     }));
     partitions.receive(&ctx, owner, partition, vec![follow]);
     let user = UserId::new("alice").unwrap();
@@ -422,7 +426,7 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
     };
     for before in 0..60 {
         let append = ReplicaMessage::Append {
-            attempt: order.attempt,
+            attempt: command.attempt,
             before,
             committed: 0,
             operations: vec![operation.clone()],
@@ -439,14 +443,14 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         offsets.collect()
     };
     assert_eq!(acked(&mut partitions), (0..24).collect::<Vec<_>>());
-    assert_eq!(partitions.of(partition).copy().unwrap().end(), 48);
+    assert_eq!(partitions.of(partition).replica().unwrap().end(), 48);
     journal.set_written(journal.take(usize::MAX, 0).count);
     partitions.changes_written(&ctx);
     assert_eq!(acked(&mut partitions), (24..=48).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_node_that_is_cut_off_takes_no_reader_and_no_message() {
+fn a_node_without_a_quorum_rejects_readers_and_messages() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
     let user = UserId::new("alice").unwrap();
@@ -458,7 +462,7 @@ fn a_node_that_is_cut_off_takes_no_reader_and_no_message() {
         assert_eq!(resumed.err().unwrap_or(Outcome::Done), expected);
         let messages = vec![Message::new(&user, "m", "1", 0, false)];
         partitions.append(&ctx, &inbox, messages, None, SendCondition::Always, ());
-        let is_told = |effect: &Effect<()>| matches!(effect, Effect::Settled { outcomes, .. } if *outcomes == [expected]);
-        assert!(effects(&mut partitions).iter().any(is_told));
+        let is_settled = |effect: &Effect<()>| matches!(effect, Effect::Settled { outcomes, .. } if *outcomes == [expected]);
+        assert!(effects(&mut partitions).iter().any(is_settled));
     }
 }

@@ -1,4 +1,4 @@
-//! The times at which an owner scans streams for unread messages.
+//! Per-stream timers that schedule the owner's scans for unread messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +9,13 @@ use ringpost_chat::{Millis, Offset};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timer {
     pub due_ms: Millis,
-    /// The first arrival that no scan has covered. It is overdue at `due_ms`. `None` for all arrivals.
+    /// The first arrival that no scan has covered. It is overdue at `due_ms`. `None` for all
+    /// arrivals.
     pub first: Option<Offset>,
 }
 
 /// At most one timer for each stream with messages. They are not replicated: a new owner sets them
-/// from its copy.
+/// from its replica.
 #[derive(Debug, Default)]
 pub(super) struct UnreadTimers {
     by_stream: BTreeMap<StreamKey, Timer>,
@@ -42,7 +43,9 @@ impl UnreadTimers {
 
     /// Takes the earliest timer, if it is due.
     pub fn pop(&mut self, now: Millis) -> Option<(StreamKey, Timer)> {
-        self.is_due(now).then_some(())?;
+        if !self.is_due(now) {
+            return None;
+        }
         self.by_stream.remove_entry(&self.by_time.pop_first()?.1)
     }
 }

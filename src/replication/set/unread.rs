@@ -1,4 +1,5 @@
-//! Adds the event `unread` to the feed when it is due.
+//! Scans streams for messages that have stayed unread too long, and adds `unread` events to the
+//! feed.
 
 use ringpost_base::config::{WebhookEvent, millis};
 use ringpost_base::id::StreamKey;
@@ -12,10 +13,11 @@ use crate::context::Context;
 /// Minimum time between two scans of a stream, each of which may read all its members.
 const SCAN_MS: Millis = 250;
 /// Pause after a scan, for each unit of work that it took. With a short `--unread-after` a sender
-/// can have all members notified again and again. This bounds that to 500 notices a second in one room.
+/// can have all members notified again and again. This bounds that to 500 notices a second in one
+/// room.
 const WORK_MS: Millis = 2;
-/// Reading so many members, messages or mentions is one unit of work. A scan itself and each of its operations are one
-/// unit, too.
+/// Reading so many members, messages or mentions is one unit of work. A scan itself and each of its
+/// operations are one unit, too.
 const READS_PER_WORK: usize = 32;
 /// Time for which a new owner waits before its first scan, because readers could not acknowledge
 /// while the partition had no owner.
@@ -24,14 +26,15 @@ const NEW_OWNER_MS: Millis = 2000;
 const WORK_MAX: usize = 256;
 
 impl<T> PartitionSet<T> {
-    /// Sets the timer for the first message that has arrived after an offset, unless the stream has one.
+    /// Sets the timer for the first message that has arrived after an offset, unless the stream has
+    /// one.
     pub(super) fn await_read(&mut self, ctx: &Context<'_>, key: &StreamKey, after: Offset) {
         let feed = ctx.config.feed;
         if feed.filter.posts(WebhookEvent::Unread)
             && !self.unread.has(key)
-            && let Some(copy) = self.of(ctx.partition(key)).copy()
-            && copy.reports_unread(key)
-            && let Some(arrival) = copy
+            && let Some(replica) = self.of(ctx.partition(key)).replica()
+            && replica.reports_unread(key)
+            && let Some(arrival) = replica
                 .stream(key)
                 .and_then(|stream| stream.arrivals(after).next())
         {
@@ -40,14 +43,15 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Sets a timer for the messages that a room has already, unless it has one, or its partition has not changed after an offset.
+    /// Sets a timer for the messages that a room has already, unless it has one, or its partition
+    /// has not changed after an offset.
     pub(super) fn await_read_again(&mut self, ctx: &Context<'_>, key: &StreamKey, after: Offset) {
         let feed = ctx.config.feed;
         if feed.filter.posts(WebhookEvent::Unread)
             && !self.unread.has(key)
-            && let Some(copy) = self.of(ctx.partition(key)).copy()
-            && copy.end() > after
-            && copy.reports_unread(key)
+            && let Some(replica) = self.of(ctx.partition(key)).replica()
+            && replica.end() > after
+            && replica.reports_unread(key)
         {
             let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, None);
             self.unread.set(key, Timer { due_ms, first });
@@ -56,19 +60,24 @@ impl<T> PartitionSet<T> {
 
     /// Sets the timers of a partition that this node begins to serve.
     pub(super) fn await_all_reads(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let copy = self.all[self.index_of(partition)].copy();
-        let Some(copy) = copy.filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread)) else {
+        let replica = self.all[self.index_of(partition)].replica();
+        let Some(replica) = replica.filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread))
+        else {
             return;
         };
         let (due_ms, first) = (millis(ctx.now) + NEW_OWNER_MS, None);
-        for (key, stream) in copy.streams().filter(|(key, _)| copy.reports_unread(key)) {
+        for (key, stream) in replica
+            .streams()
+            .filter(|(key, _)| replica.reports_unread(key))
+        {
             if key.is_room() || stream.arrivals(stream.read).next().is_some() {
                 self.unread.set(key, Timer { due_ms, first });
             }
         }
     }
 
-    /// Notifies users of other messages, if their `unread` is among these events of the webhook, which are about to be given up.
+    /// Notifies users of other messages, if their `unread` is among these events of the webhook,
+    /// which are about to be given up.
     pub(super) fn substitute_notices(
         &mut self,
         ctx: &Context<'_>,
@@ -80,11 +89,11 @@ impl<T> PartitionSet<T> {
             .iter()
             .filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread))
         {
-            if let Some(copy) = self.of(partition).copy()
-                && let Some(event) = copy.feed.event(Consumer::Webhook, stream, offset)
+            if let Some(replica) = self.of(partition).replica()
+                && let Some(event) = replica.feed.event(Consumer::Webhook, stream, offset)
             {
                 let operations =
-                    copy.substitute_notice_operations((offset, event), notice_context(ctx));
+                    replica.substitute_notice_operations(offset, event, notice_context(ctx));
                 self.apply(ctx, partition, operations);
             }
         }
@@ -110,7 +119,7 @@ impl<T> PartitionSet<T> {
     fn scan_stream(&mut self, ctx: &Context<'_>, key: &StreamKey, first: Option<Offset>) -> usize {
         let (now, partition) = (millis(ctx.now), ctx.partition(key));
         let (machine, soon) = (&self.all[self.index_of(partition)], now + SCAN_MS);
-        let Some((copy, _)) = machine.accepting().and(machine.served()) else {
+        let Some((replica, _)) = machine.accepting().and(machine.served()) else {
             // An owner that is stalled or hands over tries again soon. Any other node drops the
             // timer, because a new owner sets its own.
             if machine.is_owner() {
@@ -124,7 +133,7 @@ impl<T> PartitionSet<T> {
             }
             return 0;
         };
-        let Some(stream) = copy.stream(key) else {
+        let Some(stream) = replica.stream(key) else {
             return 0;
         };
         let after = first.map_or(0, |offset| offset - 1);
@@ -144,14 +153,14 @@ impl<T> PartitionSet<T> {
             through,
             is_displaced: first.is_some() && stored != first && displaces(),
         };
-        let scan = copy.scan_unread(key, overdue, notice_context(ctx));
+        let scan = replica.scan_unread(key, overdue, notice_context(ctx));
         let work = scan.operations.len() + scan.reads / READS_PER_WORK;
         if scan.has_more {
             next = Some((now, first));
         }
         if let Some((due_ms, first)) = next {
-            let rested = soon.max(now + work as Millis * WORK_MS);
-            let due_ms = rested.max(due_ms);
+            let earliest = soon.max(now + work as Millis * WORK_MS);
+            let due_ms = earliest.max(due_ms);
             self.unread.set(key, Timer { due_ms, first });
         }
         self.apply(ctx, partition, scan.operations);
@@ -166,8 +175,9 @@ fn notice_context(ctx: &Context<'_>) -> NoticeContext {
     }
 }
 
-/// Returns the time at which a message is overdue. The time of an ending is known only from its version, which is ahead if
-/// an earlier owner's clock was. It then counts from now, and the timer for it ends the wait.
+/// Returns the time at which a message is overdue. The time of an ending is known only from its
+/// version, which is ahead if an earlier owner's clock was. It then counts from now, and the timer
+/// for it ends the wait.
 fn due_ms(ctx: &Context<'_>, arrival: Arrival<'_>) -> Millis {
     let wait_ms = ctx.config.feed.unread_after_ms;
     arrival

@@ -1,23 +1,23 @@
-//! Decides when an owner folds the changes of a message, and when an open one times out.
+//! Schedules the compaction of message changes and the timeouts of open messages.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ringpost_base::id::StreamKey;
 use ringpost_chat::{Millis, Offset, Operation, PartitionLog, Version};
 
-/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded
-/// as soon as they are committed. Beyond it their senders wait.
+/// Maximum memory of a stream's uncompacted changes, in bytes. From half of it on, changes are
+/// compacted as soon as they are committed. Beyond it their senders wait.
 pub(super) const STEP_BYTES_MAX: usize = 1024 * 1024;
-/// Interval between two visits of the messages that change. An append is not folded before the second visit
-/// after it, so live readers have at least this long to get it as an append.
+/// Interval between two visits of the messages that change. An append is not compacted before the
+/// second visit after it, so live readers have at least this long to get it as an append.
 const VISIT_MS: Millis = 1000;
-/// Number of visits for which reactions wait until all nodes have them. A node that misses a reaction
-/// gets the whole message instead, and so do all its listeners.
+/// Number of visits for which reactions wait until all nodes have them. A node that misses a
+/// reaction gets the whole message instead, and so do all its listeners.
 const REACTION_VISITS: usize = 5;
 
-/// A change that is folded as soon as it is committed.
+/// A change that is compacted as soon as it is committed.
 #[derive(Debug)]
-pub(super) struct UrgentFold {
+pub(super) struct UrgentCompaction {
     pub offset: Offset,
     pub target: Offset,
     pub stream: StreamKey,
@@ -30,8 +30,8 @@ struct Silence {
     since_ms: Millis,
 }
 
-/// An owner's schedule for the messages of one partition that are open or have unfolded changes. A
-/// new owner begins with an empty one.
+/// An owner's schedule for the messages of one partition that are open or have uncompacted changes.
+/// A new owner begins with an empty one.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     /// Time of the next visit.
@@ -42,27 +42,28 @@ pub(super) struct Upkeep {
     open: BTreeMap<Offset, Silence>,
     /// By rising offset. Each is a step in its stream, so [`STEP_BYTES_MAX`] bounds
     /// them.
-    pub urgent: VecDeque<UrgentFold>,
+    pub urgent: VecDeque<UrgentCompaction>,
 }
 
 impl Upkeep {
-    /// Returns the operations that fold old changes, and those that close silent messages. `clock` is
-    /// the node's wall clock.
+    /// Returns the operations that compact old changes, and those that close silent messages.
+    /// `clock` is the node's wall clock.
     pub(super) fn visit(
         &mut self,
         now: Millis,
         clock: Version,
-        copy: &PartitionLog,
+        replica: &PartitionLog,
         committed: Offset,
     ) -> Vec<Operation> {
         self.due_ms = now + VISIT_MS;
-        // Fold only what was committed at the previous visit; see `VISIT_MS`.
+        // Compact only what was committed at the previous visit; see `VISIT_MS`.
         let [previous, .., oldest] = self.committed.map(|offset| offset.min(committed));
         self.committed.rotate_right(1);
         self.committed[0] = committed;
         let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
-        for (key, stream) in copy.changing_streams() {
-            // Long messages that wait for their next append must not keep the room for steps from the others.
+        for (key, stream) in replica.changing_streams() {
+            // Long messages that wait for their next append must not keep the room for steps from
+            // the others.
             let is_crowded = stream.step_bytes() >= STEP_BYTES_MAX / 4;
             for entry in stream.changing() {
                 let through = match entry.reaction_steps() {
@@ -88,7 +89,7 @@ impl Upkeep {
                 if now < since_ms + 1000 * Millis::from(timeout.seconds()) {
                     self.open.insert(entry.offset, Silence { after, since_ms });
                 } else {
-                    operations.push(entry.time_out_operation(key, copy.next_version(clock)));
+                    operations.push(entry.time_out_operation(key, replica.next_version(clock)));
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Accepts messages and read positions, and drops what is too old or too much.
+//! The write path: admits messages and inbox acknowledgments, and enforces retention and memory
+//! limits.
 
 use ringpost_base::config::millis;
 use ringpost_base::error::Outcome;
@@ -11,7 +12,7 @@ use ringpost_cluster::ring::PartitionId;
 
 use super::changes::{self, ChangeTarget};
 use super::targets::{ArchivedTargets, Lookup};
-use super::{Effect, PartitionSet, can_age, check_copies, rejection};
+use super::{Effect, PartitionSet, can_age, check_min_copies, rejection};
 use crate::context::Context;
 use crate::machine::Partition;
 
@@ -25,12 +26,12 @@ impl<T> PartitionSet<T> {
         keys: &[MessageKey],
     ) -> Option<MessageKey> {
         let first = *keys.first()?;
-        let Some((copy, _)) = self.of(ctx.partition(stream)).accepting() else {
+        let Some((replica, _)) = self.of(ctx.partition(stream)).accepting() else {
             return Some(first);
         };
         keys.iter()
             .copied()
-            .find(|key| copy.accepted(key).is_none())
+            .find(|key| replica.accepted(key).is_none())
     }
 
     /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when
@@ -53,22 +54,21 @@ impl<T> PartitionSet<T> {
         let may_alert = messages.iter().any(Message::may_alert_anew);
         let partition = ctx.partition(stream);
         let mut targets = std::mem::take(&mut self.targets);
-        let before = self.of(partition).copy().map_or(0, PartitionLog::end);
+        let before = self.of(partition).replica().map_or(0, PartitionLog::end);
         self.change(ctx, partition, |machine, step| {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
                 let key = message.key(stream);
-                let checked = check(
-                    ctx,
-                    machine,
-                    (journal.as_deref(), &mut targets),
+                let write = Write {
                     stream,
-                    (key, &message),
+                    key,
+                    message: &message,
                     previous,
                     condition,
-                );
+                };
+                let checked = check(ctx, machine, journal.as_deref(), &mut targets, write);
                 outcomes.push(match checked {
-                    Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
+                    Ok(Admission::Duplicate(offset)) => (offset, Outcome::Repeated),
                     Ok(Admission::New {
                         version,
                         displaced: offsets,
@@ -78,7 +78,9 @@ impl<T> PartitionSet<T> {
                             let stream = stream.clone();
                             machine.append(step, &Operation::Evict { stream, offsets });
                         }
-                        let count = machine.copy().map(|copy| copy.next_count(stream, &message));
+                        let count = machine
+                            .replica()
+                            .map(|replica| replica.next_count(stream, &message));
                         let operation = Operation::Append {
                             count: count.unwrap_or_default(),
                             stream: stream.clone(),
@@ -98,7 +100,7 @@ impl<T> PartitionSet<T> {
                         appended(offsets.reduce(Option::and).flatten())
                     }
                     Ok(Admission::Change { version, target }) => {
-                        appended(target.apply(machine, step, stream, (key, version), &mut urgent))
+                        appended(target.apply(machine, step, stream, key, version, &mut urgent))
                     }
                     // The sender does not repeat a message after a final refusal, so later messages
                     // may pass it. The exception is an append that is too large: a shorter one
@@ -131,29 +133,29 @@ impl<T> PartitionSet<T> {
         if !urgent.is_empty() {
             let upkeep = self.changing.entry(partition).or_default();
             upkeep.urgent.extend(urgent);
-            self.fold_urgent(ctx, partition);
+            self.compact_urgent(ctx, partition);
         }
     }
 
     /// Marks an inbox as read up to a position.
     pub fn ack(&mut self, ctx: &Context<'_>, inbox: &StreamKey, position: Position) {
         let partition = ctx.partition(inbox);
-        let Some((copy, committed)) = self.of(partition).served() else {
+        let Some((replica, committed)) = self.of(partition).served() else {
             return;
         };
-        let through = copy.read_at(position, committed);
-        let (Some(through), Some(stream)) = (through, copy.stream(inbox)) else {
+        let through = replica.read_at(position, committed);
+        let (Some(through), Some(stream)) = (through, replica.stream(inbox)) else {
             return;
         };
         if stream.read_by(through).next().is_none() && stream.last_change(through) <= stream.read {
             return;
         }
-        let noticed = stream.read_by(through).filter(|entry| entry.message.notify);
-        let noticed = noticed.map(|entry| {
+        let to_notify = stream.read_by(through).filter(|entry| entry.message.notify);
+        let to_notify = to_notify.map(|entry| {
             let (sender, id) = (entry.message.sender(), entry.message.id().into());
             Effect::Read(sender, id, inbox.clone())
         });
-        self.effects.extend(noticed.collect::<Vec<_>>());
+        self.effects.extend(to_notify.collect::<Vec<_>>());
         let stream = inbox.clone();
         self.apply(ctx, partition, vec![Operation::Read { stream, through }]);
         self.trim(ctx, partition, inbox);
@@ -171,10 +173,13 @@ impl<T> PartitionSet<T> {
 
     /// Drops read messages if there are too many.
     pub(super) fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
-        let operation = self.of(partition).served().and_then(|(copy, committed)| {
-            let limits = ctx.limits_as(key, copy.is_conversation(key));
-            copy.trim_operation(key, &limits, ctx.config.shares.user_of_inbox, committed)
-        });
+        let operation = self
+            .of(partition)
+            .served()
+            .and_then(|(replica, committed)| {
+                let limits = ctx.limits_as(key, replica.is_conversation(key));
+                replica.trim_operation(key, &limits, ctx.config.shares.user_of_inbox, committed)
+            });
         if let Some(operation) = operation {
             self.apply(ctx, partition, vec![operation]);
         }
@@ -183,19 +188,19 @@ impl<T> PartitionSet<T> {
     /// Drops what is too old.
     pub(super) fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let machine = &self.all[self.index_of(partition)];
-        let may_forget = machine.may_forget_marks();
+        let may_purge = machine.may_purge_tombstones();
         let served = machine.served();
-        let Some((copy, committed)) = served.filter(|(copy, _)| can_age(copy)) else {
+        let Some((replica, committed)) = served.filter(|(replica, _)| can_age(replica)) else {
             self.retention.remove(&partition);
             return;
         };
         let retention = self.retention.entry(partition).or_default();
-        let (now, policy) = (millis(ctx.now), ctx.retention_policy(copy));
+        let (now, policy) = (millis(ctx.now), ctx.retention_policy(replica));
         let Sweep {
             operations,
             expired,
-        } = retention.sweep(now, copy, committed, &policy, may_forget, |key| {
-            ctx.limits_as(key, copy.is_conversation(key))
+        } = retention.sweep(now, replica, committed, &policy, may_purge, |key| {
+            ctx.limits_as(key, replica.is_conversation(key))
         });
         self.apply(ctx, partition, operations);
         if expired > 0 {
@@ -212,16 +217,16 @@ impl<T> PartitionSet<T> {
         eviction: &Eviction,
         is_empty: impl Fn(&StreamKey) -> bool,
     ) {
-        let Some((copy, committed)) = self.of(eviction.partition).served() else {
+        let Some((replica, committed)) = self.of(eviction.partition).served() else {
             return;
         };
-        let operations = eviction.operations(copy, |key, stream| {
+        let operations = eviction.operations(replica, |key, stream| {
             let end = if key.is_room() && is_empty(key) {
                 committed
             } else {
                 stream.read
             };
-            end.min(copy.droppable(key, committed))
+            end.min(replica.droppable(key, committed))
         });
         let count = operations.iter().map(|operation| match operation {
             Operation::Evict { offsets, .. } => offsets.len(),
@@ -235,7 +240,7 @@ impl<T> PartitionSet<T> {
 /// The way in which a message is accepted.
 enum Admission {
     /// The message was accepted before, at this offset.
-    Repeat(Offset),
+    Duplicate(Offset),
     /// The message is stored in place of the unread ones at these offsets, which are mostly none.
     New {
         version: Version,
@@ -268,38 +273,54 @@ fn appended(offset: Option<Offset>) -> (Offset, Outcome) {
     offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
 }
 
+/// A message that a sender wants to append to a stream.
+#[derive(Clone, Copy)]
+struct Write<'a> {
+    stream: &'a StreamKey,
+    key: MessageKey,
+    message: &'a Message,
+    /// An earlier message from the same sender that must be accepted first.
+    previous: Option<MessageKey>,
+    condition: SendCondition,
+}
+
 /// Checks whether a message can be accepted.
 fn check<T>(
     ctx: &Context<'_>,
     machine: &Partition<T>,
-    (journal, targets): (Option<&Journal>, &mut ArchivedTargets),
-    stream: &StreamKey,
-    (key, message): (MessageKey, &Message),
-    previous: Option<MessageKey>,
-    condition: SendCondition,
+    journal: Option<&Journal>,
+    targets: &mut ArchivedTargets,
+    write: Write<'_>,
 ) -> Result<Admission, Outcome> {
+    let Write {
+        stream,
+        key,
+        message,
+        previous,
+        condition,
+    } = write;
     let accepting = machine.accepting().filter(|_| ctx.has_majority);
-    let (copy, copies) = accepting.ok_or_else(|| rejection(ctx, ctx.partition(stream)))?;
-    if let Some(offset) = copy.original_of(stream, &key, message) {
-        return Ok(Admission::Repeat(offset));
+    let (replica, listed) = accepting.ok_or_else(|| rejection(ctx, ctx.partition(stream)))?;
+    if let Some(offset) = replica.original_of(stream, &key, message) {
+        return Ok(Admission::Duplicate(offset));
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for
     // the same reason, and not only the first one. A refused message breaks no order.
-    if !copy.meets(stream, || message.sender(), condition) {
+    if !replica.meets(stream, || message.sender(), condition) {
         return Err(Outcome::NotAllowed);
     }
-    check_copies(ctx, copies)?;
-    let is_next = previous.is_none_or(|previous| copy.accepted(&previous).is_some());
-    let version = copy.next_version(ctx.clock());
+    check_min_copies(ctx, listed)?;
+    let is_next = previous.is_none_or(|previous| replica.accepted(&previous).is_some());
+    let version = replica.next_version(ctx.clock());
     let has_archive = ctx.config.feed.filter.serves(Consumer::Archive);
     let admission = if message.is_patch() {
-        let operation = copy.patch_operation(stream, message, version);
+        let operation = replica.patch_operation(stream, message, version);
         Admission::with_id(
             operation.map_err(|outcome| changes::in_order(outcome, is_next))?,
             key,
             message,
         )
-    } else if has_archive && let Some(target) = copy.absent_target(stream, message) {
+    } else if has_archive && let Some(target) = replica.absent_target(stream, message) {
         let lookup = Lookup {
             stream: stream.clone(),
             target: target.clone(),
@@ -308,31 +329,40 @@ fn check<T>(
         };
         // Start the lookup even if the change is out of order, so that the lookups of a burst run
         // in parallel.
-        targets.look_up((millis(ctx.now), copy.end()), lookup, is_next);
+        targets.look_up(millis(ctx.now), replica.end(), lookup, is_next);
         if !is_next {
             return Err(Outcome::OutOfOrder);
         }
         let (mut target, since) = targets.take(key, &target)?;
-        copy.update_target(stream, &mut target, since, ctx.sent)?;
-        let (both, config) = ((&target, message), ctx.config);
-        copy.admit_amendment(stream, both, ctx.sent, config.message_bytes_max)?;
-        copy.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
-        match copy.amend_operations(stream, both, (key, version), config.feed.filter)? {
+        replica.update_target(stream, &mut target, since, ctx.sent)?;
+        let config = ctx.config;
+        replica.admit_amendment(stream, &target, message, ctx.sent, config.message_bytes_max)?;
+        replica.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
+        match replica.amend_operations(
+            stream,
+            &target,
+            message,
+            key,
+            version,
+            config.feed.filter,
+        )? {
             none if none.is_empty() => Admission::with_id(None, key, message),
             operations => Admission::Other(operations),
         }
     } else if message.is_change() {
-        match changes::check(ctx, copy, stream, (message, version), is_next)? {
+        match changes::check(ctx, replica, stream, message, version, is_next)? {
             Some(target) => Admission::Change { version, target },
             None => Admission::with_id(None, key, message),
         }
     } else {
-        let there = copy.stream(stream);
-        let last = there.and_then(Stream::kept);
-        copy.budget.check_fits_replacing(message.charge(), last)?;
+        let existing = replica.stream(stream);
+        let last = existing.and_then(Stream::pinned_message);
+        replica
+            .budget
+            .check_fits_replacing(message.charge(), last)?;
         let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
-        if let Some(there) = there {
-            displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
+        if let Some(existing) = existing {
+            displaced = existing.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
         }
         let committed = machine.served().map(|(_, committed)| committed);
         if displaced.last().copied() > committed {

@@ -77,7 +77,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         member_listeners: router.stats().member_listener_count(),
         streams_held: streams.held,
         streams_owned: streams.owned,
-        removal_marks: streams.marks,
+        removal_marks: streams.tombstones,
         inbox_bytes: router.stats().memory().total(),
         inbox_limit_bytes: router.config.streams.node_bytes_max,
         promised_bytes: router.stats().memory().promised,

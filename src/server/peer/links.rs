@@ -471,7 +471,7 @@ fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
         && bytes < BATCH_BYTES
         && let Some(reply) = replies.next()
     {
-        let size: usize = match &reply.answer {
+        let size: usize = match &reply.body {
             ReplyBody::History(history) => {
                 let messages = history.messages.iter();
                 messages.map(|(_, message)| message.size()).sum()

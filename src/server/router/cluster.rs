@@ -18,7 +18,7 @@ use ringpost_cluster::ring::view::{Member, MemberState, View};
 use ringpost_messaging::feed::LostNodes;
 use ringpost_messaging::subsystem::{Links as _, PeerRequest};
 use ringpost_protocol::api::sessions::{SessionAction, SessionOrder};
-use ringpost_protocol::link::missed::Missed;
+use ringpost_protocol::link::missed::ReplayBuffer;
 use ringpost_protocol::link::{HOPS_MAX, Link, PeerId, Request, Routing};
 use ringpost_replication::{OwnerTable, Owners, Registered, Shortfall};
 
@@ -52,7 +52,7 @@ pub struct Cluster {
     /// even if no new view arrives.
     saw_down_node: AtomicBool,
     /// Session commands to replay to lost members when they return.
-    missed: Mutex<Missed>,
+    missed: Mutex<ReplayBuffer>,
     lost_nodes: Mutex<LostNodes>,
     peer_filter: Mutex<PeerFilter>,
 }
@@ -212,7 +212,7 @@ impl Cluster {
         for link in old.links() {
             let current = new.link(link.node());
             if current.is_none() {
-                locked(&self.missed).lose(now, link.member.clone());
+                locked(&self.missed).mark_down(now, link.member.clone());
             }
             if current.is_none_or(|current| !Arc::ptr_eq(current, link)) {
                 self.reports.forget(link.node());
@@ -564,14 +564,14 @@ impl Cluster {
         }
         let mut replay = order.clone();
         replay.sessions.begun_by_ms = Some(self.clock.unix_ms());
-        let evicted = missed.keep(self.clock.since_start(), replay);
+        let evicted = missed.push(self.clock.since_start(), replay);
         self.counters.missed_orders_evicted.inc_by(evicted);
         true
     }
 
     /// Returns the session commands that `member` missed.
     pub(super) fn missed_by(&self, member: &PeerId) -> Vec<SessionOrder> {
-        locked(&self.missed).by(member)
+        locked(&self.missed).missed_by(member)
     }
 
     /// Replays missed session commands to a returning member.
@@ -588,7 +588,7 @@ impl Cluster {
             let then =
                 (index == last).then(|| Continuation::new(Waiter::MissedOrders(member.clone())));
             if link
-                .push(Request::Order(Box::new(order)), then, deadline)
+                .push(Request::SessionCommand(Box::new(order)), then, deadline)
                 .is_err()
             {
                 // The queue is full. The next connection replays all of the commands again.

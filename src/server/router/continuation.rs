@@ -10,7 +10,7 @@ use ringpost_messaging::delivery::{inboxes, member_sessions, rooms, subscribers,
 use ringpost_messaging::feed::InboxWatch;
 use ringpost_messaging::limits::cpu::CpuCounter;
 use ringpost_messaging::{conversations, presence, sending};
-use ringpost_protocol::link::{PeerId, Question};
+use ringpost_protocol::link::{PeerId, PeerQuery};
 
 use super::replies::ReplyTo;
 use super::senders::{Path, TransientSender};
@@ -54,7 +54,7 @@ pub(super) enum InShard {
     Presence(presence::Awaited),
     Steps(Box<conversations::owner::Awaited<Continuation>>),
     /// A query for stored data, held until the replicas confirm that this node is still the owner.
-    Question(Box<(Question, Continuation)>),
+    Query(Box<(PeerQuery, Continuation)>),
     /// An append that emits an `inbox_full` event if it is rejected, and its sender.
     Append(Box<(InboxWatch, Continuation)>),
     /// A restore, with counts of the messages it skipped.

@@ -43,7 +43,7 @@ use ringpost_protocol::client::{
 };
 use ringpost_protocol::inspect::{ActivityKind, Observation};
 use ringpost_protocol::link::{
-    Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, Question, Reply,
+    ReplyBody, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, PeerQuery, Reply,
     Request, Traced,
 };
 use ringpost_replication::{
@@ -182,7 +182,8 @@ impl Router {
         let shard = |index| {
             let streams = PartitionSet::new(
                 Process::new(&id, generation),
-                (index, count),
+                index,
+                count,
                 &budget,
                 partitions,
             );
@@ -280,7 +281,7 @@ impl Router {
         for copy in copies.values().flatten() {
             self.removals
                 .sent
-                .add_from(millis(self.since_start()), copy, self.sent_marks_ms());
+                .add_from(millis(self.since_start()), copy, self.sender_tombstones_ms());
         }
         for mut shard in self.shards.each() {
             shard.streams.attach_journal(&handle.journal, &mut copies);
@@ -366,10 +367,10 @@ impl Router {
     }
 
     /// Returns how long this node's index retains a new sender tombstone.
-    pub fn sent_marks_ms(&self) -> Millis {
+    pub fn sender_tombstones_ms(&self) -> Millis {
         self.config
             .streams
-            .sent_marks_ms(&self.config.access.load().rules)
+            .sender_tombstones_ms(&self.config.access.load().rules)
     }
 
     /// Returns the open sessions, grouped by shard, each with its start time in milliseconds since
@@ -437,7 +438,7 @@ impl Router {
         session.leave(room);
         self.with_room(room, |shard, ctx| {
             shard.rooms.remove_member(ctx, session, room);
-            shard.rooms.leave(ctx, session, room, PresenceState::Gone);
+            shard.rooms.leave(ctx, session, room, PresenceState::Disconnected);
         });
     }
 
@@ -831,9 +832,9 @@ impl Router {
         is_claimed: bool,
     ) -> Option<Joining> {
         let id = RequestId::new(&join.id);
-        let (rooms, answer) = JoinAnswer::for_client(join, is_claimed);
+        let (rooms, reply_to) = JoinAnswer::for_client(join, is_claimed);
         let too_many = |rejection| session.send_reply(client::Reply::OverLimit { id, rejection });
-        self.enter(session, rooms, answer).map_err(too_many).ok()
+        self.enter(session, rooms, reply_to).map_err(too_many).ok()
     }
 
     /// Like [`Self::begin_join`], but with an arbitrary recipient for the result.
@@ -844,7 +845,7 @@ impl Router {
         &self,
         session: &Arc<Session>,
         mut joins: Vec<JoinRoom>,
-        answer: JoinAnswer,
+        reply_to: JoinAnswer,
     ) -> Result<Joining, Rejection> {
         // Hold the lock so that the user's other sessions cannot subscribe concurrently.
         let shard = self.lock(session.inbox());
@@ -855,7 +856,7 @@ impl Router {
         )?;
         drop(shard);
         let deadline = self.since_start() + self.config.node.limits.request_timeout;
-        Ok(Joining::new(Arc::clone(session), joins, answer, deadline))
+        Ok(Joining::new(Arc::clone(session), joins, reply_to, deadline))
     }
 
     /// Joins the next room. Returns `false` if none are left. If the caller stops early, the client
@@ -924,11 +925,11 @@ impl Router {
             return session.fail(id, rejection);
         }
         let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
-        let question = Question::page(key.clone(), &page, Some(PageReader { user, grant }));
+        let query = PeerQuery::page(key.clone(), &page, Some(PageReader { user, grant }));
         let caller = ReplyTo::Caller(pages::request_of(session, id, key, page));
         self.send_request(PeerRequest {
             to: owner,
-            request: Request::Ask(question),
+            request: Request::Query(query),
             then: Some(Continuation::from(caller).paid_by(Some(session.cpu().clone()))),
             deadline: self.since_start() + self.config.node.limits.request_timeout,
             waits_for_connection: true,
@@ -1183,10 +1184,10 @@ impl Router {
         node: &NodeId,
         request: Request,
         deadline: Instant,
-    ) -> oneshot::Receiver<(Outcome, Answer)> {
+    ) -> oneshot::Receiver<(Outcome, ReplyBody)> {
         let (sender, response) = oneshot::channel();
         // The task may have stopped waiting.
-        let caller = Caller::new(|Response { outcome, answer }| _ = sender.send((outcome, answer)));
+        let caller = Caller::new(|Response { outcome, body }| _ = sender.send((outcome, body)));
         self.request(node, request, deadline, caller);
         response
     }
@@ -1294,7 +1295,7 @@ impl Router {
                     self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
                 }
             }
-            Request::Order(order) => match self.session_control() {
+            Request::SessionCommand(order) => match self.session_control() {
                 Some(control) => return control.take_order(*order, reply_to),
                 None => response.outcome = Outcome::Unreachable,
             },
@@ -1304,7 +1305,7 @@ impl Router {
                     sink.map_or(Outcome::Offline, |sink| sink.deliver(&key, command.into()));
             }
             Request::Compact(number) => {
-                let nothing_to_do = || Response::done(Answer::Count(0));
+                let nothing_to_do = || Response::done(ReplyBody::Count(0));
                 response = self
                     .journal
                     .as_ref()
@@ -1313,8 +1314,8 @@ impl Router {
             Request::Inspect(inspection) => {
                 let json = self
                     .inspections
-                    .answer(&self.shards, &self.topology().view, inspection);
-                response.answer = Answer::Inspected(json);
+                    .respond(&self.shards, &self.topology().view, inspection);
+                response.body = ReplyBody::Inspected(json);
             }
             Request::Registered(routing) => self.cluster.note_readers_of(&from.node, routing),
             Request::UnderReplicated(streams, ring) => {
@@ -1322,7 +1323,7 @@ impl Router {
             }
             other => return self.handle(from, other, reply_to.into()),
         }
-        reply_to.answer(response);
+        reply_to.respond(response);
     }
 
     /// Handles the requests that can also originate from a local subsystem.
@@ -1340,10 +1341,10 @@ impl Router {
                 self.with_conversations(None, |conversations, ctx| {
                     conversations.reindex(ctx, partitions);
                 });
-                Ok(Answer::None)
+                Ok(ReplyBody::None)
             }
-            Request::Clock => Ok(Answer::Count(self.unix_ms())),
-            Request::Ask(Question::Online(users)) => {
+            Request::Clock => Ok(ReplyBody::Count(self.unix_ms())),
+            Request::Query(PeerQuery::Online(users)) => {
                 let online = users.iter().map(|user| {
                     let inbox = StreamKey::from(user);
                     self.with_shard(&inbox, |shard, ctx| {
@@ -1354,16 +1355,16 @@ impl Router {
                 let online = self
                     .clock
                     .charge(then.account.as_ref(), || online.collect::<Option<_>>());
-                online.map(Answer::Online).ok_or(Outcome::NotOwner)
+                online.map(ReplyBody::Online).ok_or(Outcome::NotOwner)
             }
-            Request::Ask(Question::Owners) => {
-                Ok(Answer::Owners(Box::new(self.topology().owner_table())))
+            Request::Query(PeerQuery::Owners) => {
+                Ok(ReplyBody::Owners(Box::new(self.topology().owner_table())))
             }
-            Request::Ask(Question::Node) => {
+            Request::Query(PeerQuery::Node) => {
                 let uptime_ms = self.unix_ms().saturating_sub(self.generation().0);
-                Ok(Answer::Node(Box::new(self.stats().node_report(uptime_ms))))
+                Ok(ReplyBody::Node(Box::new(self.stats().node_report(uptime_ms))))
             }
-            Request::Ask(Question::Rooms { pattern, part }) => Ok(Answer::Rooms(
+            Request::Query(PeerQuery::Rooms { pattern, part }) => Ok(ReplyBody::Rooms(
                 self.stats().room_list(pattern.as_ref(), part as usize),
             )),
             other => {
@@ -1381,7 +1382,7 @@ impl Router {
     pub fn resume(&self, then: Continuation, response: Response) {
         let (waiter, account) = (then.waiter, then.account.as_ref());
         self.clock.charge(account, || match waiter {
-            Waiter::Outside(reply_to) => reply_to.answer(response),
+            Waiter::Outside(reply_to) => reply_to.respond(response),
             Waiter::Receipt(sender) => {
                 self.receipts
                     .transient(&self.timings, sender, response.outcome);
@@ -1398,7 +1399,7 @@ impl Router {
             }
             Waiter::Query(awaited) => {
                 self.with_queries(account, |queries, ctx| {
-                    queries.resume(ctx, awaited, response.answer);
+                    queries.resume(ctx, awaited, response.body);
                 });
             }
             Waiter::MissedOrders(member) => self
@@ -1416,7 +1417,7 @@ impl Router {
         Reply {
             seq,
             outcome,
-            answer,
+            body,
             cpu_us,
         }: Reply,
     ) {
@@ -1424,7 +1425,7 @@ impl Router {
             if let Some(account) = &then.account {
                 account.add(Duration::from_micros(cpu_us.into()));
             }
-            self.resume(then.via(Path::Hop), Response { outcome, answer });
+            self.resume(then.via(Path::Hop), Response { outcome, body });
         }
     }
 
@@ -1611,7 +1612,7 @@ impl Router {
         match self.owner_sync.poll(&self.cluster) {
             Some(SyncStep::Fetch(peer)) => {
                 self.with_each_shard(|shard, ctx| shard.streams.note_stale_routing(ctx));
-                let request = Request::Ask(Question::Owners);
+                let request = Request::Query(PeerQuery::Owners);
                 let response = self.request_and_wait(&peer, request, self.now() + FETCH_TIMEOUT);
                 self.owner_sync.wait_for(response);
             }
@@ -1644,7 +1645,7 @@ impl Router {
         self.counters.transfers_stalled.inc_by(stalled.len() as u64);
         for (from, partition) in stalled {
             self.with_partition(partition, |shard, ctx| {
-                shard.streams.give_up_transfer(ctx, from, partition);
+                shard.streams.abort_transfer(ctx, from, partition);
             });
         }
         self.request_chunks();
@@ -1669,9 +1670,9 @@ impl Router {
     fn replicate(&self, peer: &PeerId, partition: PartitionId, messages: Vec<ReplicaMessage>) {
         let from = Process::new(&peer.node, peer.generation);
         self.with_partition(partition, |shard, ctx| {
-            for answer in messages.iter().filter(|message| message.answers_fetch()) {
-                self.counters.fetched_bytes.inc_by(answer.size() as u64);
-                locked(&self.transfers).answered(millis(ctx.now), from, partition, answer);
+            for response in messages.iter().filter(|message| message.is_fetch_response()) {
+                self.counters.fetched_bytes.inc_by(response.size() as u64);
+                locked(&self.transfers).handle_response(millis(ctx.now), from, partition, response);
             }
             shard.replicate(ctx, from, partition, messages);
         });
@@ -1739,7 +1740,7 @@ impl Router {
             return self.topology().others_stay()
                 && shards.any(|shard| shard.streams.streams_with_data().next().is_some());
         }
-        shards.any(|shard| self.with_context(|ctx, _| shard.streams.has_any(ctx)))
+        shards.any(|shard| self.with_context(|ctx, _| shard.streams.is_needed(ctx)))
     }
 
     /// Calls `f` with this node's state for a partition, while holding the shard lock.
@@ -1782,7 +1783,7 @@ impl Router {
         change: MessageKey,
         target: Result<MessageRecord, Outcome>,
     ) {
-        self.lock(key).streams.targets.answer(change, target);
+        self.lock(key).streams.targets.complete(change, target);
     }
 
     // ---- Persistence ----------------------------------------------------------------------------
@@ -1911,7 +1912,7 @@ impl Router {
                 disk: self
                     .journal
                     .as_ref()
-                    .map_or(LocalDisk::Usual, JournalHandle::local_disk),
+                    .map_or(LocalDisk::Normal, JournalHandle::local_disk),
             },
             links: &**topology,
             settings: &self.config.node,
@@ -1940,7 +1941,7 @@ impl Router {
                         outcome,
                     }) = self.cluster.send(topology, request)
                     {
-                        shard.answer(ctx, *then, outcome.into());
+                        shard.respond(ctx, *then, outcome.into());
                     }
                 }
                 Output::Announce(node, request) => {
@@ -1948,14 +1949,14 @@ impl Router {
                         shard.presence.not_announced(ctx, &node, &request);
                     }
                 }
-                Output::Answer(
+                Output::Respond(
                     to @ Continuation {
                         waiter: Waiter::Outside(_) | Waiter::Receipt(_),
                         ..
                     },
                     response,
                 ) => self.resume(to, response),
-                Output::Answer(to, response) => jobs.push(Job::Resume(to, response)),
+                Output::Respond(to, response) => jobs.push(Job::Resume(to, response)),
                 Output::Receipts(receipts) => self.receipts.stored(receipts),
                 Output::Failed(messages, outcome) => {
                     self.receipts.failed_unseen(&messages, outcome);
@@ -1992,7 +1993,7 @@ impl Router {
                         tracing::warn!(room = %Quoted::new(room.as_str()), count, "listeners of a room may have missed messages");
                     }
                 }
-                Output::GivenUp(consumer, stream, count) => {
+                Output::EventsDropped(consumer, stream, count) => {
                     self.counters.feed_dropped.inc_by(count as u64);
                     if locked(&self.feed_warnings).allow().is_some() {
                         tracing::warn!(node = %self.me(), ?consumer, ?stream, count, dropped = self.counters.feed_dropped.get(),
@@ -2009,7 +2010,7 @@ impl Router {
                     (None, ArchiveRequest::Lookup(lookup)) => shard
                         .streams
                         .targets
-                        .answer(lookup.change, Err(Outcome::Busy)),
+                        .complete(lookup.change, Err(Outcome::Busy)),
                     (
                         None,
                         ArchiveRequest::Page {
@@ -2019,7 +2020,7 @@ impl Router {
                             ..
                         },
                     ) => {
-                        shard.answer(ctx, reply_to, pages::archive_answer(&page, coverage).into());
+                        shard.respond(ctx, reply_to, pages::archive_answer(&page, coverage).into());
                     }
                 },
                 Output::WantsChunk(from, partition, priority) => {
@@ -2098,7 +2099,7 @@ impl Router {
         for effect in effects {
             match effect {
                 Effect::Request(request) => self.send_request(request.map(waiter)),
-                Effect::Answer(to, response) => self.resume(to, response),
+                Effect::Respond(to, response) => self.resume(to, response),
                 Effect::Step {
                     step,
                     not_after_ms,

@@ -54,7 +54,7 @@ impl Inspections {
     }
 
     /// Handles an inspection request and returns the response as JSON.
-    pub(super) fn answer(&self, shards: &Shards, view: &View, inspection: Inspection) -> Bytes {
+    pub(super) fn respond(&self, shards: &Shards, view: &View, inspection: Inspection) -> Bytes {
         let controls = self.controls.get();
         let json = match inspection {
             Inspection::Subject(subject) => to_vec(&self.subject_report(shards, view, &subject)),

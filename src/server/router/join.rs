@@ -93,7 +93,7 @@ impl JoinRequest {
         if answer.is_claimed() {
             self.fail_lost_rooms(outcomes);
         }
-        self.answer(answer, outcomes);
+        self.respond(answer, outcomes);
         for (index, own_join) in std::mem::take(&mut outcomes.own_joins) {
             if matches!(outcomes.by_room[index], Some(Ok(_))) {
                 self.session
@@ -113,7 +113,7 @@ impl JoinRequest {
         }
     }
 
-    fn answer(&self, answer: JoinAnswer, outcomes: &mut Outcomes) {
+    fn respond(&self, answer: JoinAnswer, outcomes: &mut Outcomes) {
         let mut done = outcomes.by_room.iter().flatten();
         let (id, single, expires_at, token_data) = match answer {
             JoinAnswer::Client {

@@ -7,7 +7,7 @@ use ringpost_base::error::Outcome;
 use ringpost_chat::Journal;
 use ringpost_cluster::ring::view::DiskState;
 use ringpost_messaging::subsystem::Response;
-use ringpost_protocol::link::Answer;
+use ringpost_protocol::link::ReplyBody;
 use ringpost_replication::LocalDisk;
 use tokio::sync::Notify;
 
@@ -60,8 +60,8 @@ impl JournalHandle {
         } else {
             Outcome::Busy
         };
-        let answer = Answer::Count(number);
-        Response { outcome, answer }
+        let body = ReplyBody::Count(number);
+        Response { outcome, body }
     }
 
     /// Returns the disk state as it affects partitions.
@@ -69,7 +69,7 @@ impl JournalHandle {
         if self.journal.rejects() {
             LocalDisk::Rejecting
         } else {
-            LocalDisk::Usual
+            LocalDisk::Normal
         }
     }
 

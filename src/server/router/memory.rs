@@ -42,17 +42,17 @@ impl Memory {
         let mut requests = Vec::new();
         for mut survey in surveys {
             for shard in shards.each() {
-                for (partition, copy) in shard.streams.copies() {
-                    survey.read(partition, copy);
+                for (partition, replica) in shard.streams.replicas() {
+                    survey.read(partition, replica);
                 }
             }
             let plan = locked(&self.evictor).finish(now, survey);
             for (ends, of_conversations) in [(plan.through, false), (plan.conversations, true)] {
                 for (partition, offset) in ends {
                     let shard = shards.lock_partition(partition);
-                    let eviction = shard.streams.of(partition).copy().map(|copy| Eviction {
+                    let eviction = shard.streams.of(partition).replica().map(|replica| Eviction {
                         partition,
-                        through: copy.history().position(offset),
+                        through: replica.history().position(offset),
                         user: plan.user.clone(),
                         of_conversations,
                     });
@@ -76,8 +76,8 @@ impl Memory {
         }
         let mut survey = FeedSurvey::default();
         for shard in shards.each() {
-            for (partition, copy) in shard.streams.copies() {
-                survey.read(partition, copy);
+            for (partition, replica) in shard.streams.replicas() {
+                survey.read(partition, replica);
             }
         }
         let pause_ms = survey.events() as u64 / SURVEY_EVENTS_PER_MS;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringpost_base::error::Outcome;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::subsystem::Response;
-use ringpost_protocol::link::Answer;
+use ringpost_protocol::link::ReplyBody;
 
 use super::replies::ReplyTo;
 
@@ -46,9 +46,9 @@ impl OrderAnswer {
 impl Drop for OrderAnswer {
     fn drop(&mut self) {
         if let Some(reply_to) = self.reply_to.take() {
-            reply_to.answer(Response {
+            reply_to.respond(Response {
                 outcome: *locked(&self.outcome),
-                answer: Answer::Closed(*self.closed.get_mut()),
+                body: ReplyBody::Closed(*self.closed.get_mut()),
             });
         }
     }

@@ -12,7 +12,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::NodeId;
 use ringpost_base::util::lock::locked;
 use ringpost_messaging::subsystem::Links as _;
-use ringpost_protocol::link::Answer;
+use ringpost_protocol::link::ReplyBody;
 use ringpost_replication::OwnerTable;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -26,7 +26,7 @@ pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The fetch in flight, if any. The tick polls it, because topology changes must not overlap.
 #[derive(Debug, Default)]
 pub(super) struct OwnerSync {
-    pending: Mutex<Option<Receiver<(Outcome, Answer)>>>,
+    pending: Mutex<Option<Receiver<(Outcome, ReplyBody)>>>,
 }
 
 /// The router's next action.
@@ -55,7 +55,7 @@ impl OwnerSync {
             return None;
         }
         *pending = None;
-        if let Some(Ok((_, Answer::Owners(table)))) = response
+        if let Some(Ok((_, ReplyBody::Owners(table)))) = response
             && table.version > current
         {
             return Some(SyncStep::RouteBy(Some(table.into())));
@@ -67,7 +67,7 @@ impl OwnerSync {
     }
 
     /// Records a fetch that the router has started.
-    pub fn wait_for(&self, response: Receiver<(Outcome, Answer)>) {
+    pub fn wait_for(&self, response: Receiver<(Outcome, ReplyBody)>) {
         *locked(&self.pending) = Some(response);
     }
 }

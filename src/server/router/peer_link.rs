@@ -99,7 +99,7 @@ impl PeerLink {
     /// Returns the number of queued requests and the number awaiting a reply.
     pub fn depth(&self) -> (usize, usize) {
         let link = self.lock();
-        (link.waiting(), link.unanswered)
+        (link.waiting(), link.in_flight)
     }
 
     /// Returns whether this link leads to `member`'s current process and address.

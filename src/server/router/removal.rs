@@ -14,8 +14,8 @@ use ringpost_base::id::StreamKey;
 use ringpost_chat::{Key, PartitionLog, SearchStep, SentMark, SentMarks, Version};
 use ringpost_cluster::ring::PartitionId;
 use ringpost_messaging::subsystem::{Caller, Context, Response};
-use ringpost_protocol::link::{Answer, Remove, Request};
-use ringpost_replication::{MarkScope, PartitionSet};
+use ringpost_protocol::link::{ReplyBody, Remove, Request};
+use ringpost_replication::{TombstoneScope, PartitionSet};
 
 use super::continuation::Continuation;
 use super::observer::Observer;
@@ -46,7 +46,7 @@ pub(crate) struct Removals {
 pub(super) struct StreamRemoval<'a> {
     pub stream: &'a StreamKey,
     key: Key,
-    scope: MarkScope,
+    scope: TombstoneScope,
     not_after_ms: u64,
     root: &'a RemovalPart,
 }
@@ -107,7 +107,7 @@ impl Removals {
                 key,
                 above,
                 id,
-            } => remove_from(&stream, key, MarkScope::Committed { above, id }),
+            } => remove_from(&stream, key, TombstoneScope::Committed { above, id }),
             Remove::Search {
                 mark,
                 from,
@@ -133,7 +133,7 @@ impl Removals {
         shards: &Shards, topology: &Topology,
         mark: &SentMark, spares_newer: bool,
         from: u32,
-        remove_from: impl Fn(&StreamKey, Key, MarkScope) -> Outcome,
+        remove_from: impl Fn(&StreamKey, Key, TombstoneScope) -> Outcome,
     ) -> (Outcome, Option<u32>) {
         // From now on, any partition that this node starts serving drops these messages
         // automatically.
@@ -143,9 +143,9 @@ impl Removals {
             self.observer.forget(&StreamKey::from(&mark.sender));
         }
         let (scope, newest) = if spares_newer {
-            (MarkScope::UpTo(mark.version), mark.version)
+            (TombstoneScope::UpTo(mark.version), mark.version)
         } else {
-            (MarkScope::ALL, Version(u64::MAX))
+            (TombstoneScope::ALL, Version(u64::MAX))
         };
         // Use a sorted set, so that simulations with the same seed are deterministic.
         let streams_in = |partition: PartitionId| -> BTreeSet<StreamKey> {
@@ -153,7 +153,7 @@ impl Removals {
             let sent = shard
                 .streams
                 .of(partition)
-                .copy()
+                .replica()
                 .into_iter()
                 .flat_map(PartitionLog::sent);
             let from_sender = sent
@@ -260,7 +260,7 @@ impl Drop for RemovalState {
     fn drop(&mut self) {
         // Report the count even after a failure, because a retry will not find these messages
         // again.
-        let answer = Answer::Removed {
+        let body = ReplyBody::Removed {
             messages: *self.removed.get_mut(),
             next: *self.next.get_mut(),
             version: Version(*self.version.get_mut()),
@@ -270,7 +270,7 @@ impl Drop for RemovalState {
             _ => Outcome::Unknown,
         };
         if let Some(reply_to) = self.reply_to.take() {
-            reply_to.answer(Response { outcome, answer });
+            reply_to.respond(Response { outcome, body });
         }
     }
 }

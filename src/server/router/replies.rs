@@ -28,13 +28,13 @@ pub enum ReplyTo {
 
 impl ReplyTo {
     /// Sends the response.
-    pub fn answer(self, response: Response) {
+    pub fn respond(self, response: Response) {
         match self {
             Self::Nobody => {}
             Self::Peer { replies, seq, cpu } => {
-                replies.push(Reply::new(seq, response.outcome, response.answer), cpu);
+                replies.push(Reply::new(seq, response.outcome, response.body), cpu);
             }
-            Self::Caller(caller) => caller.answer(response),
+            Self::Caller(caller) => caller.respond(response),
         }
     }
 }

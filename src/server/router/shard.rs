@@ -34,7 +34,7 @@ use ringpost_messaging::subsystem::{
 use ringpost_protocol::client::presence::{ClientEntry, Profile};
 use ringpost_protocol::client::{JoinRoom, Shared, TransientMessages};
 use ringpost_protocol::link::conversations::{IndexWrite, Step};
-use ringpost_protocol::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
+use ringpost_protocol::link::{ReplyBody, Append, Contents, Envelope, PeerId, PeerQuery, Request};
 use ringpost_replication::{ChunkPriority, PartitionSet, Registered, ReplicaMessage};
 
 use super::archive::ArchiveRequest;
@@ -89,7 +89,7 @@ pub(super) enum Output {
     /// See [`presence::Effect::Announce`].
     Announce(NodeId, Request),
     /// A response for a waiter outside this shard.
-    Answer(Continuation, Response),
+    Respond(Continuation, Response),
     Receipts(Receipts<Sender>),
     /// See [`transients::Effect::Failed`].
     Failed(Shared<TransientMessages>, Outcome),
@@ -111,7 +111,7 @@ pub(super) enum Output {
     /// A room's listeners may have missed messages.
     Gap(RoomName),
     /// The number of feed events dropped from a stream.
-    GivenUp(Consumer, StreamKey, usize),
+    EventsDropped(Consumer, StreamKey, usize),
     Archive(ArchiveRequest),
     /// A partition needs a chunk of another node's replica.
     WantsChunk(Process, PartitionId, ChunkPriority),
@@ -260,7 +260,7 @@ impl Shard {
             Request::Presence { key, count, who } => {
                 self.presence.take_presence(ctx, &key, count, who.as_ref());
             }
-            Request::Ask(question) => return self.ask(ctx, question, then),
+            Request::Query(query) => return self.handle_query(ctx, query, then),
             Request::Evict(eviction) => {
                 let knows_readers = ctx.owners.is_ready(eviction.partition);
                 streams.evict(ctx, &eviction, |room| {
@@ -276,7 +276,7 @@ impl Shard {
                 } else {
                     streams.save(ctx, &cursor)
                 };
-                response = saved.map(|part| Answer::Saved(Box::new(part))).into();
+                response = saved.map(|part| ReplyBody::Saved(Box::new(part))).into();
             }
             Request::Restore(partition, saved) => {
                 if let Some(first) = saved
@@ -291,7 +291,7 @@ impl Shard {
             }
             other => unreachable!("the router handles this request: {other:?}"),
         }
-        self.answer(ctx, then, response);
+        self.respond(ctx, then, response);
     }
 
     /// Handles a peer's replication messages for a partition, acknowledging many operations at a
@@ -327,7 +327,7 @@ impl Shard {
             InShard::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             InShard::MemberSessions(awaited) => {
                 self.member_sessions
-                    .resume(ctx, &self.inboxes, awaited, response.answer);
+                    .resume(ctx, &self.inboxes, awaited, response.body);
             }
             InShard::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
             InShard::Unconfirmed(room) => {
@@ -339,34 +339,34 @@ impl Shard {
                 self.conversations
                     .resume(ctx, &self.streams, *awaited, &response);
             }
-            InShard::Question(query) => match (*query, response.outcome) {
-                ((question, then), Outcome::Done) => self.serve_query(ctx, question, then),
-                ((_, then), failure) => self.answer(ctx, then, failure.into()),
+            InShard::Query(query) => match (*query, response.outcome) {
+                ((query, then), Outcome::Done) => self.serve_query(ctx, query, then),
+                ((_, then), failure) => self.respond(ctx, then, failure.into()),
             },
             InShard::Append(append) => {
                 let (watch, then) = *append;
-                let events = watch.events(&response.answer);
+                let events = watch.events(&response.body);
                 self.outputs
                     .extend(events.map(|event| Output::Event(watch.user.clone(), event)));
-                self.answer(ctx, then, response);
+                self.respond(ctx, then, response);
             }
             InShard::Restore(restore) => {
                 let (skipped, then) = *restore;
-                let answer = Answer::Restored(skipped);
-                self.answer(ctx, then, Response { answer, ..response });
+                let body = ReplyBody::Restored(skipped);
+                self.respond(ctx, then, Response { body, ..response });
             }
         }
     }
 
     /// Delivers a response, directly if the waiter is in this shard and otherwise via the router.
-    pub(super) fn answer(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
+    pub(super) fn respond(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
         match to.waiter {
             Waiter::Shard(index, awaited) if index == self.index => {
                 self.charge(to.account, |shard| shard.resume(ctx, awaited, response));
             }
             _ => self
                 .outputs
-                .extend(to.if_awaited().map(|to| Output::Answer(to, response))),
+                .extend(to.if_awaited().map(|to| Output::Respond(to, response))),
         }
     }
 
@@ -417,25 +417,25 @@ impl Shard {
 
     /// Serves a query. Queries for stored data first wait for the replicas to confirm that this
     /// node is still the owner.
-    fn ask(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
-        let key = match &question {
-            Question::History { key, .. } => key.clone(),
-            Question::Membership { room, .. } => StreamKey::Room(room.clone()),
-            Question::IndexNames { user, .. } => user.into(),
-            _ => return self.serve_query(ctx, question, then),
+    fn handle_query(&mut self, ctx: &Context<'_>, query: PeerQuery, then: Continuation) {
+        let key = match &query {
+            PeerQuery::History { key, .. } => key.clone(),
+            PeerQuery::Membership { room, .. } => StreamKey::Room(room.clone()),
+            PeerQuery::IndexNames { user, .. } => user.into(),
+            _ => return self.serve_query(ctx, query, then),
         };
         let account = then.account.clone();
-        let waiter = in_shard(self.index, InShard::Question(Box::new((question, then))));
+        let waiter = in_shard(self.index, InShard::Query(Box::new((query, then))));
         self.streams.confirm(ctx, &key, waiter.paid_by(account));
     }
 
-    fn serve_query(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
+    fn serve_query(&mut self, ctx: &Context<'_>, query: PeerQuery, then: Continuation) {
         let streams = &self.streams;
         // A new owner must not report a user as offline until all nodes have registered their
         // sessions.
         let check_owner = |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
-        let result = match question {
-            Question::History {
+        let result = match query {
+            PeerQuery::History {
                 key,
                 at,
                 latest: count @ 1..,
@@ -464,7 +464,7 @@ impl Shard {
                     Err(outcome) => Err(outcome),
                 }
             }
-            Question::History {
+            PeerQuery::History {
                 key,
                 at,
                 latest,
@@ -475,27 +475,27 @@ impl Shard {
                 let wanted = pages::Wanted { at, around, latest };
                 pages::read(ctx, streams, &key, wanted, reader.as_deref())
             }
-            Question::Membership {
+            PeerQuery::Membership {
                 room,
                 user,
                 not_before,
             } => pages::check_member(ctx, streams, &room, &user, not_before),
-            Question::IndexNames { user, after } => {
+            PeerQuery::IndexNames { user, after } => {
                 pages::index_names(ctx, streams, &user, after.as_ref())
             }
-            Question::Sessions(user) => {
+            PeerQuery::Sessions(user) => {
                 let (inbox, is_open) = (StreamKey::Inbox(user), |inbox: &StreamKey, id| {
                     self.inboxes.is_open(inbox, id)
                 });
                 check_owner(&inbox).map(|()| {
-                    Answer::Sessions(self.subscribers.user_report(ctx, streams, &inbox, is_open))
+                    ReplyBody::Sessions(self.subscribers.user_report(ctx, streams, &inbox, is_open))
                 })
             }
-            Question::Roster { room, after, max } => check_owner(&StreamKey::Room(room.clone()))
-                .map(|()| Answer::Roster(self.presence.users(&room, after.as_ref(), max))),
-            Question::AnnouncedUsers(room) => check_owner(&StreamKey::Room(room.clone()))
-                .map(|()| Answer::Roster(self.presence.announced_users(&room))),
-            Question::Clients { key, bytes_max } => {
+            PeerQuery::Roster { room, after, max } => check_owner(&StreamKey::Room(room.clone()))
+                .map(|()| ReplyBody::Roster(self.presence.users(&room, after.as_ref(), max))),
+            PeerQuery::AnnouncedUsers(room) => check_owner(&StreamKey::Room(room.clone()))
+                .map(|()| ReplyBody::Roster(self.presence.announced_users(&room))),
+            PeerQuery::Clients { key, bytes_max } => {
                 let clients = match &key {
                     StreamKey::Room(room) => {
                         check_owner(&key).map(|()| self.presence.clients(room, bytes_max))
@@ -508,13 +508,13 @@ impl Shard {
                 {
                     ctx.counters.client_lists_cut.inc();
                 }
-                clients.map(Answer::Clients)
+                clients.map(ReplyBody::Clients)
             }
-            Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. } => {
+            PeerQuery::Online(_) | PeerQuery::Node | PeerQuery::Owners | PeerQuery::Rooms { .. } => {
                 unreachable!("the router serves queries that span shards")
             }
         };
-        self.answer(ctx, then, result.into());
+        self.respond(ctx, then, result.into());
     }
 
     // ---- Operations that span subsystems --------------------------------------------------------
@@ -670,7 +670,7 @@ impl Shard {
             return false;
         }
         let with_loss = opened.iter().map(|&partition| {
-            let copy = self.streams.of(partition).copy();
+            let copy = self.streams.of(partition).replica();
             (
                 partition,
                 copy.is_some_and(|copy| copy.history().follows_loss()),
@@ -747,7 +747,7 @@ impl Shard {
                 subscribers::Effect::Request(request) => {
                     self.request(ctx, request.map(InShard::Subscribers));
                 }
-                subscribers::Effect::Answer(to, response) => self.answer(ctx, to, response),
+                subscribers::Effect::Respond(to, response) => self.respond(ctx, to, response),
             }
         } else if let Some(effect) = self.presence.next_effect() {
             self.on_presence_effect(ctx, effect);
@@ -781,7 +781,7 @@ impl Shard {
         use member_sessions::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::MemberSessions)),
-            Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::Began(session) => {
                 self.presence.announce_session(ctx, session.entry(), true);
                 self.outputs.push(Output::Connected(session));
@@ -794,13 +794,13 @@ impl Shard {
         use rooms::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Rooms)),
-            Effect::Read(question, awaited) => {
-                self.serve_query(ctx, question, in_shard(self.index, InShard::Rooms(awaited)));
+            Effect::Read(query, awaited) => {
+                self.serve_query(ctx, query, in_shard(self.index, InShard::Rooms(awaited)));
             }
-            Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::MembershipApplied(to) => self.defer(Job::Resume(to, Outcome::Done.into())),
-            Effect::Left(room, session, standing) => {
-                self.presence.leave(ctx, &room, session, standing);
+            Effect::Left(room, session, state) => {
+                self.presence.leave(ctx, &room, session, state);
             }
             Effect::NewOwner(room) => self.presence.tell_followers_of_gap(&room),
             Effect::NextTurn(room) => self.outputs.push(Output::NextTurn(room)),
@@ -840,9 +840,9 @@ impl Shard {
                 self.streams.confirm(ctx, &room, waiter);
             }
             Effect::Reroute(envelope, sender) => self.defer(Job::Route(envelope, sender)),
-            Effect::Answer(to, outcome) => self.answer(ctx, to, outcome.into()),
+            Effect::Respond(to, outcome) => self.respond(ctx, to, outcome.into()),
             Effect::AnswerOfGuests(to, outcome) => {
-                self.answer(ctx, to.via(Path::Guests), outcome.into());
+                self.respond(ctx, to.via(Path::Guests), outcome.into());
             }
             Effect::Failed(messages, outcome) => {
                 self.outputs.push(Output::Failed(messages, outcome));
@@ -853,7 +853,7 @@ impl Shard {
     fn on_conversation_effect(&mut self, ctx: &Context<'_>, effect: owner::Effect<Continuation>) {
         use owner::Effect;
         match effect {
-            Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::Respond(to, response) => self.respond(ctx, to, response),
             Effect::Propagate(changes) => self.defer(Job::Propagate(Box::new(changes))),
             Effect::Announce(announcement, then) => {
                 self.subscribers.announce(ctx, &announcement, then);
@@ -879,12 +879,12 @@ impl Shard {
                 positions,
             } => {
                 let outcome = outcomes.first().copied().unwrap_or(Outcome::Done);
-                let answer = Answer::Appended {
+                let body = ReplyBody::Appended {
                     copies,
                     outcomes,
                     positions,
                 };
-                self.answer(ctx, to, Response { outcome, answer });
+                self.respond(ctx, to, Response { outcome, body });
             }
             Effect::Committed(key) => self.subscribers.deliver(ctx, &mut self.streams, &key),
             Effect::Read(sender, id, by) => {
@@ -903,8 +903,8 @@ impl Shard {
                 .outputs
                 .push(Output::WantsChunk(from, partition, priority)),
             Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
-            Effect::GivenUp(consumer, stream, count) => {
-                self.outputs.push(Output::GivenUp(consumer, stream, count));
+            Effect::EventsDropped(consumer, stream, count) => {
+                self.outputs.push(Output::EventsDropped(consumer, stream, count));
             }
             Effect::LookUp(lookup) => self
                 .outputs
@@ -914,7 +914,7 @@ impl Shard {
             Effect::Evicted(count) => counters.history_evicted.inc_by(count as u64),
             Effect::Displaced(count) => counters.unread_dropped.inc_by(count as u64),
             Effect::TimedOut(count) => counters.open_messages_cancelled.inc_by(count as u64),
-            Effect::Silent(partition, process) => {
+            Effect::Unresponsive(partition, process) => {
                 counters.holders_passed_over.inc();
                 let replica = ctx.placement.member(ctx.view, process);
                 let _span = span::partition(ctx.me(), partition.0).entered();

@@ -122,7 +122,7 @@ impl Topology {
 
     /// Returns the owner of a user or room, or `None` if it is this node. A node that is not on a
     /// ring yet always returns `None`.
-    pub fn owner_elsewhere(&self, name: &str) -> Option<&Member> {
+    pub fn remote_owner(&self, name: &str) -> Option<&Member> {
         let partition = self.view.partition(name);
         let owner = self.placement.owner(&self.view, &self.owners, partition);
         owner.filter(|owner| owner.id != self.view.me)
@@ -151,7 +151,7 @@ impl Topology {
 
     /// Returns whether this node owns a user or room.
     pub fn is_mine(&self, user: &str) -> bool {
-        self.owner_elsewhere(user).is_none()
+        self.remote_owner(user).is_none()
     }
 
     /// Returns `true` if this node considers every owner in the map to be up.
@@ -164,9 +164,9 @@ impl Topology {
     }
 
     /// Returns the link to a partition's owner, or `None` in the same cases as
-    /// [`Self::owner_elsewhere`].
+    /// [`Self::remote_owner`].
     pub(super) fn link_to_owner(&self, partition: PartitionId) -> Option<&Arc<PeerLink>> {
-        let place = self.placement.place(&self.view, &self.owners, partition)?;
+        let place = self.placement.owner_index(&self.view, &self.owners, partition)?;
         self.links.get(place)?.as_ref()
     }
 

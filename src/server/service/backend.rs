@@ -24,7 +24,7 @@ use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
 use ringpost_protocol::client::room::RosterPage;
 use ringpost_protocol::client::{Messages, Page, SendRequest};
 use ringpost_protocol::inspect::Observation;
-use ringpost_protocol::link::{Answer, Question, Remove, Request};
+use ringpost_protocol::link::{ReplyBody, PeerQuery, Remove, Request};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
@@ -201,9 +201,9 @@ impl BackendService {
 
     /// Returns a user's sessions and inbox state, according to the user's owner.
     pub async fn user(&self, user: &UserId) -> Result<UserReport, ErrorCode> {
-        let question = Question::Sessions(user.clone());
-        match self.query_owner(user.as_str(), question).await? {
-            Answer::Sessions(report) => Ok(report),
+        let query = PeerQuery::Sessions(user.clone());
+        match self.query_owner(user.as_str(), query).await? {
+            ReplyBody::Sessions(report) => Ok(report),
             _ => Err(ErrorCode::Unreachable),
         }
     }
@@ -216,13 +216,13 @@ impl BackendService {
         after: Option<&UserId>,
         max: u32,
     ) -> Result<RosterPage, ErrorCode> {
-        let question = Question::Roster {
+        let query = PeerQuery::Roster {
             room: room.clone(),
             after: after.cloned(),
             max,
         };
-        match self.query_owner(room.as_str(), question).await? {
-            Answer::Roster(page) => Ok(page),
+        match self.query_owner(room.as_str(), query).await? {
+            ReplyBody::Roster(page) => Ok(page),
             _ => Err(ErrorCode::Unreachable),
         }
     }
@@ -254,20 +254,20 @@ impl BackendService {
             // An embedding application can construct an invalid name, which a peer would reject.
             checked_around(name.sender(), name.id()).map_err(|_| ErrorCode::NotFound)?;
         }
-        let question = Question::page(key.clone(), &page, None);
-        let response = self.query_owner(key.as_str(), question).await?;
+        let query = PeerQuery::page(key.clone(), &page, None);
+        let response = self.query_owner(key.as_str(), query).await?;
         response.page(&page).ok_or(ErrorCode::Unreachable)
     }
 
     /// Queries the owner of a user or room, retrying until the request timeout. The owner is looked
     /// up again on each attempt, because it may change.
-    async fn query_owner(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
+    async fn query_owner(&self, name: &str, query: PeerQuery) -> Result<ReplyBody, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
             let owner = self.router.topology().owner(name);
             let response =
                 self.router
-                    .request_and_wait(&owner, Request::Ask(question.clone()), deadline);
+                    .request_and_wait(&owner, Request::Query(query.clone()), deadline);
             match response.await {
                 Ok((Outcome::Done, response)) => return Ok(response),
                 Ok((Outcome::NotFound, _)) => return Err(ErrorCode::NotFound),
@@ -308,10 +308,10 @@ impl BackendService {
         deadline: Instant,
     ) -> Result<u64, ErrorCode> {
         loop {
-            let request = Request::Order(Box::new(command.clone()));
+            let request = Request::SessionCommand(Box::new(command.clone()));
             let response = self.router.request_and_wait(node, request, deadline);
             match response.await {
-                Ok((Outcome::Done, Answer::Closed(sessions))) => return Ok(sessions),
+                Ok((Outcome::Done, ReplyBody::Closed(sessions))) => return Ok(sessions),
                 Ok((Outcome::TooMany, _)) => return Err(ErrorCode::TooLarge),
                 _ if self.is_down(node) => return Ok(0),
                 _ => self.back_off(deadline, ErrorCode::Unknown).await?,
@@ -326,7 +326,7 @@ impl BackendService {
         let responses = try_join_all(
             nodes
                 .iter()
-                .map(|node| self.query_node(node, Question::Node)),
+                .map(|node| self.query_node(node, PeerQuery::Node)),
         )
         .await?;
         let reports =
@@ -334,7 +334,7 @@ impl BackendService {
                 .into_iter()
                 .zip(responses)
                 .filter_map(|(node, response)| match response {
-                    Answer::Node(report) => Some((node, *report)),
+                    ReplyBody::Node(report) => Some((node, *report)),
                     _ => None,
                 });
         Ok(reports.collect())
@@ -353,18 +353,18 @@ impl BackendService {
         let mut totals = BTreeMap::<_, u64>::new();
         let mut part = 0;
         while !nodes.is_empty() {
-            let question = Question::Rooms {
+            let query = PeerQuery::Rooms {
                 pattern: pattern.cloned(),
                 part,
             };
             let responses = try_join_all(
                 nodes
                     .iter()
-                    .map(|node| self.query_node(node, question.clone())),
+                    .map(|node| self.query_node(node, query.clone())),
             )
             .await?;
             for (node, response) in std::mem::take(&mut nodes).into_iter().zip(responses) {
-                let Answer::Rooms(list) = response else {
+                let ReplyBody::Rooms(list) = response else {
                     continue;
                 };
                 for ListedRoom { room, sessions } in list.rooms {
@@ -383,17 +383,17 @@ impl BackendService {
         Ok(totals)
     }
 
-    /// Queries a node, retrying until the request timeout. Returns [`Answer::None`] if the node
+    /// Queries a node, retrying until the request timeout. Returns [`ReplyBody::None`] if the node
     /// goes down.
-    async fn query_node(&self, node: &NodeId, question: Question) -> Result<Answer, ErrorCode> {
+    async fn query_node(&self, node: &NodeId, query: PeerQuery) -> Result<ReplyBody, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
             let response =
                 self.router
-                    .request_and_wait(node, Request::Ask(question.clone()), deadline);
+                    .request_and_wait(node, Request::Query(query.clone()), deadline);
             match response.await {
                 Ok((Outcome::Done, response)) => return Ok(response),
-                _ if self.is_down(node) => return Ok(Answer::None),
+                _ if self.is_down(node) => return Ok(ReplyBody::None),
                 _ => self.back_off(deadline, ErrorCode::Unreachable).await?,
             }
         }
@@ -455,7 +455,7 @@ impl BackendService {
                 id,
             };
             if let Some((outcome, response)) = self.remove_at(&owner, request, deadline).await
-                && let Answer::Removed {
+                && let ReplyBody::Removed {
                     messages, version, ..
                 } = response
             {
@@ -476,7 +476,7 @@ impl BackendService {
         let mark = SentMark {
             sender: sender.clone(),
             version,
-            left_ms: self.router.sent_marks_ms(),
+            left_ms: self.router.sender_tombstones_ms(),
         };
         loop {
             let topology = Arc::clone(&self.router.topology());
@@ -521,7 +521,7 @@ impl BackendService {
                 spares_newer,
             };
             let response = self.remove_at(node, search, self.router.deadline());
-            let Some((outcome, Answer::Removed { messages, next, .. })) = response.await else {
+            let Some((outcome, ReplyBody::Removed { messages, next, .. })) = response.await else {
                 return (removed, false);
             };
             removed += messages;
@@ -544,7 +544,7 @@ impl BackendService {
         node: &NodeId,
         remove: Remove,
         deadline: Instant,
-    ) -> Option<(Outcome, Answer)> {
+    ) -> Option<(Outcome, ReplyBody)> {
         let clock_ms = self.read_clock(node, deadline).await?;
         if self.router.pause_detector.has_just_woken() {
             return None;
@@ -560,7 +560,7 @@ impl BackendService {
         // Local requests complete immediately, so yield to avoid starving other tasks.
         tokio::task::yield_now().await;
         let response = response.await;
-        if matches!(response, Ok((Outcome::Unknown, Answer::None))) {
+        if matches!(response, Ok((Outcome::Unknown, ReplyBody::None))) {
             // The request may still be in flight. Let it expire before the caller retries.
             tokio::time::sleep(valid_for.saturating_sub(self.router.now() - now)).await;
         }
@@ -572,7 +572,7 @@ impl BackendService {
     async fn read_clock(&self, node: &NodeId, deadline: Instant) -> Option<u64> {
         let response = self.router.request_and_wait(node, Request::Clock, deadline);
         match response.await {
-            Ok((_, Answer::Count(unix_ms))) => Some(unix_ms),
+            Ok((_, ReplyBody::Count(unix_ms))) => Some(unix_ms),
             _ => None,
         }
     }
@@ -597,7 +597,7 @@ impl BackendService {
                 .router
                 .request_and_wait(node, Request::Compact(number), deadline)
                 .await;
-            if let Ok((outcome, Answer::Count(assigned))) = reply {
+            if let Ok((outcome, ReplyBody::Count(assigned))) = reply {
                 number = Some(assigned);
                 match outcome {
                     Outcome::Done => return Ok(()),

@@ -28,7 +28,7 @@ use ringpost_protocol::api::Fault;
 use ringpost_protocol::api::backup::{
     BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep,
 };
-use ringpost_protocol::link::Answer;
+use ringpost_protocol::link::ReplyBody;
 use ringpost_protocol::link::Request;
 use ringpost_protocol::wire::Wire as _;
 use tokio::sync::oneshot;
@@ -223,7 +223,7 @@ impl BackupService {
                 .request_from_owner(cursor.partition, Request::Save(cursor.clone()), deadline)
                 .await;
             self.check_readable()?;
-            if let Ok((Outcome::Done, Answer::Saved(part))) = response {
+            if let Ok((Outcome::Done, ReplyBody::Saved(part))) = response {
                 return Ok(*part);
             }
             self.back_off(deadline, cursor.partition).await?;
@@ -235,7 +235,7 @@ impl BackupService {
         partition: PartitionId,
         request: Request,
         deadline: Instant,
-    ) -> oneshot::Receiver<(Outcome, Answer)> {
+    ) -> oneshot::Receiver<(Outcome, ReplyBody)> {
         let owner = self.router.topology().owner_of_partition(partition);
         self.router.request_and_wait(&owner, request, deadline)
     }
@@ -386,7 +386,7 @@ impl BackupService {
             self.check_ready()?;
             let request = Request::Restore(partition, part.to_vec());
             match self.request_from_owner(partition, request, deadline).await {
-                Ok((Outcome::Done, Answer::Restored(skipped))) => return Ok(skipped),
+                Ok((Outcome::Done, ReplyBody::Restored(skipped))) => return Ok(skipped),
                 Ok((Outcome::NodeFull, _)) => return Err(BackupError::Full),
                 _ => self.back_off(deadline, partition).await?,
             }

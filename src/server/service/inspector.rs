@@ -20,7 +20,7 @@ use ringpost_protocol::inspect::{
     Activity, Inspection, RoomRanking, SubjectReport, TAILS_MAX, TailBatch, TailCursor,
     TailRequest, keep_latest,
 };
-use ringpost_protocol::link::{Answer, Request};
+use ringpost_protocol::link::{ReplyBody, Request};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
@@ -252,7 +252,7 @@ impl Inspector {
             Request::Inspect(inspection),
             router.now() + RESPONSE_TIMEOUT,
         );
-        let Ok(Ok((_, Answer::Inspected(json)))) =
+        let Ok(Ok((_, ReplyBody::Inspected(json)))) =
             tokio::time::timeout(RESPONSE_TIMEOUT, response).await
         else {
             return None;

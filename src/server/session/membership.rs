@@ -9,7 +9,7 @@ use std::time::Duration;
 use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, UserId};
 use ringpost_chat::{Permissions, Version};
-use ringpost_protocol::link::{Answer, MemberCheck, Question, Request};
+use ringpost_protocol::link::{ReplyBody, MemberCheck, PeerQuery, Request};
 use tokio::time::{sleep, timeout};
 
 use crate::router::{Router, TICK};
@@ -43,7 +43,7 @@ impl AssumedMembership {
         let deadline = router.now() + OWNER_TIMEOUT;
         loop {
             let owner = router.topology().owner(self.room.as_str());
-            let request = Request::Ask(Question::Membership {
+            let request = Request::Query(PeerQuery::Membership {
                 room: self.room.clone(),
                 user: user.clone(),
                 not_before: Version::default(),
@@ -53,7 +53,7 @@ impl AssumedMembership {
                 .await
                 .ok()?
             {
-                (_, Answer::Membership(check)) => return Some(*check),
+                (_, ReplyBody::Membership(check)) => return Some(*check),
                 (Outcome::Busy | Outcome::NotOwner, _) => sleep(TICK).await,
                 _ => return None,
             }

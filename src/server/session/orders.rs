@@ -57,7 +57,7 @@ impl SessionControl for Orders {
             && !was_missed
             && locked(&self.for_anonymous).len() >= PENDING_MAX
         {
-            return reply_to.answer(Outcome::Busy.into());
+            return reply_to.respond(Outcome::Busy.into());
         }
         let answer = Arc::new(OrderAnswer::new(reply_to));
         if command.revokes() && !self.router.cluster.remember_order(&command) {

@@ -223,7 +223,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
     pub fn apply_check(
         &mut self,
         fetch: &Fetch,
-        answer: Option<MemberCheck>,
+        member_check: Option<MemberCheck>,
         is_welcomed: bool,
         has_own_right: bool,
     ) -> Option<CheckResult> {
@@ -233,9 +233,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
             .get_mut(&id)
             .filter(|listener| listener.fetch == fetch.number)?;
         listener.fetch = 0;
-        let (answer, member) = (answer?, listener.member.as_mut()?);
+        let (member_check, member) = (member_check?, listener.member.as_mut()?);
         member.needs_check = false;
-        member.is_known = matches!(answer, MemberCheck::Member { .. });
+        member.is_known = matches!(member_check, MemberCheck::Member { .. });
         let before = member.grant;
         let events = std::mem::replace(&mut member.events, Events::Complete);
         let mut result = CheckResult {
@@ -246,7 +246,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             is_removed: false,
             has_missed_events: events == Events::Missed && before.is_some() && member.is_known,
         };
-        match answer {
+        match member_check {
             // Room lists omit a room whose owner has no record of the user.
             MemberCheck::Unknown => member.found = Found::Later,
             MemberCheck::Removed => {

@@ -28,7 +28,7 @@ fn join(clients: &mut TestClients, number: u64, user: &str, profile: Profile) ->
 fn ack_all(clients: &mut TestClients, reports: Vec<Report>) -> Vec<String> {
     let ack = |report: Report| {
         let users = report.members.iter();
-        let users = users.map(|member| format!(" {} {:?}", member.user, member.standing));
+        let users = users.map(|member| format!(" {} {:?}", member.user, member.state));
         let text = format!("{}:{}", report.id.holder, users.collect::<String>());
         clients.handle_response(report.id, Outcome::Done);
         text
@@ -47,7 +47,7 @@ fn only_the_owner_confirms_a_session() {
     for (number, confirmed) in [(1, Confirmed::All), (2, Confirmed::One(SessionId(2)))] {
         let reports = join(&mut clients, number, "a", Profile::default());
         let [to_owner, to_replica] = reports.try_into().unwrap();
-        assert_eq!(to_owner.members[0].client.standing, PresenceState::Came);
+        assert_eq!(to_owner.members[0].client.state, PresenceState::Joined);
         assert_eq!(
             clients.handle_response(to_replica.id, Outcome::NotOwner).0,
             None
@@ -64,11 +64,11 @@ fn only_the_owner_confirms_a_session() {
 fn user_is_new_until_owner_confirms_a_session() {
     let mut clients = TestClients::default();
     let first = join(&mut clients, 1, "a", Profile::default());
-    assert_eq!(ack_all(&mut clients, first), ["n1: a Came", "n2: a Came"]);
+    assert_eq!(ack_all(&mut clients, first), ["n1: a Joined", "n2: a Joined"]);
     let second = join(&mut clients, 2, "a", Profile::default());
     assert_eq!(
         ack_all(&mut clients, second),
-        ["n1: a There", "n2: a There"]
+        ["n1: a Present", "n2: a Present"]
     );
 
     let failed = join(&mut clients, 3, "b", Profile::default()).remove(0);
@@ -78,12 +78,12 @@ fn user_is_new_until_owner_confirms_a_session() {
     );
     assert_eq!(
         ack_full_reports(&mut clients),
-        ["n1: a There a There b Came"]
+        ["n1: a Present a Present b Joined"]
     );
     clients.resend_all_to(&node("n1"));
     assert_eq!(
         ack_full_reports(&mut clients),
-        ["n1: a There a There b There"]
+        ["n1: a Present a Present b Present"]
     );
 }
 
@@ -97,7 +97,7 @@ fn new_holders_get_full_reports_and_former_holders_empty_ones() {
     clients.update_holders(|_| nodes(&["n2", "n3"]));
     assert_eq!(
         ack_full_reports(&mut clients),
-        ["n1:", "n2: a There", "n3: a There"]
+        ["n1:", "n2: a Present", "n3: a Present"]
     );
     clients.resend_all_to(&node("n1"));
     assert_eq!(clients.take_full_reports(), []);
@@ -148,7 +148,7 @@ fn sessions_with_info(report: &Report) -> Vec<u64> {
 fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
     let mut clients = with_large_infos();
     let first = clients.take_full_reports().remove(0);
-    assert_eq!((first.extent, first.members.len()), (Extent::Whole, 200));
+    assert_eq!((first.extent, first.members.len()), (ReportScope::Full, 200));
     let mut all = sessions_with_info(&first);
     assert!(all.contains(&1) && all.len() * 2048 <= REPORT_INFO_BYTES);
 
@@ -161,7 +161,7 @@ fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
         "a join does not wait for the info"
     );
     while let Some(part) = next {
-        assert_eq!(part.extent, Extent::Changes);
+        assert_eq!(part.extent, ReportScope::Changes);
         assert!(part.members.len() * 2048 <= REPORT_INFO_BYTES);
         all.extend(sessions_with_info(&part));
         next = clients.handle_response(part.id, Outcome::Done).1;
@@ -171,7 +171,7 @@ fn full_report_lists_all_sessions_and_large_info_follows_in_parts() {
     assert!(clients.chains.is_empty() && clients.outdated.is_empty());
 
     clients.update_holders(|_| nodes(&["n2"]));
-    assert_eq!(clients.take_full_reports()[0].extent, Extent::Released);
+    assert_eq!(clients.take_full_reports()[0].extent, ReportScope::Released);
 }
 
 #[test]

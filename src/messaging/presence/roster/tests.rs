@@ -36,15 +36,15 @@ fn report_at(
     users: &[(&str, PresenceState)],
 ) -> Vec<(String, bool)> {
     // Each user has one session per node.
-    let users = users.iter().map(|(name, standing)| MemberReport {
+    let users = users.iter().map(|(name, state)| MemberReport {
         user: user(name),
-        standing: *standing,
-        ..client(1, *standing, None)
+        state: *state,
+        ..client(1, *state, None)
     });
     let extent = if is_full {
-        Extent::Whole
+        ReportScope::Full
     } else {
-        Extent::Changes
+        ReportScope::Changes
     };
     names(rosters.update(
         now,
@@ -82,11 +82,11 @@ fn left(name: &str) -> (String, bool) {
 fn user_reported_by_several_nodes_joins_once() {
     let mut rosters = Rosters::default();
     assert_eq!(
-        report(&mut rosters, "n1", &[("a", PresenceState::Came)]),
+        report(&mut rosters, "n1", &[("a", PresenceState::Joined)]),
         [joined("a")]
     );
     assert_eq!(
-        report(&mut rosters, "n2", &[("a", PresenceState::Came)]),
+        report(&mut rosters, "n2", &[("a", PresenceState::Joined)]),
         []
     );
     assert_eq!(
@@ -105,7 +105,7 @@ fn user_reported_by_several_nodes_joins_once() {
 fn existing_users_are_not_announced() {
     let mut rosters = Rosters::default();
     assert_eq!(
-        report(&mut rosters, "n1", &[("a", PresenceState::There)]),
+        report(&mut rosters, "n1", &[("a", PresenceState::Present)]),
         []
     );
     assert_eq!(present(&rosters), ["a"]);
@@ -118,16 +118,16 @@ fn existing_users_are_not_announced() {
 #[test]
 fn user_who_reconnects_in_time_does_not_leave() {
     let mut rosters = Rosters::default();
-    report(&mut rosters, "n1", &[("a", PresenceState::Came)]);
+    report(&mut rosters, "n1", &[("a", PresenceState::Joined)]);
     assert_eq!(
-        report(&mut rosters, "n1", &[("a", PresenceState::Gone)]),
+        report(&mut rosters, "n1", &[("a", PresenceState::Disconnected)]),
         []
     );
     assert!(present(&rosters).is_empty(), "the user is gone");
     let soon = NOW + LEAVE_AFTER / 2;
     assert!(rosters.expire(soon).is_empty());
     assert_eq!(
-        report(&mut rosters, "n2", &[("a", PresenceState::Came)]),
+        report(&mut rosters, "n2", &[("a", PresenceState::Joined)]),
         []
     );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
@@ -138,7 +138,7 @@ fn user_who_reconnects_in_time_does_not_leave() {
         &mut rosters,
         "n2",
         false,
-        &[("a", PresenceState::Gone)],
+        &[("a", PresenceState::Disconnected)],
     );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
     assert_eq!(names(rosters.expire(soon + LEAVE_AFTER)), [left("a")]);
@@ -151,14 +151,14 @@ fn removes_users_missing_from_full_report() {
     report(
         &mut rosters,
         "n1",
-        &[("a", PresenceState::Came), ("b", PresenceState::Came)],
+        &[("a", PresenceState::Joined), ("b", PresenceState::Joined)],
     );
     report(
         &mut rosters,
         "n2",
-        &[("b", PresenceState::Came), ("c", PresenceState::Came)],
+        &[("b", PresenceState::Joined), ("c", PresenceState::Joined)],
     );
-    let full = [("d", PresenceState::Came)];
+    let full = [("d", PresenceState::Joined)];
     assert_eq!(
         report_at(NOW, &mut rosters, "n1", true, &full),
         [joined("d")]
@@ -173,9 +173,9 @@ fn removes_users_of_dead_node() {
     report(
         &mut rosters,
         "n1",
-        &[("a", PresenceState::Came), ("b", PresenceState::Came)],
+        &[("a", PresenceState::Joined), ("b", PresenceState::Joined)],
     );
-    report(&mut rosters, "n2", &[("b", PresenceState::Came)]);
+    report(&mut rosters, "n2", &[("b", PresenceState::Joined)]);
     rosters.retain_nodes(NOW, |name, _| *name != node("n1"));
     assert_eq!(present(&rosters), ["b"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
@@ -184,9 +184,9 @@ fn removes_users_of_dead_node() {
 #[test]
 fn paginates_room_users() {
     let mut rosters = Rosters::default();
-    let users = ["c", "a", "b", "e", "d"].map(|name| (name, PresenceState::Came));
+    let users = ["c", "a", "b", "e", "d"].map(|name| (name, PresenceState::Joined));
     report(&mut rosters, "n1", &users);
-    report(&mut rosters, "n1", &[("b", PresenceState::Gone)]);
+    report(&mut rosters, "n1", &[("b", PresenceState::Disconnected)]);
     let page = |after: Option<&str>, max| {
         let page = rosters.page(&lobby(), after.map(user).as_ref(), max);
         let users = page.users.iter().map(|user| user.as_str().to_owned());
@@ -214,17 +214,17 @@ fn reports_and_dead_nodes_mark_room_as_recounted() {
         first
     };
     let all = [
-        PresenceState::Came,
-        PresenceState::There,
-        PresenceState::Gone,
+        PresenceState::Joined,
+        PresenceState::Present,
+        PresenceState::Disconnected,
     ];
-    for standing in all {
+    for state in all {
         assert!(is_recounted(
-            &mut |rosters| _ = report(rosters, "n1", &[("a", standing)])
+            &mut |rosters| _ = report(rosters, "n1", &[("a", state)])
         ));
     }
     assert!(is_recounted(
-        &mut |rosters| _ = report(rosters, "n1", &[("a", PresenceState::Came)])
+        &mut |rosters| _ = report(rosters, "n1", &[("a", PresenceState::Joined)])
     ));
     assert!(is_recounted(
         &mut |rosters| _ = rosters.retain_nodes(NOW, |_, _| false)
@@ -235,13 +235,13 @@ fn reports_and_dead_nodes_mark_room_as_recounted() {
 }
 
 /// Returns a report entry for one of user `a`'s sessions.
-fn client(session: u64, standing: PresenceState, profile: Option<ProfileFields>) -> MemberReport {
+fn client(session: u64, state: PresenceState, profile: Option<ProfileFields>) -> MemberReport {
     MemberReport {
         user: user("a"),
-        standing: PresenceState::Came,
+        state: PresenceState::Joined,
         client: ClientReport {
             session: SessionId(session),
-            standing,
+            state,
             profile: profile.map(Profile::from),
             infos_follow: false,
         },
@@ -263,12 +263,12 @@ fn format_changes(changes: &[Change]) -> String {
 fn apply_report(
     rosters: &mut Rosters,
     by: &str,
-    extent: Extent,
+    extent: ReportScope,
     members: &[(u64, PresenceState)],
 ) -> String {
     let members = members
         .iter()
-        .map(|(id, standing)| client(*id, *standing, None));
+        .map(|(id, state)| client(*id, *state, None));
     let members = members.collect::<Vec<_>>();
     format_changes(&rosters.update(NOW, &lobby(), false, &peer(by), extent, &members))
 }
@@ -277,21 +277,21 @@ fn apply_report(
 fn user_joins_with_first_client_and_leaves_after_last() {
     let mut rosters = Rosters::default();
     let mut change =
-        |by, id, standing| apply_report(&mut rosters, by, Extent::Changes, &[(id, standing)]);
-    assert_eq!(change("n1", 1, PresenceState::Came), "+a +1");
-    assert_eq!(change("n1", 2, PresenceState::Came), "+2");
+        |by, id, state| apply_report(&mut rosters, by, ReportScope::Changes, &[(id, state)]);
+    assert_eq!(change("n1", 1, PresenceState::Joined), "+a +1");
+    assert_eq!(change("n1", 2, PresenceState::Joined), "+2");
     assert_eq!(
-        change("n1", 2, PresenceState::Came),
+        change("n1", 2, PresenceState::Joined),
         "",
         "a duplicate report"
     );
     assert_eq!(
-        change("n2", 3, PresenceState::There),
+        change("n2", 3, PresenceState::Present),
         "",
         "known to an earlier owner"
     );
     assert_eq!(change("n1", 1, PresenceState::Left), "-1");
-    assert_eq!(change("n1", 2, PresenceState::Gone), "-2");
+    assert_eq!(change("n1", 2, PresenceState::Disconnected), "-2");
     assert_eq!(
         format_changes(&rosters.retain_nodes(NOW, |_, _| false).changes),
         "-3"
@@ -302,20 +302,20 @@ fn user_joins_with_first_client_and_leaves_after_last() {
 #[test]
 fn only_unreported_clients_leave_after_reconnect() {
     let mut rosters = Rosters::default();
-    let came = [1, 2].map(|id| (id, PresenceState::Came));
-    apply_report(&mut rosters, "n1", Extent::Changes, &came);
+    let came = [1, 2].map(|id| (id, PresenceState::Joined));
+    apply_report(&mut rosters, "n1", ReportScope::Changes, &came);
     apply_report(
         &mut rosters,
         "n2",
-        Extent::Changes,
-        &[(3, PresenceState::Came)],
+        ReportScope::Changes,
+        &[(3, PresenceState::Joined)],
     );
     for name in ["n1", "n2"] {
         rosters.mark_in_doubt(NOW, &node(name));
     }
     assert!(present(&rosters).is_empty());
     assert_eq!(
-        apply_report(&mut rosters, "n1", Extent::Whole, &came[..1]),
+        apply_report(&mut rosters, "n1", ReportScope::Full, &came[..1]),
         "-2"
     );
     assert_eq!(format_changes(&rosters.expire(NOW + LEAVE_AFTER / 2)), "");
@@ -334,10 +334,10 @@ fn former_holder_drops_clients_silently() {
     apply_report(
         &mut rosters,
         "n1",
-        Extent::Changes,
-        &[(1, PresenceState::Came)],
+        ReportScope::Changes,
+        &[(1, PresenceState::Joined)],
     );
-    assert_eq!(apply_report(&mut rosters, "n1", Extent::Released, &[]), "");
+    assert_eq!(apply_report(&mut rosters, "n1", ReportScope::Released, &[]), "");
     assert_eq!(rosters.clients(&lobby(), 0), Clients::default());
 }
 
@@ -353,15 +353,15 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
     let members = [Some(follower(false)), Some(follower(true)), None];
     let members = (1..)
         .zip(members)
-        .map(|(id, profile)| client(id, PresenceState::Came, profile));
+        .map(|(id, profile)| client(id, PresenceState::Joined, profile));
     let members = members.collect::<Vec<_>>();
-    rosters.update(NOW, &lobby(), false, &peer("n1"), Extent::Changes, &members);
+    rosters.update(NOW, &lobby(), false, &peer("n1"), ReportScope::Changes, &members);
     // A report without profiles leaves the existing ones unchanged.
     apply_report(
         &mut rosters,
         "n1",
-        Extent::Whole,
-        &[1, 2, 3].map(|id| (id, PresenceState::There)),
+        ReportScope::Full,
+        &[1, 2, 3].map(|id| (id, PresenceState::Present)),
     );
     assert_eq!(rosters.followers(&lobby()), [(node("n1"), 2)]);
     let all = rosters.clients(&lobby(), LIST_BYTES_MAX);
@@ -372,8 +372,8 @@ fn bounds_lists_omits_hidden_clients_and_counts_followers() {
     apply_report(
         &mut rosters,
         "n1",
-        Extent::Whole,
-        &[(3, PresenceState::There)],
+        ReportScope::Full,
+        &[(3, PresenceState::Present)],
     );
     assert_eq!(rosters.followers(&lobby()), []);
 }
@@ -384,13 +384,13 @@ fn restarted_node_loses_only_clients_of_previous_generation() {
     apply_report(
         &mut rosters,
         "n1",
-        Extent::Changes,
-        &[(1, PresenceState::Came)],
+        ReportScope::Changes,
+        &[(1, PresenceState::Joined)],
     );
     let mut again = peer("n1");
     again.generation = Generation(2);
-    let members = [client(2, PresenceState::Came, None)];
-    rosters.update(NOW, &lobby(), false, &again, Extent::Changes, &members);
+    let members = [client(2, PresenceState::Joined, None)];
+    rosters.update(NOW, &lobby(), false, &again, ReportScope::Changes, &members);
     let lost = rosters.retain_nodes(NOW, |_, generation| generation == again.generation);
     assert_eq!(format_changes(&lost.changes), "-1");
     assert_eq!(Vec::from_iter(lost.nodes), [node("n1")]);
@@ -400,8 +400,8 @@ fn restarted_node_loses_only_clients_of_previous_generation() {
 fn clients_of_node_presumed_dead_rejoin_served_room() {
     let mut rosters = Rosters::default();
     let members = [MemberReport {
-        standing: PresenceState::There,
-        ..client(1, PresenceState::There, None)
+        state: PresenceState::Present,
+        ..client(1, PresenceState::Present, None)
     }];
     let report = |rosters: &mut Rosters, is_served| {
         format_changes(&rosters.update(
@@ -409,7 +409,7 @@ fn clients_of_node_presumed_dead_rejoin_served_room() {
             &lobby(),
             is_served,
             &peer("n1"),
-            Extent::Whole,
+            ReportScope::Full,
             &members,
         ))
     };
@@ -434,9 +434,9 @@ fn client_with_deferred_info_counts_immediately_but_is_announced_later() {
             follows: true,
             ..ProfileFields::default()
         };
-        let mut member = client(id, PresenceState::Came, Some(profile));
+        let mut member = client(id, PresenceState::Joined, Some(profile));
         member.client.infos_follow = info.is_none();
-        format_changes(&rosters.update(NOW, &lobby(), false, &peer("n1"), Extent::Whole, &[member]))
+        format_changes(&rosters.update(NOW, &lobby(), false, &peer("n1"), ReportScope::Full, &[member]))
     };
     assert_eq!(report(&mut rosters, 1, None), "+a");
     assert_eq!(rosters.clients(&lobby(), 0).clients, 1);
@@ -456,8 +456,8 @@ fn listing_skips_users_with_only_hidden_clients() {
             is_hidden,
             ..ProfileFields::default()
         };
-        let members = [client(1, PresenceState::Came, Some(profile))];
-        rosters.update(NOW, &lobby(), false, &peer("n1"), Extent::Changes, &members);
+        let members = [client(1, PresenceState::Joined, Some(profile))];
+        rosters.update(NOW, &lobby(), false, &peer("n1"), ReportScope::Changes, &members);
         assert_eq!(rosters.by_room[&lobby()].listed.is_empty(), is_hidden);
         assert_eq!(rosters.clients(&lobby(), 0).users, u64::from(!is_hidden));
     }

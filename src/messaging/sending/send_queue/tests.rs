@@ -90,7 +90,7 @@ fn complete(
     attempt: &Attempt,
     outcome: Outcome,
 ) -> Option<String> {
-    let settled = settled(send_queues, now, &attempt.1, outcome, &Answer::None);
+    let settled = settled(send_queues, now, &attempt.1, outcome, &ReplyBody::None);
     settled.into_iter().last().map(|(id, _)| id)
 }
 
@@ -100,10 +100,10 @@ fn settled(
     now: Duration,
     attempt_id: &AttemptId,
     overall: Outcome,
-    answer: &Answer,
+    body: &ReplyBody,
 ) -> Vec<(String, Outcome)> {
     let mut settled = Vec::new();
-    send_queues.handle_response(now, attempt_id, overall, answer, |item, outcome| {
+    send_queues.handle_response(now, attempt_id, overall, body, |item, outcome| {
         settled.push((item.message.id().to_owned(), outcome));
     });
     settled
@@ -140,12 +140,12 @@ fn batches_messages_that_are_queued_together() {
         Outcome::Busy,
         Outcome::Repeated,
     ];
-    let answer = Answer::Appended {
+    let body = ReplyBody::Appended {
         copies: 2,
         positions: Vec::new(),
         outcomes: outcomes.clone(),
     };
-    let outcomes_by_id = settled(&mut send_queues, at(1), &all[0].1, Outcome::Done, &answer);
+    let outcomes_by_id = settled(&mut send_queues, at(1), &all[0].1, Outcome::Done, &body);
     let expected = [("1", outcomes[0]), ("2", outcomes[1]), ("4", outcomes[3])];
     assert_eq!(outcomes_by_id, expected.map(|(id, outcome)| (id.to_owned(), outcome)));
     // A retry contains only consecutive messages, because it is identified by a range of sequence
@@ -179,7 +179,7 @@ fn immediately_resends_messages_behind_a_rejected_one() {
     let messages = ["1", "2", "3", "4"].map(|id| ('s', message(id)));
     send_queues.push(send_queue, messages, SendCondition::Always, None, at(1000));
     let all = sent(&mut send_queues);
-    let answer = Answer::Appended {
+    let body = ReplyBody::Appended {
         copies: 2,
         positions: Vec::new(),
         outcomes: vec![
@@ -189,7 +189,7 @@ fn immediately_resends_messages_behind_a_rejected_one() {
             Outcome::OutOfOrder,
         ],
     };
-    let outcomes_by_id = settled(&mut send_queues, at(1), &all[0].1, Outcome::Done, &answer);
+    let outcomes_by_id = settled(&mut send_queues, at(1), &all[0].1, Outcome::Done, &body);
     assert_eq!(outcomes_by_id.len(), 2);
     let retry = sent(&mut send_queues);
     assert_eq!(ids(&retry), ["2", "4"]);
@@ -239,7 +239,7 @@ fn tracks_the_sender_of_each_message() {
     let attempt_ids = [push("1", 's'), push("1", 't'), push("2", 'u')];
     let senders = attempt_ids.map(|attempt_id| {
         let mut sender = None;
-        send_queues.handle_response(at(1), &attempt_id, Outcome::Done, &Answer::None, |item, _| {
+        send_queues.handle_response(at(1), &attempt_id, Outcome::Done, &ReplyBody::None, |item, _| {
             sender = Some(item.sender);
         });
         sender.unwrap()
@@ -429,7 +429,7 @@ fn response_handling_scales_linearly_with_queue_length() {
             .collect();
         let started_at = Instant::now();
         for (_, attempt_id) in &attempts {
-            send_queues.handle_response(at(1), attempt_id, Outcome::Busy, &Answer::None, |_, _| ());
+            send_queues.handle_response(at(1), attempt_id, Outcome::Busy, &ReplyBody::None, |_, _| ());
         }
         started_at.elapsed()
     };

@@ -1,4 +1,4 @@
-//! Examples of what the feed and the archive add.
+//! Test fixtures for the event feed and the archive.
 
 use ringpost_chat::{
     Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, MessageRecord, Reported, UnreadCount,
@@ -138,13 +138,13 @@ pub fn requests() -> Vec<(&'static str, Request)> {
         ("trim feed", Request::TrimFeed(trim)),
         (
             "page",
-            Request::Ask(Question::page(room("lobby"), &Page::default(), None)),
+            Request::Query(PeerQuery::page(room("lobby"), &Page::default(), None)),
         ),
     ]
 }
 
-pub fn page() -> Answer {
-    Answer::Page(Box::new(Messages {
+pub fn page() -> ReplyBody {
+    ReplyBody::Page(Box::new(Messages {
         messages: vec![StoredMessage {
             position: position(300),
             message: message(),

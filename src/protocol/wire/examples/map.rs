@@ -1,4 +1,4 @@
-//! A partition map, and each kind of its records.
+//! Test fixtures for the partition map and every kind of map record.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What an owner does with changes: refusals, folds, silent senders, marks and backups.
+//! Tests for message changes: validation, compaction, timeouts, tombstones and backups.
 
 use ringpost_base::id::RoomName;
 use ringpost_chat::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
@@ -67,16 +67,16 @@ impl Node {
             SendCondition::Always,
             (),
         );
-        let answers = effects(&mut self.partitions)
+        let outcome_lists = effects(&mut self.partitions)
             .into_iter()
             .filter_map(|effect| match effect {
                 Effect::Settled { outcomes, .. } => Some(outcomes),
                 _ => None,
             });
-        answers.flatten().collect()
+        outcome_lists.flatten().collect()
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.now += Duration::from_secs(1);
             self.partitions.tick(&self.world.context());
@@ -87,17 +87,17 @@ impl Node {
         self.world.context().partition(&room())
     }
 
-    fn copy(&self) -> &PartitionLog {
-        self.partitions.of(self.partition()).copy().unwrap()
+    fn replica(&self) -> &PartitionLog {
+        self.partitions.of(self.partition()).replica().unwrap()
     }
 
     fn first(&self) -> &Entry {
-        self.copy().messages(&room()).next().unwrap()
+        self.replica().messages(&room()).next().unwrap()
     }
 }
 
 #[test]
-fn a_rejected_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
+fn rejected_changes_have_no_effect_and_only_appends_block_later_ones() {
     use Outcome::{Closed, Done, NotFound, OutOfOrder, Repeated, TooLarge, WrongForm};
     let mut node = Node::new();
     (
@@ -124,14 +124,14 @@ fn a_rejected_change_changes_nothing_and_only_an_append_stops_those_behind_it() 
         let (messages, outcomes): (Vec<_>, Vec<_>) = batch.iter().cloned().unzip();
         assert_eq!(node.send(&room(), &messages), outcomes);
     }
-    node.pass(3);
+    node.advance(3);
     let message = &node.first().message;
     assert_eq!((message.body(), message.state()), (r#""abcd""#, None));
-    assert!(!node.copy().is_changing() && node.partitions.changing.is_empty());
+    assert!(!node.replica().is_changing() && node.partitions.changing.is_empty());
 }
 
 #[test]
-fn an_open_message_times_out_after_its_last_append_and_says_so() {
+fn an_open_message_times_out_after_its_last_append() {
     for seconds in [60, 200] {
         let mut node = Node::new();
         let meta = Meta {
@@ -143,13 +143,13 @@ fn an_open_message_times_out_after_its_last_append_and_says_so() {
             &room(),
             &[Message::joined("ann", "m", meta, r#""a""#, 0, false)],
         );
-        node.pass(50);
+        node.advance(50);
         node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
-        node.pass(50);
+        node.advance(50);
         node.send(&room(), &[change("2", Append, "m", r#""""#)]);
-        node.pass(seconds);
+        node.advance(seconds);
         assert!(node.first().is_open());
-        node.pass(1);
+        node.advance(1);
         let (message, timed_out) = (
             node.first().as_of(Offset::MAX),
             Some(MessageState::TimedOut),
@@ -177,7 +177,7 @@ impl Node {
 const INTERRUPTED: Outcome = Outcome::Closed(Some(MessageState::TimedOut));
 
 #[test]
-fn a_loss_closes_the_messages_that_were_open_and_a_failover_does_not() {
+fn a_loss_closes_open_messages_but_a_failover_does_not() {
     let mut node = Node::new();
     node.send(&room(), &[open("m", r#""a""#)]);
     node.reelect(false);
@@ -202,38 +202,38 @@ fn a_loss_closes_the_messages_that_were_open_and_a_failover_does_not() {
 }
 
 #[test]
-fn an_open_message_is_closed_even_if_the_first_owner_after_the_loss_failed_to() {
+fn a_later_owner_closes_messages_left_open_after_a_loss() {
     let mut node = Node::new();
     node.send(&room(), &[open("m", r#""a""#)]);
-    let mut replica = node.copy().duplicate();
+    let mut replica = node.replica().duplicate();
     replica.open(EpochId::numbered(8), true);
     replica.open(EpochId::numbered(9), false);
     assert_eq!(replica.interrupt_operations(Version(0)).len(), 1);
 }
 
 #[test]
-fn a_long_answer_is_not_copied_for_each_few_words() {
+fn a_long_open_message_is_not_copied_on_every_append() {
     let mut node = Node::new();
     let rooms = &mut node.world.config.rooms;
     (rooms.ids_max, rooms.read_bytes_max) = (10_000, 1 << 20);
     let text = "x".repeat(400_000);
     node.send(&room(), &[open("m", &format!(r#"[{{"text":"{text}"}}]"#))]);
-    let mut folds = BTreeSet::new();
+    let mut compactions = BTreeSet::new();
     for number in 0..500 {
         let append = change(&number.to_string(), Append, "m", r#""y""#);
         assert_eq!(node.send(&room(), &[append]), [Outcome::Done]);
-        node.pass(1);
-        folds.insert(node.first().rewritten_at());
+        node.advance(1);
+        compactions.insert(node.first().rewritten_at());
     }
-    assert!((2..=4).contains(&folds.len()), "{folds:?}");
+    assert!((2..=4).contains(&compactions.len()), "{compactions:?}");
     node.send(&room(), &[change("end", Finish, "m", r#"{"parts":[{}]}"#)]);
-    node.pass(3);
-    let whole = format!(r#"[{{"text":"{text}{}"}},{{}}]"#, "y".repeat(500));
-    assert!(node.first().message.body() == whole && !node.copy().is_changing());
+    node.advance(3);
+    let expected = format!(r#"[{{"text":"{text}{}"}},{{}}]"#, "y".repeat(500));
+    assert!(node.first().message.body() == expected && !node.replica().is_changing());
 }
 
 #[test]
-fn an_unread_message_grows_only_within_the_limits_of_its_inbox() {
+fn appends_to_unread_messages_respect_inbox_limits() {
     let mut node = Node::new();
     node.world.config.inboxes.waiting_bytes_max = 100;
     let (inbox, text) = (
@@ -252,27 +252,27 @@ fn an_unread_message_grows_only_within_the_limits_of_its_inbox() {
 }
 
 #[test]
-fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_with_its_id() {
+fn delete_frees_the_text_immediately_and_its_tombstone_expires() {
     let mut node = Node::new();
     node.send(
         &room(),
         &[open("m", r#""secret""#), change("1", Delete, "m", "null")],
     );
-    assert!(!format!("{:?}", node.copy()).contains("secret"));
+    assert!(!format!("{:?}", node.replica()).contains("secret"));
     assert_eq!(
         node.send(&room(), &[change("2", Edit, "m", "1")]),
         [Outcome::NotFound]
     );
     let (author, _) = open("m", "1").charge();
-    assert_eq!(node.copy().marks(), 1);
+    assert_eq!(node.replica().tombstone_count(), 1);
     assert!(node.world.budget.usage_of(author).promised > 0);
-    node.pass(2200);
-    assert!(node.copy().stream(&room()).is_none() && node.copy().marks() == 0);
+    node.advance(2200);
+    assert!(node.replica().stream(&room()).is_none() && node.replica().tombstone_count() == 0);
     assert_eq!(node.world.budget.usage_of(author).total(), 0);
 }
 
 #[test]
-fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
+fn tombstones_delete_restored_text_in_any_order() {
     let mut node = Node::new();
     node.send(&room(), &[open("m", r#""secret""#)]);
     let cursor = Cursor {
@@ -288,9 +288,9 @@ fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
     };
     let text = save(&mut node);
     node.send(&room(), &[change("1", Delete, "m", "null")]);
-    let mut mark = save(&mut node);
-    mark.retain(|part| part.messages.is_empty());
-    for parts in [[text.clone(), mark.clone()], [mark, text]] {
+    let mut tombstone = save(&mut node);
+    tombstone.retain(|part| part.messages.is_empty());
+    for parts in [[text.clone(), tombstone.clone()], [tombstone, text]] {
         let mut restored = Node::new();
         for part in parts {
             restored
@@ -302,12 +302,12 @@ fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
 }
 
 #[test]
-fn a_replica_that_lacks_an_append_takes_no_later_one() {
+fn a_replica_that_missed_an_append_ignores_later_ones() {
     let mut node = Node::new();
     node.send(&room(), &[open("m", r#""a""#)]);
-    let mut replica = node.copy().duplicate();
+    let mut replica = node.replica().duplicate();
     node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
-    replica.skip_to(node.copy().history(), node.copy().end());
+    replica.skip_to(node.replica().history(), node.replica().end());
     let change = change("2", Append, "m", r#""c""#);
     let key = change.key(&room());
     let operation = Operation::Change {
@@ -352,10 +352,10 @@ impl Chat {
     /// Sends a message or a change, and returns a position that is not before it.
     fn send(&mut self, message: Message) -> Position {
         assert_eq!(self.0.send(&room(), &[message]), [Outcome::Done]);
-        self.0.copy().history().position(self.0.copy().end())
+        self.0.replica().history().position(self.0.replica().end())
     }
 
-    fn say(&mut self, from: &str, id: &str) -> Position {
+    fn post(&mut self, from: &str, id: &str) -> Position {
         self.send(Message::new(&UserId::new(from).unwrap(), id, "1", 0, false))
     }
 
@@ -385,11 +385,11 @@ impl Chat {
 }
 
 #[test]
-fn a_message_moves_the_read_position_of_its_sender_only_if_nothing_before_it_is_unread() {
+fn sending_advances_the_read_position_only_if_the_sender_is_caught_up() {
     let mut chat = Chat::new();
     let start = chat.summary("ann").read;
     let [first, ..] = [("bob", "1"), ("ann", "2"), ("bob", "3"), ("ann", "4")]
-        .map(|(from, id)| chat.say(from, id));
+        .map(|(from, id)| chat.post(from, id));
     assert_eq!(chat.unread(["ann", "bob"]), [2, 2]);
     assert_eq!(
         [chat.summary("ann").read, chat.summary("bob").read],
@@ -400,27 +400,27 @@ fn a_message_moves_the_read_position_of_its_sender_only_if_nothing_before_it_is_
     chat.read("ann", first);
     assert_eq!(chat.unread(["ann"]), [1]);
     // The own messages do not begin to count when they are dropped.
-    let last = chat.say("bob", "5");
-    chat.0.pass(1100);
+    let last = chat.post("bob", "5");
+    chat.0.advance(1100);
     assert_eq!(
         (
-            chat.0.copy().messages(&room()).count(),
+            chat.0.replica().messages(&room()).count(),
             chat.unread(["ann", "bob"])
         ),
         (1, [2, 1])
     );
     chat.read("ann", last);
-    let own = chat.say("ann", "6");
+    let own = chat.post("ann", "6");
     assert_eq!((chat.summary("ann").read, chat.unread(["ann"])), (own, [0]));
 }
 
 #[test]
-fn an_open_message_is_unread_from_its_end_until_a_read_of_that() {
+fn an_open_message_becomes_unread_when_it_ends() {
     let mut chat = Chat::new();
     chat.add("away", false);
-    let beginning = chat.send(open("m", r#""a""#));
+    let opened_at = chat.send(open("m", r#""a""#));
     chat.send(change("1", Append, "m", r#""b""#));
-    chat.read("bob", beginning);
+    chat.read("bob", opened_at);
     chat.add("new", false);
     chat.add("blind", true);
     let all = ["ann", "bob", "away", "new", "blind"];
@@ -432,34 +432,34 @@ fn an_open_message_is_unread_from_its_end_until_a_read_of_that() {
         ([0, 1, 1, 1, 0], [0])
     );
     chat.send(change("3", Edit, "m", "1"));
-    chat.0.pass(3);
+    chat.0.advance(3);
     chat.read("bob", end);
-    chat.read("away", beginning);
+    chat.read("away", opened_at);
     assert_eq!(chat.unread(all), [0, 0, 1, 1, 0]);
     chat.send(change("4", Delete, "m", "null"));
     assert_eq!(chat.unread(all), [0; 5]);
 }
 
 #[test]
-fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it() {
+fn restore_counts_finished_open_messages_as_unread_but_not_own_messages() {
     let mut chat = Chat::new();
-    let _ = [("bob", "1"), ("ann", "2"), ("bob", "3")].map(|(from, id)| chat.say(from, id));
+    let _ = [("bob", "1"), ("ann", "2"), ("bob", "3")].map(|(from, id)| chat.post(from, id));
     chat.add("cy", false);
-    let beginning = chat.send(open("m", r#""a""#));
-    chat.read("cy", beginning);
-    chat.say("cy", "4");
+    let opened_at = chat.send(open("m", r#""a""#));
+    chat.read("cy", opened_at);
+    chat.post("cy", "4");
     chat.send(change("end", Finish, "m", r#""b""#));
     assert_eq!(restored(&mut chat).unread(["ann", "bob", "cy"]), [3, 3, 1]);
 }
 
 #[test]
-fn a_restore_does_not_make_a_long_talk_unread_for_the_end_of_an_answer_before_it() {
+fn restore_keeps_later_messages_read_when_an_old_open_message_has_ended() {
     let mut chat = Chat::new();
     let config = &mut chat.0.world.config;
     (config.rooms.waiting_max, config.conversations.read_max) = (1000, 1000);
     chat.send(open("m", r#""a""#));
     for number in 0..256 {
-        let last = chat.say("ann", &number.to_string());
+        let last = chat.post("ann", &number.to_string());
         chat.read("bob", last);
     }
     chat.send(change("end", Finish, "m", r#""b""#));
@@ -490,7 +490,7 @@ fn restored(chat: &mut Chat) -> Chat {
 }
 
 #[test]
-fn a_member_cannot_cancel_or_find_an_answer_that_is_hidden_from_it() {
+fn members_cannot_cancel_or_detect_hidden_open_messages() {
     let mut chat = Chat::new();
     chat.send(open("m", r#""a""#));
     chat.add("cy", true);
@@ -510,7 +510,7 @@ fn a_member_cannot_cancel_or_find_an_answer_that_is_hidden_from_it() {
 }
 
 #[test]
-fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
+fn room_list_top_is_the_last_message_or_change() {
     let mut node = Node::new();
     let (name, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
     let mut tops = Vec::new();
@@ -549,7 +549,7 @@ fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
 }
 
 #[test]
-fn a_message_is_recognised_as_long_as_it_is_stored_and_a_change_only_within_the_window() {
+fn deduplicates_messages_while_stored_and_changes_within_the_window() {
     // A short stream is searched in another way than a long one.
     for others in [0, 40] {
         let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
@@ -571,15 +571,15 @@ fn a_message_is_recognised_as_long_as_it_is_stored_and_a_change_only_within_the_
                 [Outcome::Done]
             );
         }
-        node.pass(100);
+        node.advance(100);
         let (repeated, done) = (Outcome::Repeated, Outcome::Done);
         assert_eq!(
             node.send(&room(), &first),
             [repeated, repeated, done, Outcome::NotFound]
         );
-        let of_bob = Message::new(&UserId::new("bob").unwrap(), "kept", "1", 0, false);
-        assert_eq!(node.send(&room(), &[of_bob]), [done]);
-        node.pass(1200);
+        let from_bob = Message::new(&UserId::new("bob").unwrap(), "kept", "1", 0, false);
+        assert_eq!(node.send(&room(), &[from_bob]), [done]);
+        node.advance(1200);
         assert_eq!(node.send(&room(), &first[..1]), [done]);
     }
 }
@@ -609,18 +609,18 @@ fn with_reused_id() -> Node {
 }
 
 #[test]
-fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
+fn delete_and_its_tombstone_cover_all_messages_with_a_reused_id() {
     let mut node = with_reused_id();
-    let mut other = node.copy().duplicate();
+    let mut other = node.replica().duplicate();
     let deletes = ["1", "2"].map(|id| change(id, Delete, "m", "null"));
     assert_eq!(
         node.send(&room(), &deletes),
         [Outcome::Done, Outcome::NotFound]
     );
-    assert_eq!(node.copy().messages(&room()).count(), 2);
-    assert!(!format!("{:?}", node.copy()).contains("secret"));
-    let mark = node.copy().keyed_entries(None).next().unwrap();
-    let saved = SavedStream::of_entry(mark.stream, mark.key, mark.state);
+    assert_eq!(node.replica().messages(&room()).count(), 2);
+    assert!(!format!("{:?}", node.replica()).contains("secret"));
+    let tombstone = node.replica().keyed_entries(None).next().unwrap();
+    let saved = SavedStream::of_entry(tombstone.stream, tombstone.key, tombstone.state);
     let (operations, _) = other
         .restore_operations(saved, 0, 1, &SentMarks::default())
         .unwrap();
@@ -635,7 +635,7 @@ fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
 }
 
 #[test]
-fn a_user_takes_over_the_unread_messages_of_a_backend_only_within_its_share_of_the_inbox() {
+fn appends_to_unread_backend_messages_count_toward_the_inbox_quota() {
     for (bytes, count, fitting) in [(1, 30, 20), (30_000, 3, 2)] {
         let mut node = Node::new();
         node.world.config.inboxes.waiting_max = 40;

@@ -1,4 +1,5 @@
-//! The events that an owner adds to the feed, their bounds, and pages that go on in an archive.
+//! Tests for the events that an owner adds to the feed, the limits on them, and pagination into the
+//! archive.
 
 mod fairness;
 mod large_rooms;
@@ -15,8 +16,8 @@ use ringpost_chat::{
 use ringpost_messaging::feed::event_id;
 
 use super::*;
-use crate::MarkScope;
 use crate::MemberUpdate;
+use crate::TombstoneScope;
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -63,26 +64,28 @@ impl Node {
             rows: BTreeMap::new(),
         };
         node.set.opened.clear();
-        node.pass(1);
+        node.advance(1);
         node
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.now += Duration::from_secs(1);
             self.set.tick(&self.world.context());
         }
     }
 
-    fn copy(&self, key: &StreamKey) -> &PartitionLog {
+    fn replica(&self, key: &StreamKey) -> &PartitionLog {
         self.set
             .of(self.world.context().partition(key))
-            .copy()
+            .replica()
             .unwrap()
     }
 
     fn end(&self, key: &StreamKey) -> Position {
-        self.copy(key).history().position(self.copy(key).end())
+        self.replica(key)
+            .history()
+            .position(self.replica(key).end())
     }
 
     fn append(&mut self, to: &StreamKey, message: Message) -> Position {
@@ -111,14 +114,14 @@ impl Node {
         self.append(&room(), change.clone());
         for effect in effects(&mut self.set) {
             if let Effect::LookUp(lookup) = effect {
-                let all = self.copy(&room()).unarchived(&room(), Offset::MAX);
+                let all = self.replica(&room()).unarchived(&room(), Offset::MAX);
                 let found = all
                     .chain(self.rows.values())
                     .find(|record| record.message.id() == target)
                     .cloned();
                 self.set
                     .targets
-                    .answer(lookup.change, found.ok_or(Outcome::NotFound));
+                    .complete(lookup.change, found.ok_or(Outcome::NotFound));
                 self.append(&room(), change.clone());
             }
         }
@@ -150,7 +153,7 @@ impl Node {
     }
 
     /// Takes all events of the webhook, each as a short text.
-    fn told(&mut self, key: &StreamKey) -> Vec<String> {
+    fn take_webhooks(&mut self, key: &StreamKey) -> Vec<String> {
         let text = |event: Arc<FeedEvent>| match (
             &event.kind,
             event.record().map(|record| &record.message),
@@ -196,8 +199,8 @@ impl Node {
     fn trim_to(&mut self, bytes_max: usize) {
         let mut survey = FeedSurvey::default();
         self.set
-            .copies()
-            .for_each(|(id, copy)| survey.read(id, copy));
+            .replicas()
+            .for_each(|(id, replica)| survey.read(id, replica));
         for trim in survey.finish(bytes_max) {
             self.set.trim_feed(&self.world.context(), &trim);
         }
@@ -247,15 +250,15 @@ impl Node {
     }
 }
 
-const OF_MESSAGES: [WebhookEvent; 3] = [
+const MESSAGE_EVENTS: [WebhookEvent; 3] = [
     WebhookEvent::Message,
     WebhookEvent::Changed,
     WebhookEvent::Removed,
 ];
 
 #[test]
-fn waiting_events_lose_a_deleted_text_also_in_snapshots_and_after_its_mark_is_forgotten() {
-    let mut node = Node::new(&OF_MESSAGES);
+fn deleted_text_stays_redacted_in_queued_events_and_snapshots() {
+    let mut node = Node::new(&MESSAGE_EVENTS);
     node.world.config.absence_ms = 4000;
     node.send(&room(), "a");
     node.send(&room(), "b");
@@ -265,14 +268,14 @@ fn waiting_events_lose_a_deleted_text_also_in_snapshots_and_after_its_mark_is_fo
         |record: &MessageRecord| record.message.id() == "a" && record.message.body() != "null";
     assert!(
         !node
-            .copy(&room())
+            .replica(&room())
             .feed_entries(0, None)
             .any(|entry| entry.event.record().is_some_and(has_text))
     );
-    node.pass(20);
-    assert_eq!(node.copy(&room()).marks(), 0);
+    node.advance(20);
+    assert_eq!(node.replica(&room()).tombstone_count(), 0);
     assert_eq!(
-        node.told(&room()),
+        node.take_webhooks(&room()),
         [
             "message a null",
             "message b 1",
@@ -283,26 +286,26 @@ fn waiting_events_lose_a_deleted_text_also_in_snapshots_and_after_its_mark_is_fo
 }
 
 #[test]
-fn a_removal_of_a_sender_reaches_text_that_only_the_feed_has() {
-    let mut node = Node::new(&OF_MESSAGES);
+fn removing_a_sender_redacts_text_held_only_by_the_feed() {
+    let mut node = Node::new(&MESSAGE_EVENTS);
     node.append(&room(), Message::new(&user("eve"), "spam", "1", 0, false));
     let _ = ["a", "b", "c"].map(|id| node.send(&room(), id));
-    let mark = SentMark {
+    let tombstone = SentMark {
         sender: user("eve"),
         version: node.world.context().clock().next(),
         left_ms: 1,
     };
-    node.world.sent.add(0, &mark);
+    node.world.sent.add(0, &tombstone);
     node.set.remove_sent(&node.world.context());
     node.world.sent = SentMarks::default();
     assert_eq!(
-        node.told(&room())[..2],
+        node.take_webhooks(&room())[..2],
         ["message spam null", "message a 1"]
     );
 }
 
 #[test]
-fn a_message_that_is_dropped_while_it_grows_is_reported_with_its_last_text() {
+fn a_dropped_open_message_is_reported_with_its_latest_text() {
     let mut node = Node::new(&[WebhookEvent::Changed]);
     let open = Meta {
         state: Some(MessageState::Open),
@@ -313,15 +316,15 @@ fn a_message_that_is_dropped_while_it_grows_is_reported_with_its_last_text() {
         Message::joined("ann", "m", open, r#""a""#, 0, false),
     );
     node.change(Append, "m", r#""b""#);
-    assert_eq!(node.told(&room()), [""; 0]);
+    assert_eq!(node.take_webhooks(&room()), [""; 0]);
     // A room of one message has no place to keep an open one.
     node.world.config.rooms.read_max = 1;
     node.send(&room(), "x");
-    assert_eq!(node.told(&room()), [r#"changed m "ab""#]);
+    assert_eq!(node.take_webhooks(&room()), [r#"changed m "ab""#]);
 }
 
 #[test]
-fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
+fn open_messages_survive_a_busy_room_and_age_from_when_they_end() {
     let mut node = Node::new(&[]);
     let open = Meta {
         state: Some(MessageState::Open),
@@ -332,7 +335,7 @@ fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
         Message::joined("ann", "m", open, r#""a""#, 0, false),
     );
     let stored = |node: &Node| -> String {
-        let all = node.copy(&room()).messages(&room());
+        let all = node.replica(&room()).messages(&room());
         all.map(|entry| entry.message.id()).collect()
     };
     node.append(
@@ -340,7 +343,11 @@ fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
         Message::joined("ann", "n", open, r#""a""#, 0, false),
     );
     let _ = ["1", "2", "3", "4"].map(|id| node.send(&room(), id));
-    assert_eq!(stored(&node), "m34", "open messages keep half of the room");
+    assert_eq!(
+        stored(&node),
+        "m34",
+        "open messages may fill half of the room"
+    );
     node.change(ChangeKind::Finish, "m", r#""b""#);
     let _ = ["5", "6"].map(|id| node.send(&room(), id));
     assert_eq!(stored(&node), "m56");
@@ -349,7 +356,7 @@ fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
 }
 
 #[test]
-fn a_page_has_a_silent_message_that_was_dropped_behind_an_answer() {
+fn pages_include_a_silent_message_dropped_after_an_open_message() {
     let mut node = Node::new(&[]);
     node.world.config.conversations.read_max = 6;
     node.add_members(["ann", "bob"].map(user));
@@ -371,7 +378,7 @@ fn a_page_has_a_silent_message_that_was_dropped_behind_an_answer() {
 }
 
 #[test]
-fn the_latest_page_needs_no_archive_after_the_drop_of_an_edited_message() {
+fn the_latest_page_skips_the_archive_after_an_edited_message_is_dropped() {
     let mut node = Node::new(&[]);
     let _ = ["1", "2", "3"].map(|id| node.send(&room(), id));
     node.change(Edit, "1", "2");
@@ -382,8 +389,8 @@ fn the_latest_page_needs_no_archive_after_the_drop_of_an_edited_message() {
 }
 
 #[test]
-fn an_answer_that_ends_empty_does_not_take_the_notice_of_the_message_before_it() {
-    for (body, told) in [
+fn an_empty_open_message_does_not_displace_the_previous_notice() {
+    for (body, notices) in [
         (r#""""#, "bob fire 2"),
         ("[]", "bob fire 2"),
         (r#""a""#, "bob m 2"),
@@ -397,13 +404,13 @@ fn an_answer_that_ends_empty_does_not_take_the_notice_of_the_message_before_it()
         };
         node.append(&room(), Message::joined("ann", "m", open, body, 0, false));
         node.change(ChangeKind::Cancel, "m", "null");
-        node.pass(30);
-        assert_eq!(node.told(&room()), [told]);
+        node.advance(30);
+        assert_eq!(node.take_webhooks(&room()), [notices]);
     }
 }
 
 #[test]
-fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none() {
+fn a_later_mention_or_unmute_triggers_a_notice() {
     let change = |from, id, kind, mentions, body| {
         let meta = Meta {
             change: Some(MessageChange::new(kind, "m")),
@@ -420,17 +427,17 @@ fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none()
         let mute = change("bob", "p", ChangeKind::Prefs, None, r#"["mentions",{}]"#);
         node.append(&room(), mute);
         node.send(&room(), "m");
-        node.pass(30);
-        assert_eq!(node.told(&room()), [""; 0]);
+        node.advance(30);
+        assert_eq!(node.take_webhooks(&room()), [""; 0]);
         node.append(&room(), later);
-        node.pass(11);
-        assert_eq!(node.told(&room()), ["bob m 1"]);
+        node.advance(11);
+        assert_eq!(node.take_webhooks(&room()), ["bob m 1"]);
     }
 }
 
 #[test]
-fn trims_leave_one_gap_before_the_later_events_and_spare_removals() {
-    let mut node = Node::new(&OF_MESSAGES);
+fn trimming_leaves_one_leading_gap_and_preserves_removals() {
+    let mut node = Node::new(&MESSAGE_EVENTS);
     node.send(&room(), "a");
     node.change(Delete, "a", "null");
     node.trim();
@@ -440,14 +447,14 @@ fn trims_leave_one_gap_before_the_later_events_and_spare_removals() {
             &node.world.context(),
             &room(),
             Key::Messages,
-            MarkScope::ALL,
+            TombstoneScope::ALL,
             |_, _| (),
         )
         .unwrap();
     node.trim();
     node.send(&room(), "c");
     assert_eq!(
-        node.told(&room()),
+        node.take_webhooks(&room()),
         ["gap 2", "changed a null", "removed", "message c 1"]
     );
     node.archive(usize::MAX);
@@ -456,7 +463,7 @@ fn trims_leave_one_gap_before_the_later_events_and_spare_removals() {
 
 #[test]
 fn many_streams_share_a_gap_that_counts_all_their_events() {
-    let mut node = Node::new(&OF_MESSAGES);
+    let mut node = Node::new(&MESSAGE_EVENTS);
     let all = (0..).map(|number| StreamKey::Inbox(user(&format!("u{number}"))));
     let ctx = node.world.context();
     let inboxes: Vec<_> = all
@@ -480,10 +487,10 @@ fn many_streams_share_a_gap_that_counts_all_their_events() {
 }
 
 #[test]
-fn an_id_that_is_used_again_after_its_message_is_forgotten_gives_another_event_id() {
-    let mut node = Node::new(&OF_MESSAGES);
+fn a_reused_message_id_gets_a_new_event_id() {
+    let mut node = Node::new(&MESSAGE_EVENTS);
     let _ = ["a", "b", "c", "d"].map(|id| node.send(&room(), id));
-    node.pass(60);
+    node.advance(60);
     node.send(&room(), "a");
     let ids: Vec<_> = node
         .take(Webhook, &room(), 9)
@@ -494,75 +501,79 @@ fn an_id_that_is_used_again_after_its_message_is_forgotten_gives_another_event_i
 }
 
 #[test]
-fn an_inbox_is_reported_with_its_newest_message_and_again_for_a_newer_one() {
+fn inbox_notices_report_the_newest_unread_message() {
     let (mut node, bob) = (
         Node::new(&[WebhookEvent::Unread]),
         StreamKey::Inbox(user("bob")),
     );
     let read = node.send(&bob, "read");
-    node.pass(5);
+    node.advance(5);
     node.set.ack(&node.world.context(), &bob, read);
     let first = node.send(&bob, "a");
-    node.pass(9);
+    node.advance(9);
     node.send(&bob, "b");
-    assert_eq!(node.told(&bob), [""; 0]);
-    node.pass(1);
-    assert_eq!(node.told(&bob), ["bob b 2"]);
+    assert_eq!(node.take_webhooks(&bob), [""; 0]);
+    node.advance(1);
+    assert_eq!(node.take_webhooks(&bob), ["bob b 2"]);
     let ctx = node.world.context();
     node.set.await_all_reads(&ctx, ctx.partition(&bob));
-    node.pass(20);
+    node.advance(20);
     node.set.ack(&node.world.context(), &bob, first);
-    node.pass(20);
-    assert_eq!(node.told(&bob), [""; 0]);
+    node.advance(20);
+    assert_eq!(node.take_webhooks(&bob), [""; 0]);
     for id in ["replaced", "d"] {
         node.send(&bob, id);
-        node.pass(10);
+        node.advance(10);
     }
-    assert_eq!(node.told(&bob), ["bob d 3"]);
+    assert_eq!(node.take_webhooks(&bob), ["bob d 3"]);
 }
 
 #[test]
-fn a_member_gets_one_notice_in_each_period_as_long_as_messages_come() {
+fn members_get_one_notice_per_period_while_messages_arrive() {
     // Once the room has dropped each message before it is overdue.
     for read_max in [3, 100] {
         let mut node = Node::new(&[WebhookEvent::Unread]);
         node.world.config.conversations.read_max = read_max;
         node.add_members(["ann", "bob"].map(user));
-        let mut told = Vec::new();
+        let mut notices = Vec::new();
         for second in 0..60 {
             if second < 25 {
                 node.send(&room(), &second.to_string());
             }
-            node.pass(1);
-            told.extend(node.told(&room()).into_iter().map(|text| (second, text)));
+            node.advance(1);
+            notices.extend(
+                node.take_webhooks(&room())
+                    .into_iter()
+                    .map(|text| (second, text)),
+            );
         }
         assert!(
-            told.is_sorted_by(|one, next| one.0 + 10 <= next.0),
-            "{told:?}"
+            notices.is_sorted_by(|one, next| one.0 + 10 <= next.0),
+            "{notices:?}"
         );
-        let texts: Vec<_> = told.iter().map(|(_, text)| text.as_str()).collect();
+        let texts: Vec<_> = notices.iter().map(|(_, text)| text.as_str()).collect();
         assert!(
             matches!(texts[..], ["bob 9 10", .., "bob 24 25"]),
-            "{told:?}"
+            "{notices:?}"
         );
     }
 }
 
 #[test]
-fn a_notice_replaces_the_waiting_one_of_its_user_and_costs_no_other_user_its_own() {
+fn a_notice_replaces_only_the_queued_notice_for_the_same_user() {
     let mut node = Node::new(&[WebhookEvent::Unread]);
     node.add_members(["ann", "bob", "cy"].map(user));
     node.send(&room(), "a");
-    node.pass(10);
+    node.advance(10);
     node.append(&room(), Message::new(&user("cy"), "b", "1", 0, false));
-    node.pass(10);
-    let mut told = node.told(&room());
-    told.sort();
-    assert_eq!(told, ["ann b 1", "bob b 2", "cy a 1"]);
+    node.advance(10);
+    let mut notices = node.take_webhooks(&room());
+    notices.sort();
+    assert_eq!(notices, ["ann b 1", "bob b 2", "cy a 1"]);
 }
 
 #[test]
-fn an_open_message_causes_its_notice_when_it_ends_also_for_one_who_has_read_its_beginning() {
+fn finishing_an_open_message_notifies_users_who_read_its_start() {
     let bob = user("bob");
     for (to, is_finished) in [
         (room(), true),
@@ -575,28 +586,28 @@ fn an_open_message_causes_its_notice_when_it_ends_also_for_one_who_has_read_its_
             state: Some(MessageState::Open),
             ..Meta::default()
         };
-        let beginning = node.append(&to, Message::joined("ann", "m", open, r#""a""#, 0, false));
+        let opened_at = node.append(&to, Message::joined("ann", "m", open, r#""a""#, 0, false));
         let ctx = node.world.context();
         if to.is_room() {
             node.set
-                .mark_read(&ctx, &name(), &bob, beginning, |_| ())
+                .mark_read(&ctx, &name(), &bob, opened_at, |_| ())
                 .unwrap();
         } else {
-            node.set.ack(&ctx, &to, beginning);
+            node.set.ack(&ctx, &to, opened_at);
         }
-        node.pass(61 - u64::from(is_finished) * 30);
+        node.advance(61 - u64::from(is_finished) * 30);
         if is_finished {
             node.change(ChangeKind::Finish, "m", r#""text""#);
         }
-        node.pass(9);
-        assert_eq!(node.told(&to), [""; 0]);
-        node.pass(1);
-        assert_eq!(node.told(&to), ["bob m 1"]);
+        node.advance(9);
+        assert_eq!(node.take_webhooks(&to), [""; 0]);
+        node.advance(1);
+        assert_eq!(node.take_webhooks(&to), ["bob m 1"]);
     }
 }
 
 #[test]
-fn the_notice_of_a_long_answer_has_its_beginning() {
+fn notices_truncate_long_messages() {
     let mut node = Node::new(&[WebhookEvent::Unread]);
     node.world.config.message_bytes_max = 5000;
     node.add_members([user("bob")]);
@@ -610,7 +621,7 @@ fn the_notice_of_a_long_answer_has_its_beginning() {
             false,
         ),
     );
-    node.pass(10);
+    node.advance(10);
     let events = node.take(Webhook, &room(), 1);
     let body = String::from_utf8(ringpost_messaging::feed::feed_body(
         &NodeId::new("n1").unwrap(),
@@ -634,13 +645,13 @@ fn only_rooms_of_up_to_1000_members_report_messages_without_mentions() {
         node.world.config.room_members_max = members;
         node.add_members((0..members).map(|number| user(&number.to_string())));
         node.send(&room(), "a");
-        node.pass(10);
-        assert_eq!(node.told(&room()).len(), events);
+        node.advance(10);
+        assert_eq!(node.take_webhooks(&room()).len(), events);
     }
 }
 
 #[test]
-fn readers_get_the_change_of_an_archived_message_for_an_hour_and_then_a_gap() {
+fn changes_to_archived_messages_become_a_gap_after_an_hour() {
     let mut node = Node::new(&[]);
     let [.., last] = ["a", "b", "c", "d"].map(|id| node.send(&room(), id));
     node.archive(9);
@@ -655,13 +666,13 @@ fn readers_get_the_change_of_an_archived_message_for_an_hour_and_then_a_gap() {
         (page.recovered, bodies.collect::<String>())
     };
     assert_eq!(read(&node), (true, "2".into()));
-    node.pass(3700);
+    node.advance(3700);
     assert_eq!(read(&node), (false, String::new()));
 }
 
 proptest! {
     #[test]
-    fn pages_have_each_message_once_with_its_last_text_wherever_the_borders_are(
+    fn pagination_returns_each_message_once_with_its_latest_text(
         writes in prop::collection::vec((0..8_u8, 0..20_usize), 1..60),
         reads in prop::collection::vec((1..6_usize, 0..3_usize, 0..3_usize), 60),
     ) {
@@ -683,7 +694,7 @@ proptest! {
             }
         }
         // This archive never applies the removal.
-        node.set.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")), MarkScope::ALL, |_, _| ()).unwrap();
+        node.set.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")), TombstoneScope::ALL, |_, _| ()).unwrap();
         let (mut before, mut found) = (None, Vec::new());
         for (turn, (count, meanwhile, new)) in reads.into_iter().enumerate() {
             let page = node.page(before, count, meanwhile);

@@ -1,4 +1,4 @@
-//! The last messages of conversations in the budget of a node that is alone.
+//! Tests how the pinned last message of each conversation counts toward the memory budget.
 
 use ringpost_base::id::RoomName;
 use ringpost_chat::ChangeKind::{Append, Cancel, Delete, Edit};
@@ -20,7 +20,7 @@ fn promised(budget: &Budget, user: &str) -> usize {
 }
 
 /// Returns an open message with the id `m` that a backend sends in the name of `ann`.
-fn in_anns_name() -> Message {
+fn backend_message_as_ann() -> Message {
     let meta = Meta {
         state: Some(MessageState::Open),
         ..Meta::default()
@@ -90,8 +90,8 @@ impl Node {
         Message::joined("ann", &id, meta, &body, 0, false)
     }
 
-    /// Lets the time pass in which changes are folded.
-    fn fold(&mut self) {
+    /// Lets the time pass in which changes are compacted.
+    fn compact(&mut self) {
         for _ in 0..3 {
             self.world.now += Duration::from_secs(1);
             self.set.tick(&self.world.context());
@@ -128,11 +128,11 @@ impl Node {
         let now = millis(ctx.now);
         for mut survey in self.evictor.begin(now, &self.world.budget.shortages()) {
             self.set
-                .copies()
-                .for_each(|(id, copy)| survey.read(id, copy));
+                .replicas()
+                .for_each(|(id, replica)| survey.read(id, replica));
             let plan = self.evictor.finish(now, survey);
             for (partition, offset) in plan.conversations {
-                let history = self.set.of(partition).copy().unwrap().history();
+                let history = self.set.of(partition).replica().unwrap().history();
                 let eviction = Eviction {
                     partition,
                     through: history.position(offset),
@@ -146,7 +146,7 @@ impl Node {
 }
 
 #[test]
-fn a_node_that_last_messages_have_filled_says_so_and_its_conversations_go_on() {
+fn conversations_continue_on_a_node_filled_by_a_backend() {
     let mut node = Node::new();
     let (count, outcome) = node.fill("shop", 0);
     assert_eq!(outcome, Outcome::NodeFull);
@@ -162,7 +162,7 @@ fn a_node_that_last_messages_have_filled_says_so_and_its_conversations_go_on() {
 }
 
 #[test]
-fn conversations_go_on_in_a_node_that_users_have_filled() {
+fn conversations_continue_on_a_node_filled_by_users() {
     let mut node = Node::new();
     let (mut count, mut outcome) = (0, Outcome::OverNodeShare);
     while outcome == Outcome::OverNodeShare {
@@ -181,7 +181,7 @@ fn conversations_go_on_in_a_node_that_users_have_filled() {
 }
 
 #[test]
-fn the_last_messages_of_one_user_fill_only_its_share_and_evict_nothing_of_others() {
+fn last_messages_are_limited_by_quota_and_do_not_evict_other_users() {
     let mut node = Node::new();
     for number in (50..60).flat_map(|number| [number; 2]) {
         assert_eq!(node.send("shop", number, 8000), Outcome::Done);
@@ -199,11 +199,11 @@ fn the_last_messages_of_one_user_fill_only_its_share_and_evict_nothing_of_others
 }
 
 #[test]
-fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() {
+fn changes_to_last_messages_respect_the_quota_regardless_of_origin() {
     for (kind, is_of_backend) in [(Edit, false), (Append, false), (Edit, true), (Append, true)] {
         let mut node = Node::new();
         for number in 0..20 {
-            let mut message = in_anns_name();
+            let mut message = backend_message_as_ann();
             if !is_of_backend {
                 message = Message::joined("ann", "m", message.meta_and_body().0, "\"\"", 0, false);
             }
@@ -213,7 +213,7 @@ fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() 
         let rejection = (0..20).find_map(|number| {
             let change = node.change(kind, "m", 8000);
             let outcome = node.deliver(number, change);
-            node.fold();
+            node.compact();
             Some(outcome).filter(|outcome| *outcome != Outcome::Done)
         });
         let (case, budget) = ((kind, is_of_backend), &node.world.budget);
@@ -225,22 +225,22 @@ fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() 
 }
 
 #[test]
-fn a_message_of_a_backend_stays_out_of_the_share_unless_the_user_writes_into_it() {
+fn backend_messages_are_exempt_from_the_quota_until_the_user_edits_them() {
     let mut node = Node::new();
-    node.deliver(0, in_anns_name());
+    node.deliver(0, backend_message_as_ann());
     let mut append = node.change(Append, "m", 50_000);
     append.mark_of_backend();
     for change in [append, node.change(Cancel, "m", 0)] {
         assert_eq!(node.deliver(0, change), Outcome::Done);
-        node.fold();
+        node.compact();
     }
     assert!(promised(&node.world.budget, "ann") < 100);
 }
 
 #[test]
-fn a_user_takes_over_a_large_message_of_a_backend_only_if_all_of_it_fits_the_share() {
+fn appending_to_a_backend_message_charges_its_full_size_to_the_user() {
     let mut node = Node::new();
-    node.deliver(0, in_anns_name());
+    node.deliver(0, backend_message_as_ann());
     let mut append = node.change(Append, "m", 50_000);
     append.mark_of_backend();
     assert_eq!(node.deliver(0, append), Outcome::Done);
@@ -251,7 +251,7 @@ fn a_user_takes_over_a_large_message_of_a_backend_only_if_all_of_it_fits_the_sha
 }
 
 #[test]
-fn a_full_share_is_freed_by_an_answer_by_a_shorter_message_and_by_a_delete() {
+fn replies_shorter_messages_and_deletes_free_up_quota() {
     let mut node = Node::new();
     let (count, _) = node.fill("ann", 0);
     assert_eq!(node.send("ann", 0, 8000), Outcome::Done);
@@ -265,11 +265,11 @@ fn a_full_share_is_freed_by_an_answer_by_a_shorter_message_and_by_a_delete() {
 }
 
 #[test]
-fn a_user_whom_other_copies_have_put_far_over_its_share_can_still_free_it() {
+fn a_user_far_over_quota_can_still_free_memory() {
     let mut node = Node::new();
     (0..4).for_each(|number| assert_eq!(node.send("ann", number, 8000), Outcome::Done));
-    let copies = || node.set.copies().map(|(_, copy)| copy.duplicate());
-    let _others: Vec<_> = copies().chain(copies()).chain(copies()).collect();
+    let replicas = || node.set.replicas().map(|(_, replica)| replica.duplicate());
+    let _others: Vec<_> = replicas().chain(replicas()).chain(replicas()).collect();
     assert!(promised(&node.world.budget, "ann") > 3 * BUDGET / 10);
     assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeShare);
     assert_eq!(node.send("ann", 0, 8000), Outcome::OverNodeShare);
@@ -281,7 +281,7 @@ fn a_user_whom_other_copies_have_put_far_over_its_share_can_still_free_it() {
 }
 
 #[test]
-fn the_last_word_in_2000_conversations_takes_a_small_part_of_the_default_share() {
+fn last_messages_in_2000_conversations_use_little_of_the_default_quota() {
     let bytes_max = 1 << 30;
     let mut node = Node::with(bytes_max, 2000);
     for number in 0..2000 {
@@ -291,7 +291,7 @@ fn the_last_word_in_2000_conversations_takes_a_small_part_of_the_default_share()
 }
 
 #[test]
-fn a_last_message_is_promised_as_long_as_its_room_has_members() {
+fn the_last_message_is_pinned_while_its_room_has_members() {
     let mut node = Node::new();
     let history = |node: &Node| node.world.budget.usage().history / 8000;
     node.send("ann", 99, 8000);
@@ -314,8 +314,8 @@ fn a_last_message_is_promised_as_long_as_its_room_has_members() {
     let budget = &node.world.budget;
     let (author, _) = Message::new(&UserId::new("ann").unwrap(), "1", "1", 0, false).charge();
     let partition = node.world.context().partition(&StreamKey::Room(room(99)));
-    let (once, copy) = (budget.usage_of(author), node.set.of(partition).copy());
-    let double = copy.unwrap().duplicate();
+    let (once, replica) = (budget.usage_of(author), node.set.of(partition).replica());
+    let double = replica.unwrap().duplicate();
     assert_eq!(budget.usage_of(author), once + once);
     drop((double, node.set));
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Members, their counts and the indexes of users, on a node that is alone.
+//! Single-node tests for memberships, unread counts and room indexes.
 
 use ringpost_base::id::RoomName;
 use ringpost_chat::{
@@ -47,8 +47,8 @@ impl Node {
         self.world.context().partition(&stream())
     }
 
-    fn copy(&self) -> &PartitionLog {
-        self.set.of(self.partition()).copy().unwrap()
+    fn replica(&self) -> &PartitionLog {
+        self.set.of(self.partition()).replica().unwrap()
     }
 
     fn update(&mut self, add: &[&str], remove: &[&str]) -> Result<(), Outcome> {
@@ -69,8 +69,8 @@ impl Node {
             let message = Message::new(&user(from), &self.sent.to_string(), "1", 0, false);
             self.set
                 .append(&ctx, to, vec![message], None, SendCondition::Always, ());
-            let copy = self.set.of(ctx.partition(to)).copy().unwrap();
-            let position = copy.history().position(copy.end());
+            let replica = self.set.of(ctx.partition(to)).replica().unwrap();
+            let position = replica.history().position(replica.end());
             self.set.delivered(&ctx, to, position.offset);
             position
         };
@@ -109,13 +109,13 @@ impl Node {
 }
 
 #[test]
-fn unread_counts_dropped_messages_and_a_read_only_moves_forward() {
+fn unread_includes_dropped_messages_and_reads_only_move_forward() {
     let mut node = Node::new();
     node.send(&stream(), "carl", 3);
     node.update(&["ann", "bob"], &[]).unwrap();
     assert_eq!(node.unread("ann"), 0);
     let positions = node.send(&stream(), "bob", 50);
-    assert_eq!(node.copy().messages(&stream()).count(), 10);
+    assert_eq!(node.replica().messages(&stream()).count(), 10);
     assert_eq!([node.unread("ann"), node.unread("bob")], [50, 0]);
     for (read, unread) in [(19, 30), (5, 30), (44, 5)] {
         node.read("ann", positions[read]).unwrap();
@@ -137,14 +137,14 @@ fn an_update_beyond_the_limit_changes_nothing() {
     let mut node = Node::new();
     node.world.config.room_members_max = 2;
     node.update(&["ann"], &[]).unwrap();
-    let end = node.copy().end();
+    let end = node.replica().end();
     assert_eq!(node.update(&["bob", "carl"], &[]), Err(Outcome::TooMany));
-    assert_eq!(node.copy().end(), end);
+    assert_eq!(node.replica().end(), end);
     node.update(&["bob", "carl"], &["ann"]).unwrap();
 }
 
 #[test]
-fn the_repair_visits_a_partition_only_while_it_has_pending_changes() {
+fn index_repair_visits_only_partitions_with_pending_changes() {
     let mut node = Node::new();
     assert!(node.set.repairing.is_empty());
     node.update(&["ann"], &[]).unwrap();
@@ -176,32 +176,32 @@ fn a_change_is_pending_until_the_index_has_its_version() {
 }
 
 #[test]
-fn the_last_message_and_the_members_outlive_the_age_and_an_erased_room_leaves_nothing() {
+fn last_message_and_members_survive_expiry_but_not_erasure() {
     let mut node = Node::new();
     node.update(&["ann", "bob"], &[]).unwrap();
     node.settle();
     let positions = node.send(&stream(), "carl", 3);
     node.wait(90);
-    assert_eq!(node.copy().messages(&stream()).count(), 3);
+    assert_eq!(node.replica().messages(&stream()).count(), 3);
     node.wait(200);
-    assert_eq!(node.copy().messages(&stream()).count(), 1);
+    assert_eq!(node.replica().messages(&stream()).count(), 1);
     let summary = node.summary("ann").unwrap();
     assert_eq!((summary.unread, summary.last.unwrap().0), (3, positions[2]));
     let counts = |messages, members| assert_eq!((messages, members), (1, 2));
     node.set
         .erase_room(&node.world.context(), &room(), None, counts)
         .unwrap();
-    // Without the mark, the members would be back.
+    // Without the tombstone, the members would be back.
     node.wait(200);
     assert_eq!((node.summary("ann"), node.pending().len()), (None, 2));
     node.settle();
     node.wait(300);
-    assert!(node.copy().is_empty());
+    assert!(node.replica().is_empty());
     assert_eq!(node.world.budget.usage().total(), 0);
 }
 
 #[test]
-fn readers_get_the_changes_of_members_until_they_are_forgotten() {
+fn member_changes_are_readable_until_they_expire() {
     let mut node = Node::new();
     node.update(&["ann", "bob"], &[]).unwrap();
     node.settle();
@@ -232,7 +232,7 @@ fn readers_get_the_changes_of_members_until_they_are_forgotten() {
 }
 
 #[test]
-fn the_history_of_a_conversation_is_evicted_last_and_its_last_message_never() {
+fn eviction_takes_conversation_history_last_and_keeps_the_last_message() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
     node.send(&stream(), "bob", 3);
@@ -248,8 +248,8 @@ fn the_history_of_a_conversation_is_evicted_last_and_its_last_message_never() {
         let mut evictor = Evictor::default();
         let mut survey = evictor.begin(0, &[shortage]).remove(0);
         node.set
-            .copies()
-            .for_each(|(id, copy)| survey.read(id, copy));
+            .replicas()
+            .for_each(|(id, replica)| survey.read(id, replica));
         let plan = evictor.finish(0, survey);
         (plan.through.len(), plan.conversations.len())
     };
@@ -260,18 +260,18 @@ fn the_history_of_a_conversation_is_evicted_last_and_its_last_message_never() {
     for (of_conversations, left) in [(false, 3), (true, 1)] {
         let eviction = Eviction {
             partition: node.partition(),
-            through: node.copy().history().position(node.copy().end()),
+            through: node.replica().history().position(node.replica().end()),
             user: None,
             of_conversations,
         };
         node.set.evict(&node.world.context(), &eviction, |_| true);
-        assert_eq!(node.copy().messages(&stream()).count(), left);
+        assert_eq!(node.replica().messages(&stream()).count(), left);
     }
     assert_eq!(node.unread("ann"), 3);
 }
 
 #[test]
-fn a_restore_brings_the_counts_and_old_messages_and_makes_the_members_pending() {
+fn restore_recovers_counts_and_old_messages_and_marks_members_pending() {
     let mut old = Node::new();
     old.update(&["ann", "bob", "carl"], &[]).unwrap();
     old.settle();
@@ -298,7 +298,7 @@ fn a_restore_brings_the_counts_and_old_messages_and_makes_the_members_pending() 
         [5, 0, 30]
     );
     let offsets: Vec<Offset> = new
-        .copy()
+        .replica()
         .messages(&stream())
         .map(|entry| entry.offset)
         .collect();
@@ -335,7 +335,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
 }
 
 #[test]
-fn a_room_is_restored_as_a_conversation_only_if_members_follow_its_removals() {
+fn a_room_is_restored_as_a_conversation_only_if_members_remain() {
     for (removed, left) in [(&["ann"][..], 3), (&["ann", "bob"], 0)] {
         let mut old = Node::new();
         old.update(&["ann", "bob"], &[]).unwrap();
@@ -355,13 +355,13 @@ fn a_room_is_restored_as_a_conversation_only_if_members_follow_its_removals() {
                 .restore(&new.world.context(), cursor.partition, vec![saved], |_| ());
             new.wait(3);
         }
-        assert_eq!(new.copy().messages(&stream()).count(), left);
-        assert_eq!(new.copy().is_conversation(&stream()), left > 0);
+        assert_eq!(new.replica().messages(&stream()).count(), left);
+        assert_eq!(new.replica().is_conversation(&stream()), left > 0);
     }
 }
 
 #[test]
-fn a_restored_room_is_no_conversation_if_its_saved_members_are_gone() {
+fn a_restored_room_is_not_a_conversation_if_its_members_were_removed() {
     let save = |node: &mut Node| {
         let cursor = Cursor {
             backup: 1,
@@ -376,7 +376,7 @@ fn a_restored_room_is_no_conversation_if_its_saved_members_are_gone() {
         let partition = new.partition();
         new.set
             .restore(&new.world.context(), partition, streams, |_| ());
-        new.copy().is_conversation(&stream())
+        new.replica().is_conversation(&stream())
     };
     let mut old = Node::new();
     old.update(&["ann"], &[]).unwrap();
@@ -394,18 +394,18 @@ fn a_restored_room_is_no_conversation_if_its_saved_members_are_gone() {
     ));
 
     // The room is erased before the restore is repeated.
-    let mark = Versioned {
+    let tombstone = Versioned {
         version: after[member].keyed[0].state.version,
         value: Value::Removed,
     };
-    let erased = vec![SavedStream::of_entry(stream(), Key::Members, mark)];
+    let erased = vec![SavedStream::of_entry(stream(), Key::Members, tombstone)];
     assert!(!is_conversation_after(
         [before.clone(), erased, before].concat()
     ));
 }
 
 #[test]
-fn other_history_goes_first_also_after_that_of_conversations_had_to_go() {
+fn plain_history_is_still_evicted_first_after_a_conversation_eviction() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
     for _ in 0..9 {
@@ -422,14 +422,14 @@ fn other_history_goes_first_also_after_that_of_conversations_had_to_go() {
         let now = millis(node.world.now);
         let mut survey = evictor.begin(now, &[shortage]).remove(0);
         node.set
-            .copies()
-            .for_each(|(id, copy)| survey.read(id, copy));
+            .replicas()
+            .for_each(|(id, replica)| survey.read(id, replica));
         evictor.finish(now, survey)
     };
     let through = plan_for(&node).conversations[&node.partition()];
     let eviction = Eviction {
         partition: node.partition(),
-        through: node.copy().history().position(through),
+        through: node.replica().history().position(through),
         user: None,
         of_conversations: true,
     };
@@ -445,28 +445,28 @@ fn a_message_counts_until_its_delete_is_committed() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
     node.send(&stream(), "bob", 3);
-    let mut copy = node.copy().duplicate();
+    let mut replica = node.replica().duplicate();
     drop(node);
-    let (mut log, before) = (MemberLog::new(copy.end()), copy.end());
-    let tally: *const _ = copy.tally(&stream()).unwrap();
+    let (mut log, before) = (MemberLog::new(replica.end()), replica.end());
+    let tally: *const _ = replica.tally(&stream()).unwrap();
     for index in 0..2 {
-        let entry = copy.messages(&stream()).nth(index).unwrap();
+        let entry = replica.messages(&stream()).nth(index).unwrap();
         let delete = entry.delete_operation(&stream(), entry.version);
-        let recount = copy.recount_operation(&delete).unwrap();
+        let recount = replica.recount_operation(&delete).unwrap();
         for operation in [delete, recount] {
-            log.note(0, &copy, &operation);
-            copy.apply(0, &operation);
+            log.note(0, &replica, &operation);
+            replica.apply(0, &operation);
         }
         assert!(
-            std::ptr::eq(tally, copy.tally(&stream()).unwrap()),
-            "the tally is copied"
+            std::ptr::eq(tally, replica.tally(&stream()).unwrap()),
+            "the tally must not be cloned"
         );
     }
-    for (committed, unread) in [(before, 3), (before + 2, 2), (copy.end(), 1)] {
+    for (committed, unread) in [(before, 3), (before + 2, 2), (replica.end(), 1)] {
         log.commit(committed);
         let conversation = Conversation {
             room: stream(),
-            copy: &copy,
+            replica: &replica,
             log: &log,
             committed,
         };
@@ -475,7 +475,7 @@ fn a_message_counts_until_its_delete_is_committed() {
 }
 
 #[test]
-fn members_who_have_outlived_their_tally_and_their_messages_count_new_messages() {
+fn new_messages_count_as_unread_after_the_tally_is_lost() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
     let sent = node.send(&stream(), "bob", 3);
@@ -485,7 +485,7 @@ fn members_who_have_outlived_their_tally_and_their_messages_count_new_messages()
         Operation::Put {
             stream: stream(),
             key: Key::Tally,
-            state: Versioned::removed(node.copy().next_version(ctx.clock())),
+            state: Versioned::removed(node.replica().next_version(ctx.clock())),
             through: 0,
         },
         Operation::Drop {
@@ -500,7 +500,7 @@ fn members_who_have_outlived_their_tally_and_their_messages_count_new_messages()
 }
 
 #[test]
-fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
+fn a_mention_counts_exactly_once_while_its_message_is_being_dropped() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
     let meta = Meta {
@@ -511,30 +511,34 @@ fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
     let ctx = node.world.context();
     node.set
         .append(&ctx, &stream(), messages, None, SendCondition::Always, ());
-    let through = node.copy().end();
+    let through = node.replica().end();
     node.send(&stream(), "bob", 1);
-    let mut copy = node.copy().duplicate();
-    let (mut log, before) = (MemberLog::new(copy.end()), copy.end());
+    let mut replica = node.replica().duplicate();
+    let (mut log, before) = (MemberLog::new(replica.end()), replica.end());
     let drop = Operation::Drop {
         stream: stream(),
         through,
     };
-    for operation in copy.keep_mentions_operations(&drop).iter().chain([&drop]) {
-        log.note(0, &copy, operation);
-        copy.apply(0, operation);
+    for operation in replica
+        .keep_mentions_operations(&drop)
+        .iter()
+        .chain([&drop])
+    {
+        log.note(0, &replica, operation);
+        replica.apply(0, operation);
     }
     // This read is never committed, so no list may show it.
-    let read = copy.read_operation(&stream(), &user("ann"), Offset::MAX);
-    let dropped = copy.end();
+    let read = replica.read_operation(&stream(), &user("ann"), Offset::MAX);
+    let dropped = replica.end();
     for committed in before..=dropped {
         log.commit(committed);
         if let Some(read) = read.as_ref().filter(|_| committed == dropped) {
-            log.note(0, &copy, read);
-            copy.apply(0, read);
+            log.note(0, &replica, read);
+            replica.apply(0, read);
         }
         let conversation = Conversation {
             room: stream(),
-            copy: &copy,
+            replica: &replica,
             log: &log,
             committed,
         };
@@ -544,7 +548,7 @@ fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
 }
 
 #[test]
-fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_parts() {
+fn erasing_a_large_room_uses_constant_memory_and_removes_members_in_batches() {
     const MEMBERS: usize = 5000;
     let mut node = Node::new();
     node.world.config.room_members_max = MEMBERS;
@@ -558,7 +562,7 @@ fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_part
     }
     // One member is pending already.
     node.update(&["user-7"], &[]).unwrap();
-    let (before, end) = (node.world.budget.usage().promised, node.copy().end());
+    let (before, end) = (node.world.budget.usage().promised, node.replica().end());
     let ctx = node.world.context();
     node.set.erase_room(&ctx, &room(), None, |_, _| ()).unwrap();
     assert!(node.world.budget.usage().promised < before + 1000);

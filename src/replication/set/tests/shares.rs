@@ -1,4 +1,4 @@
-//! One user who does all that it may takes nothing from the others.
+//! Tests that quotas stop one user from exhausting resources that others need.
 
 use ringpost_base::id::RoomName;
 use ringpost_chat::ChangeKind::{Append, Delete, Edit};
@@ -7,8 +7,8 @@ use ringpost_chat::{
 };
 
 use super::*;
-use crate::MarkScope;
 use crate::MemberUpdate;
+use crate::TombstoneScope;
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -77,9 +77,9 @@ impl Node {
         room("chat")
     }
 
-    fn copy(&self, key: &StreamKey) -> &PartitionLog {
+    fn replica(&self, key: &StreamKey) -> &PartitionLog {
         let partition = self.world.context().partition(key);
-        self.set.of(partition).copy().unwrap()
+        self.set.of(partition).replica().unwrap()
     }
 
     /// Sends a message, which the readers of its stream get at once.
@@ -87,7 +87,7 @@ impl Node {
         let ctx = self.world.context();
         self.set
             .append(&ctx, to, vec![message], None, SendCondition::Always, ());
-        let end = self.copy(to).history().position(self.copy(to).end());
+        let end = self.replica(to).history().position(self.replica(to).end());
         if to.is_room() {
             self.set.delivered(&ctx, to, end.offset);
         } else {
@@ -116,16 +116,16 @@ impl Node {
             version: Version(1),
             revision: Version::default(),
         };
-        self.set.targets.answer(change.key(to), Ok(target));
+        self.set.targets.complete(change.key(to), Ok(target));
         let outcome = self.send(to, change);
-        let lane = self.copy(to).feed.lane(Consumer::Archive, to);
+        let lane = self.replica(to).feed.lane(Consumer::Archive, to);
         let written = lane.into_iter().flat_map(|lane| lane.keys().copied());
         let (ctx, written) = (self.world.context(), written.collect());
         self.set.settle(&ctx, Consumer::Archive, to, written);
         outcome
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.now += Duration::from_secs(1);
             self.set.tick(&self.world.context());
@@ -134,7 +134,7 @@ impl Node {
 }
 
 #[test]
-fn no_flood_of_one_user_pushes_out_the_history_of_another() {
+fn a_flood_does_not_evict_another_users_history() {
     let floods: [fn(&str) -> Vec<Message>; 5] = [
         |id| vec![open(id, &text(60_000))],
         |id| vec![open(id, &text(0))],
@@ -154,11 +154,11 @@ fn no_flood_of_one_user_pushes_out_the_history_of_another() {
                 for message in flood(&id.to_string()) {
                     node.accept(&stream, message);
                 }
-                node.pass(u64::from(id % 10 == 9) * 3);
+                node.advance(u64::from(id % 10 == 9) * 3);
             }
-            let all = || node.copy(&stream).messages(&stream);
-            let of_ann = all().filter(|entry| entry.message.from() == "ann").count();
-            assert_eq!(of_ann, 50, "flood {number} in {stream:?}");
+            let all = || node.replica(&stream).messages(&stream);
+            let from_ann = all().filter(|entry| entry.message.from() == "ann").count();
+            assert_eq!(from_ann, 50, "flood {number} in {stream:?}");
             let bytes: usize = all().map(|entry| entry.message.size()).sum();
             assert!(all().count() <= 102 && bytes <= 261 * 1024, "{number}");
         }
@@ -166,7 +166,7 @@ fn no_flood_of_one_user_pushes_out_the_history_of_another() {
 }
 
 #[test]
-fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal() {
+fn a_flood_of_deletes_keeps_the_tally_bounded() {
     let mut node = Node::new(Budget::default());
     let chat = node.conversation();
     node.accept(&chat, Message::new(&user("ann"), "old", "1", 0, false));
@@ -177,12 +177,12 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
             node.accept(&chat, change(Delete, &id, "null"));
         }
     }
-    assert!(node.copy(&chat).tally(&chat).unwrap().uncounted.len() < 400);
+    assert!(node.replica(&chat).tally(&chat).unwrap().uncounted.len() < 400);
     let ctx = node.world.context();
     node.set
-        .remove(&ctx, &chat, Key::Messages, MarkScope::ALL, |_, _| ())
+        .remove(&ctx, &chat, Key::Messages, TombstoneScope::ALL, |_, _| ())
         .unwrap();
-    let tally = node.copy(&chat).tally(&chat).unwrap();
+    let tally = node.replica(&chat).tally(&chat).unwrap();
     assert_eq!(
         tally.uncounted,
         [ringpost_chat::Run {
@@ -193,7 +193,7 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
 }
 
 #[test]
-fn changes_of_archived_messages_stay_near_their_users_share_and_go_with_its_messages() {
+fn changes_to_archived_messages_count_toward_the_quota_until_removed() {
     for (kind, body) in [(Delete, "null".to_owned()), (Edit, text(5000))] {
         let mut node = Node::new(Budget::new(1_000_000, 10));
         node.world.config.feed.filter = FeedFilter::new(&[], true);
@@ -205,19 +205,19 @@ fn changes_of_archived_messages_stay_near_their_users_share_and_go_with_its_mess
         let promised = node.world.budget.usage().promised;
         assert!((90_000..130_000).contains(&promised), "{promised}");
 
-        let mut of_backend = change(Delete, "other", "null");
-        of_backend.mark_of_backend();
-        assert_eq!(node.amend(&lobby, of_backend), Outcome::Done);
+        let mut from_backend = change(Delete, "other", "null");
+        from_backend.mark_of_backend();
+        assert_eq!(node.amend(&lobby, from_backend), Outcome::Done);
 
-        let mark = SentMark {
+        let tombstone = SentMark {
             sender: user("eve"),
             version: Version(u64::MAX / 2),
             left_ms: 1_000_000,
         };
-        node.world.sent.add(0, &mark);
+        node.world.sent.add(0, &tombstone);
         node.set.remove_sent(&node.world.context());
         // The ids go with the dedupe window.
-        node.pass(60);
+        node.advance(60);
         let (eve, _) = open("m", "1").charge();
         assert_eq!(node.world.budget.usage_of(eve).total(), 0);
         assert!(node.world.budget.usage().promised < 1000);
@@ -225,7 +225,7 @@ fn changes_of_archived_messages_stay_near_their_users_share_and_go_with_its_mess
 }
 
 #[test]
-fn a_user_deletes_the_messages_of_a_backend_only_within_its_share() {
+fn deleting_backend_messages_counts_toward_the_users_quota() {
     let mut node = Node::new(Budget::new(1_000_000, 10));
     let lobby = room("lobby");
     let mut outcomes = (0..2000).map(|number| {
@@ -240,7 +240,7 @@ fn a_user_deletes_the_messages_of_a_backend_only_within_its_share() {
 }
 
 #[test]
-fn the_edits_of_one_user_take_only_its_share_of_the_amendments_of_a_stream() {
+fn limits_the_amendments_per_user_in_a_stream() {
     let mut node = Node::new(Budget::default());
     node.world.config.feed.filter = FeedFilter::new(&[], true);
     let lobby = room("lobby");

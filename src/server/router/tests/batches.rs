@@ -5,7 +5,7 @@ use ringpost_base::id::{StreamKey, UserId};
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{Answer, Reply, Request};
+use ringpost_protocol::link::{ReplyBody, Reply, Request};
 use ringpost_protocol::link::{Contents, Envelope};
 
 use super::counting::{link, message, user_elsewhere};
@@ -68,14 +68,14 @@ fn batched_messages_travel_together_in_order() {
     // Every message has a receipt.
     let here = written(&sender);
     assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
-    let (outcome, answer) = (Outcome::Offline, Answer::None);
+    let (outcome, body) = (Outcome::Offline, ReplyBody::None);
     router.link_reply(
         &link,
         Reply {
             cpu_us: 0,
             seq: *seq,
             outcome,
-            answer,
+            body,
         },
     );
     let failed = written(&sender);

@@ -16,7 +16,7 @@ use ringpost_cluster::ring::view::MemberState::{Alive, Down, Suspect};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost_protocol::client::{Shared, TransientMessages};
 use ringpost_protocol::link::Contents;
-use ringpost_protocol::link::{Answer, Envelope, Reply, Request};
+use ringpost_protocol::link::{ReplyBody, Envelope, Reply, Request};
 
 use super::{ManualClock, doubtful, doubtful_with, later, session, user_of, view};
 use crate::router::{PeerLink, Router};
@@ -162,13 +162,13 @@ fn full_window_is_counted_once_until_the_next_reply() {
         assert!(link.take_batch(100, 1 << 20).is_empty());
         assert_eq!(full(), 1);
     }
-    let answer = |seq| Reply {
+    let reply = |seq| Reply {
         cpu_us: 0,
         seq,
         outcome: Outcome::Done,
-        answer: Answer::None,
+        body: ReplyBody::None,
     };
-    router.link_reply(&link, answer(1));
+    router.link_reply(&link, reply(1));
     assert_eq!(link.take_batch(100, 1 << 20).len(), 1);
     assert_eq!(full(), 2, "the second message is blocked again");
 }
@@ -192,16 +192,16 @@ fn histograms_record_durations_by_path() {
         Request::Append(_) => (
             *seq,
             Duration::from_secs(2),
-            Answer::Appended {
+            ReplyBody::Appended {
                 copies: 2,
                 positions: Vec::new(),
                 outcomes: vec![Outcome::Done],
             },
         ),
-        Request::Envelope(_) => (*seq, Duration::from_secs(1), Answer::None),
+        Request::Envelope(_) => (*seq, Duration::from_secs(1), ReplyBody::None),
         other => panic!("{other:?}"),
     });
-    for (seq, took, answer) in kinds {
+    for (seq, took, body) in kinds {
         clock.advance(took);
         let outcome = Outcome::Done;
         router.link_reply(
@@ -210,7 +210,7 @@ fn histograms_record_durations_by_path() {
                 cpu_us: 0,
                 seq,
                 outcome,
-                answer,
+                body,
             },
         );
     }
@@ -277,7 +277,7 @@ fn sources(folder: &File, all: &mut String) {
 #[test]
 fn every_counter_is_used() {
     let mut all = String::new();
-    sources(&File::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut all);
+    sources(&File::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut all);
     // A counter is either incremented directly or selected from among several.
     let is_counted = |name: &str| {
         let suffixes = [".inc(", ".inc_by(", ")", ",", ";"];

@@ -9,7 +9,7 @@ use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_protocol::client::presence::ProfileFields;
 use ringpost_protocol::client::{Event, Join, JoinRoom, Outgoing};
-use ringpost_protocol::link::{ClientReport, Extent, MemberReport, PresenceState, Request};
+use ringpost_protocol::link::{ClientReport, ReportScope, MemberReport, PresenceState, Request};
 
 use super::counting::link;
 use super::{ask_as, doubtful_with, bootstrap, later, session, starting_with};
@@ -29,17 +29,17 @@ fn report_mass_join(router: &Router, room: &RoomName, has_follower: bool) {
         };
         MemberReport {
             user: user(&format!("u{number}")),
-            standing: PresenceState::Came,
+            state: PresenceState::Joined,
             client: ClientReport {
                 session: SessionId(number),
-                standing: PresenceState::Came,
+                state: PresenceState::Joined,
                 profile: Some(profile.into()),
                 infos_follow: false,
             },
         }
     });
     let members: Vec<_> = members.collect();
-    let (room, extent) = (room.clone(), Extent::Changes);
+    let (room, extent) = (room.clone(), ReportScope::Changes);
     ask_as(
         router,
         "n2",

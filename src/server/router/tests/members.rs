@@ -23,7 +23,7 @@ use ringpost_protocol::client::conversation::RoomsQuery;
 use ringpost_protocol::client::{
     Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
 };
-use ringpost_protocol::link::{Announcement, Question, Request};
+use ringpost_protocol::link::{Announcement, PeerQuery, Request};
 use ringpost_replication::MemberUpdate;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -368,7 +368,7 @@ fn delayed_room_reports_a_gap_if_messages_were_dropped() {
         }));
         chat.add(false);
         chat.pair.clock.advance_wall_clock(5000);
-        chat.pair.drops = |request| matches!(request, Request::Ask(Question::Membership { .. }));
+        chat.pair.drops = |request| matches!(request, Request::Query(PeerQuery::Membership { .. }));
         let session = chat.connect();
         while session.outbox().is_held() {
             chat.pair.run(MOMENT);

@@ -38,7 +38,7 @@ use ringpost_messaging::auth::login::Principal;
 use ringpost_messaging::subsystem::SessionHandle as _;
 use ringpost_messaging::subsystem::testing::{partition_config, view_of};
 use ringpost_protocol::client::json;
-use ringpost_protocol::link::{Answer, PeerId, Request};
+use ringpost_protocol::link::{ReplyBody, PeerId, Request};
 use tokio::sync::oneshot;
 
 use super::{Recovery, Router, RouterConfig, Session, SessionConfig};
@@ -219,17 +219,17 @@ pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
 }
 
 /// Sends a request as `peer`, and returns the immediate response, if any.
-fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, Answer)> {
+fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, ReplyBody)> {
     let (node, replies) = (NodeId::new(peer).unwrap(), Arc::default());
     let generation = Generation(1);
     router.peer_requests(&PeerId { node, generation }, [(1, request)], &replies);
     replies
         .take()
         .pop()
-        .map(|reply| (reply.outcome, reply.answer))
+        .map(|reply| (reply.outcome, reply.body))
 }
 
 /// Starts a request from a node to itself.
-fn ask_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, Answer)> {
+fn ask_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, ReplyBody)> {
     router.request_and_wait(router.me(), request, router.deadline())
 }

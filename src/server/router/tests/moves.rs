@@ -22,7 +22,7 @@ fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
         topology.link(&n2).unwrap().lock().connected();
         let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
         let of_n2 = |user: &UserId| {
-            let owner = topology.owner_elsewhere(user.as_str());
+            let owner = topology.remote_owner(user.as_str());
             owner.is_some_and(|owner| owner.id == n2)
         };
         let guest = session(&router, &users.into_iter().find(of_n2).unwrap());

@@ -10,7 +10,7 @@ use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::api::sessions::SessionOrder;
 use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{Answer, Question, Registration, Reply, Request};
+use ringpost_protocol::link::{ReplyBody, PeerQuery, Registration, Reply, Request};
 
 use super::counting::{link, user_elsewhere};
 use super::two_nodes::Pair;
@@ -22,10 +22,10 @@ fn other() -> NodeId {
 }
 
 /// Asks a user's owner whether the user is online.
-fn ask_online(router: &Router, user: &UserId) -> (Outcome, Answer) {
-    let question = Question::Online(vec![user.clone()]);
-    let mut answer = ask_self(router, Request::Ask(question));
-    answer.try_recv().unwrap()
+fn ask_online(router: &Router, user: &UserId) -> (Outcome, ReplyBody) {
+    let query = PeerQuery::Online(vec![user.clone()]);
+    let mut response = ask_self(router, Request::Query(query));
+    response.try_recv().unwrap()
 }
 
 /// Registers a session hosted by the peer.
@@ -35,7 +35,7 @@ fn registered(
     session: u64,
     new: bool,
     resume: Option<Resume>,
-) -> (Outcome, Answer) {
+) -> (Outcome, ReplyBody) {
     let key = StreamKey::from(user);
     let registration = Registration {
         key: key.clone(),
@@ -62,12 +62,12 @@ fn new_owner_reports_no_user_offline_until_it_knows_all_sessions() {
     let reply_to = session(&router, &user);
     reply_to.outbox().open(None);
     router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
-    let answer = written(&reply_to);
-    assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
-    let sessions = ask_self(&router, Request::Ask(Question::Sessions(user.clone()))).try_recv();
-    assert_eq!(sessions, Ok((Outcome::NotOwner, Answer::None)));
+    let reply = written(&reply_to);
+    assert!(reply.contains(r#""code":"unreachable""#), "{reply}");
+    let sessions = ask_self(&router, Request::Query(PeerQuery::Sessions(user.clone()))).try_recv();
+    assert_eq!(sessions, Ok((Outcome::NotOwner, ReplyBody::None)));
     let online = ask_online(&router, &user);
-    assert_eq!(online, (Outcome::NotOwner, Answer::None));
+    assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));
 }
 
 #[test]
@@ -82,11 +82,11 @@ fn owner_reports_no_user_offline_after_proposing_a_handoff() {
         members[0].draining = true;
         node.apply_view(Arc::new(view.with_members(members)));
     }
-    let offline = (Outcome::Done, Answer::Online(vec![false]));
+    let offline = (Outcome::Done, ReplyBody::Online(vec![false]));
     assert_eq!(ask_online(&old_owner, &user), offline);
     pair.run(Duration::from_secs(2));
     let online = ask_online(&old_owner, &user);
-    assert_eq!(online, (Outcome::NotOwner, Answer::None));
+    assert_eq!(online, (Outcome::NotOwner, ReplyBody::None));
 }
 
 #[test]
@@ -137,9 +137,9 @@ fn new_owner_is_ready_once_peers_register_after_its_election() {
     earlier.owners.index -= 1;
     from_another_map.owners.map.name += 1;
     for (routing, expected) in [
-        (earlier, (Outcome::NotOwner, Answer::None)),
-        (from_another_map, (Outcome::NotOwner, Answer::None)),
-        (own, (Outcome::Done, Answer::Online(vec![false]))),
+        (earlier, (Outcome::NotOwner, ReplyBody::None)),
+        (from_another_map, (Outcome::NotOwner, ReplyBody::None)),
+        (own, (Outcome::Done, ReplyBody::Online(vec![false]))),
     ] {
         let batch = [(0, Request::Registered(routing))];
         router.peer_requests(&link(&router).member, batch, &Arc::default());
@@ -263,7 +263,7 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     let user = user_of(&router);
     let inbox = StreamKey::from(&user);
     let registered = |session, new| registered(&router, &user, session, new, Some(Resume::Unread));
-    let busy = (Outcome::Busy, Answer::None);
+    let busy = (Outcome::Busy, ReplyBody::None);
     let guests = || {
         let report = router.with_shard(&inbox, |shard, ctx| {
             shard
@@ -284,7 +284,7 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     }
     later(&router, &clock, Duration::from_secs(10));
     let online = ask_online(&router, &user);
-    assert_eq!(online, (Outcome::Done, Answer::Online(vec![true])));
+    assert_eq!(online, (Outcome::Done, ReplyBody::Online(vec![true])));
     let one_more = session(&router, &user);
     let rejected = written(&one_more);
     assert!(rejected.contains("as many sessions"), "{rejected}");
@@ -319,14 +319,14 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
     let pending_fetches = || {
         let mut fetches = Vec::new();
         for (seq, request) in link.take_batch(100, 1 << 20) {
-            let answer = match request {
-                Request::Register(_) => Answer::Registered {
+            let body = match request {
+                Request::Register(_) => ReplyBody::Registered {
                     position: at(5),
                     recovered: None,
                     checks_members: false,
                 },
-                Request::Members { .. } => Answer::None,
-                Request::Ask(Question::History { .. }) => {
+                Request::Members { .. } => ReplyBody::None,
+                Request::Query(PeerQuery::History { .. }) => {
                     fetches.push(seq);
                     continue;
                 }
@@ -339,7 +339,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
                     cpu_us: 0,
                     seq,
                     outcome,
-                    answer,
+                    body,
                 },
             );
         }
@@ -354,7 +354,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
             cpu_us: 0,
             seq: fetches[0],
             outcome: Outcome::Busy,
-            answer: Answer::None,
+            body: ReplyBody::None,
         },
     );
     let page = StreamHistory {
@@ -370,7 +370,7 @@ fn failed_fetch_is_retried_on_the_next_tick_only() {
             cpu_us: 0,
             seq: fetches[1],
             outcome: Outcome::Done,
-            answer: Answer::History(Box::new(page)),
+            body: ReplyBody::History(Box::new(page)),
         },
     );
     assert!(
@@ -398,15 +398,15 @@ fn missed_commands_are_retained_until_all_are_acknowledged() {
     let link = topology.link(&other()).unwrap();
     router.link_connected(link);
     for (seq, request) in link.take_batch(100, 1 << 20) {
-        if matches!(request, Request::Order(_)) && seq > 0 {
-            let (outcome, answer) = (Outcome::Done, Answer::Closed(0));
+        if matches!(request, Request::SessionCommand(_)) && seq > 0 {
+            let (outcome, body) = (Outcome::Done, ReplyBody::Closed(0));
             router.link_reply(
                 link,
                 Reply {
                     cpu_us: 0,
                     seq,
                     outcome,
-                    answer,
+                    body,
                 },
             );
         }

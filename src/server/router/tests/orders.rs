@@ -7,7 +7,7 @@ use ringpost_base::error::Outcome;
 use ringpost_base::id::{RoomName, StreamKey, UserId};
 use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{Answer, Request};
+use ringpost_protocol::link::{ReplyBody, Request};
 
 use super::{ask_self, doubtful, session};
 use crate::service::BackendService;
@@ -37,7 +37,7 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
         Arc::new(Permissions::new(Arc::clone(&router))),
         None,
     );
-    let submit = |command| ask_self(&router, Request::Order(Box::new(command)));
+    let submit = |command| ask_self(&router, Request::SessionCommand(Box::new(command)));
     let for_anonymous = SessionOrder {
         sessions: Selection::of(None),
         ..close(4501)
@@ -45,10 +45,10 @@ fn commands_for_anonymous_clients_are_bounded_and_do_not_block_others() {
     let mut answers = (0..1000).map(|_| submit(for_anonymous.clone()).try_recv());
     assert_eq!(
         answers.find_map(Result::ok),
-        Some((Outcome::Busy, Answer::None))
+        Some((Outcome::Busy, ReplyBody::None))
     );
     let answer = submit(close(4501)).try_recv();
-    assert_eq!(answer, Ok((Outcome::Done, Answer::Closed(0))));
+    assert_eq!(answer, Ok((Outcome::Done, ReplyBody::Closed(0))));
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use ringpost_chat::{SentMark, Version};
 use ringpost_messaging::subsystem::{Caller, Response};
 use ringpost_protocol::api::user::Removal;
 use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost_protocol::link::{Answer, Remove, Request};
+use ringpost_protocol::link::{ReplyBody, Remove, Request};
 use tokio::sync::oneshot;
 
 use super::{ask_as, ask_self, bootstrap, session, starting_with};
@@ -63,7 +63,7 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
     let mark = SentMark {
         sender: spammer,
         version,
-        left_ms: router.sent_marks_ms(),
+        left_ms: router.sender_tombstones_ms(),
     };
     let search = Remove::Search {
         mark: mark.clone(),
@@ -78,7 +78,7 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
         },
     )
     .try_recv();
-    let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first else {
+    let Ok((Outcome::Done, ReplyBody::Removed { messages, next, .. })) = first else {
         panic!("the first step failed");
     };
     assert!(messages < INBOXES && next > 0);
@@ -115,22 +115,22 @@ fn node_finishes_an_open_search_when_a_peer_sends_its_tombstone() {
 
 #[test]
 fn a_removal_with_an_unfinished_part_fails() {
-    let (reply_to, mut answer) = oneshot::channel();
+    let (reply_to, mut receiver) = oneshot::channel();
     let first = RemovalPart::first(ReplyTo::Caller(Caller::new(
-        |Response { outcome, answer }| {
-            reply_to.send((outcome, answer)).unwrap();
+        |Response { outcome, body }| {
+            reply_to.send((outcome, body)).unwrap();
         },
     )));
     first.another(3, Version(2)).settle(Outcome::Done);
     drop(first.another(5, Version(1)));
     first.settle(Outcome::Done);
     let (messages, next, version) = (8, 0, Version(2));
-    let answer = answer.try_recv();
+    let response = receiver.try_recv();
     assert_eq!(
-        answer,
+        response,
         Ok((
             Outcome::Unknown,
-            Answer::Removed {
+            ReplyBody::Removed {
                 messages,
                 next,
                 version

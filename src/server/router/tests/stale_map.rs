@@ -7,7 +7,7 @@ use ringpost_base::error::Outcome;
 use ringpost_cluster::map::{PartitionMap, Standing, fixture};
 use ringpost_messaging::presence::Query;
 use ringpost_protocol::client::{Qos, Recipient};
-use ringpost_protocol::link::{Answer, Question, Request};
+use ringpost_protocol::link::{ReplyBody, PeerQuery, Request};
 
 use super::counting::message;
 use super::two_nodes::Pair;
@@ -67,12 +67,12 @@ fn transient_messages_presence_and_redirects_work_with_an_old_map_or_none() {
 #[test]
 fn node_reports_no_user_offline_while_fetching_newer_owners() {
     let mut pair = diverged(true);
-    pair.drops = |request| matches!(request, Request::Ask(Question::Owners));
+    pair.drops = |request| matches!(request, Request::Query(PeerQuery::Owners));
     for _ in 0..24 {
         pair.run(SECOND / 2);
-        let question = Question::Online(vec![pair.users[0].clone()]);
-        let response = ask_self(&pair.nodes[0], Request::Ask(question)).try_recv();
-        assert_eq!(response, Ok((Outcome::NotOwner, Answer::None)));
+        let query = PeerQuery::Online(vec![pair.users[0].clone()]);
+        let response = ask_self(&pair.nodes[0], Request::Query(query)).try_recv();
+        assert_eq!(response, Ok((Outcome::NotOwner, ReplyBody::None)));
     }
     pair.drops = |_| false;
     pair.run(6 * SECOND);

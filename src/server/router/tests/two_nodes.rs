@@ -12,7 +12,7 @@ use ringpost_base::id::{NodeId, StreamKey, UserId};
 use ringpost_chat::SendCondition;
 use ringpost_cluster::map::fixture;
 use ringpost_protocol::client::{Qos, Recipient};
-use ringpost_protocol::link::{Answer, Append, Reply, Request};
+use ringpost_protocol::link::{ReplyBody, Append, Reply, Request};
 
 use super::counting::{link, message};
 use super::{ManualClock, agree, node, publish, session, view_of};
@@ -140,7 +140,7 @@ impl Pair {
                     Packet::Request(_, request) if (self.drops)(&request) => {}
                     Packet::Request(seq, request) if (self.rejects)(&request) => {
                         self.replies[index]
-                            .push(Reply::new(seq, Outcome::Busy, Answer::None), None);
+                            .push(Reply::new(seq, Outcome::Busy, ReplyBody::None), None);
                     }
                     Packet::Request(seq, request) => {
                         let batch = [(seq, request)];
@@ -288,14 +288,14 @@ fn link_sender_is_woken_by_a_request_and_when_the_window_opens() {
         was_woken();
     };
     fill();
-    let (seq, outcome, answer) = (batch[0].0, Outcome::Done, Answer::None);
+    let (seq, outcome, body) = (batch[0].0, Outcome::Done, ReplyBody::None);
     node.link_reply(
         &link,
         Reply {
             cpu_us: 0,
             seq,
             outcome,
-            answer,
+            body,
         },
     );
     assert!(was_woken(), "after a reply");

@@ -96,7 +96,7 @@ impl Replicas {
     fn served(&self) -> Served<'_> {
         Served {
             amendments: None,
-            copy: &self.copy,
+            replica: &self.copy,
             stream: self.copy.stream(&room()),
             committed: self.replica.end(),
             viewer: ringpost_chat::Viewer::default(),

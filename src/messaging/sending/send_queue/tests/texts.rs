@@ -68,7 +68,7 @@ impl Owner {
         &mut self,
         append: &Append,
         mut rejection: impl FnMut(&str) -> Option<Outcome>,
-    ) -> Answer {
+    ) -> ReplyBody {
         let mut before = append.failed.iter().chain(&append.previous);
         let mut is_next = before.all(|id| self.accepted.contains(id));
         let outcomes = append.messages.iter().map(|message| {
@@ -89,7 +89,7 @@ impl Owner {
                 Done
             }
         });
-        Answer::Appended {
+        ReplyBody::Appended {
             outcomes: outcomes.collect(),
             copies: 1,
             positions: Vec::new(),
@@ -153,10 +153,10 @@ impl Harness {
         let mut all = Vec::new();
         while let Some((append, attempt_id)) = self.send_queues.next_attempt() {
             let rejection = |id: &str| id.starts_with(char::is_uppercase).then_some(TooLarge);
-            let answer = self.owner.respond(&append, rejection);
+            let body = self.owner.respond(&append, rejection);
             let settle = |_, outcome| all.push(outcome);
             self.send_queues
-                .handle_response(self.now, &attempt_id, Done, &answer, settle);
+                .handle_response(self.now, &attempt_id, Done, &body, settle);
         }
         all
     }
@@ -339,16 +339,16 @@ fn rejections_retries_and_losses_never_leave_a_hole() {
                     responses.push((attempt_id, harness.owner.respond(&append, rejection)));
                 }
                 13..18 if !responses.is_empty() => {
-                    let (attempt_id, answer) = responses.remove(rng.random_range(0..responses.len()));
+                    let (attempt_id, body) = responses.remove(rng.random_range(0..responses.len()));
                     let is_lost = rng.random_bool(0.1);
-                    let (overall, answer) = if is_lost {
-                        (Outcome::Unknown, &Answer::None)
+                    let (overall, body) = if is_lost {
+                        (Outcome::Unknown, &ReplyBody::None)
                     } else {
-                        (Done, &answer)
+                        (Done, &body)
                     };
                     harness
                         .send_queues
-                        .handle_response(harness.now, &attempt_id, overall, answer, |_, _| ());
+                        .handle_response(harness.now, &attempt_id, overall, body, |_, _| ());
                 }
                 18 if next < started[which] && rng.random_bool(0.2) => {
                     harness.owner.accept(&text[next..=next]);

@@ -1,4 +1,4 @@
-//! One sender must not cost others their events, or the node its time.
+//! Tests that one sender cannot displace other senders' events or monopolize the node's CPU.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use ringpost_chat::{FeedAccount, NoticeContext, Overdue};
 use super::*;
 
 /// The share of the feed, in bytes.
-const SHARE: usize = 100_000;
+const FEED_QUOTA: usize = 100_000;
 
 fn large(events: &[WebhookEvent], user_percent: u8) -> Node {
     let mut world = World::new(&["n1"]);
@@ -16,7 +16,7 @@ fn large(events: &[WebhookEvent], user_percent: u8) -> Node {
     let mut node = Node::of(world, events);
     let config = &mut node.world.config;
     (config.rooms.read_max, config.rooms.ids_max) = (10_000, 100_000);
-    (config.conversations, config.feed.bytes_max) = (config.rooms, SHARE);
+    (config.conversations, config.feed.bytes_max) = (config.rooms, FEED_QUOTA);
     node
 }
 
@@ -24,7 +24,7 @@ fn message(from: &str, id: impl ToString + Copy, bytes: usize) -> Message {
     Message::new(&user(from), &id.to_string(), &"1".repeat(bytes), 0, false)
 }
 
-fn of_backend(mut message: Message) -> Message {
+fn from_backend(mut message: Message) -> Message {
     message.mark_of_backend();
     message
 }
@@ -39,29 +39,31 @@ fn add_members(node: &mut Node, count: usize) {
 
 /// Returns the waiting events of all partitions and consumers.
 fn waiting(node: &Node) -> Vec<&FeedEvent> {
-    let copies = node.set.copies();
-    copies.flat_map(|(_, copy)| copy.feed.events()).collect()
+    let replicas = node.set.replicas();
+    replicas
+        .flat_map(|(_, replica)| replica.feed.events())
+        .collect()
 }
 
 /// Checks that the messages of modest senders outlast a flood, which `next` makes from numbers.
 #[track_caller]
-fn outlast(count: usize, next: impl Fn(usize) -> (StreamKey, Message)) {
-    let mut node = large(&OF_MESSAGES, 100);
+fn assert_survives_flood(count: usize, next: impl Fn(usize) -> (StreamKey, Message)) {
+    let mut node = large(&MESSAGE_EVENTS, 100);
     let visitor = UserId::anonymous(1 << 30, 1);
     for (number, from) in ["ann", "bob", visitor.as_str()].into_iter().enumerate() {
         node.append(&room(), message(from, "kept", 5));
         node.append(&inbox(number), message(from, "kept", 5));
         node.append(
             &room(),
-            of_backend(message(&format!("bot{number}"), "kept", 5)),
+            from_backend(message(&format!("bot{number}"), "kept", 5)),
         );
     }
     for number in 0..count {
         let (to, message) = next(number);
         node.append(&to, message);
-        node.trim_to(SHARE);
+        node.trim_to(FEED_QUOTA);
     }
-    assert!(node.world.budget.feed_usage().expendable_bytes <= SHARE);
+    assert!(node.world.budget.feed_usage().expendable_bytes <= FEED_QUOTA);
     let (mut kept, mut flood) = (0, 0);
     for event in waiting(&node) {
         match (&event.kind, event.record()) {
@@ -74,52 +76,52 @@ fn outlast(count: usize, next: impl Fn(usize) -> (StreamKey, Message)) {
 }
 
 #[test]
-fn a_flood_of_large_messages_in_a_shared_room_costs_only_its_sender_events() {
-    outlast(30, |number| (room(), message("eve", number, 10_000)));
+fn a_flood_of_large_messages_drops_only_the_senders_events() {
+    assert_survives_flood(30, |number| (room(), message("eve", number, 10_000)));
 }
 
 #[test]
-fn a_flood_of_tiny_messages_over_many_partitions_costs_only_its_sender_events() {
-    outlast(400, |number| (inbox(number), message("eve", number, 1)));
+fn a_flood_across_partitions_drops_only_the_senders_events() {
+    assert_survives_flood(400, |number| (inbox(number), message("eve", number, 1)));
 }
 
 #[test]
-fn a_flood_of_a_backend_spares_its_other_names_and_the_user_whose_name_it_has() {
-    outlast(400, |number| {
-        (room(), of_backend(message("ann", number, 1)))
+fn a_backend_flood_spares_its_other_sender_names_and_the_user_it_sends_as() {
+    assert_survives_flood(400, |number| {
+        (room(), from_backend(message("ann", number, 1)))
     });
 }
 
 #[test]
-fn a_flood_of_a_backend_in_one_stream_spares_what_it_sends_to_others_in_the_same_name() {
+fn a_backend_flood_in_one_stream_spares_its_other_streams() {
     let other = StreamKey::Room(RoomName::new("other").unwrap());
-    outlast(400, |number| {
-        (other.clone(), of_backend(message("bot0", number, 1)))
+    assert_survives_flood(400, |number| {
+        (other.clone(), from_backend(message("bot0", number, 1)))
     });
 }
 
 #[test]
-fn a_flood_of_one_address_is_one_account_whatever_its_ids() {
+fn anonymous_clients_from_one_address_share_an_account() {
     let from = |number| UserId::anonymous(7, number as u64);
-    outlast(400, |number| {
+    assert_survives_flood(400, |number| {
         (room(), message(from(number).as_str(), number, 1))
     });
 }
 
 #[test]
-fn anonymous_clients_of_many_addresses_do_not_push_out_a_user_who_has_more_than_each() {
-    let mut node = large(&OF_MESSAGES, 100);
+fn many_anonymous_addresses_do_not_displace_a_users_events() {
+    let mut node = large(&MESSAGE_EVENTS, 100);
     node.append(&room(), message("ann", "kept", 1500));
     for number in 0..400 {
         let from = UserId::anonymous(number, 1);
         node.append(&room(), message(from.as_str(), number, 1));
     }
-    node.trim_to(SHARE);
-    assert_eq!(node.told(&room())[1][..12], *"message kept");
+    node.trim_to(FEED_QUOTA);
+    assert_eq!(node.take_webhooks(&room())[1][..12], *"message kept");
 }
 
 #[test]
-fn reads_count_for_the_reader_and_not_for_the_sender() {
+fn read_events_are_charged_to_the_reader() {
     let mut node = large(&[WebhookEvent::Read], 100);
     node.add_members(["bob", "eve"].map(user));
     for number in 0..400 {
@@ -131,15 +133,15 @@ fn reads_count_for_the_reader_and_not_for_the_sender() {
             .unwrap();
         node.archive(1);
     }
-    node.trim_to(SHARE);
+    node.trim_to(FEED_QUOTA);
     let events = node.take(Webhook, &room(), 2);
     assert!(matches!(events[0].kind, EventKind::Gap(_)));
     assert!(matches!(&events[1].kind, EventKind::Read { user, .. } if user.as_str() == "bob"));
 }
 
 #[test]
-fn the_gaps_of_a_flood_over_many_streams_do_not_fill_a_small_node() {
-    let mut node = large(&OF_MESSAGES, 100);
+fn gaps_from_a_flood_across_streams_do_not_fill_a_small_node() {
+    let mut node = large(&MESSAGE_EVENTS, 100);
     let ctx = node.world.context();
     let is_near = |inbox: &StreamKey| ctx.partition(inbox).0 < 40;
     for inbox in (0..)
@@ -152,12 +154,12 @@ fn the_gaps_of_a_flood_over_many_streams_do_not_fill_a_small_node() {
     }
     node.trim();
     let bytes = node.world.budget.feed_usage().bytes;
-    assert!(bytes < SHARE * 2 / 3, "{bytes}");
+    assert!(bytes < FEED_QUOTA * 2 / 3, "{bytes}");
 }
 
 #[test]
-fn the_events_of_deletes_stay_and_count_in_the_share_of_their_sender() {
-    let mut node = large(&OF_MESSAGES, 1);
+fn delete_events_survive_trimming_and_count_toward_the_senders_quota() {
+    let mut node = large(&MESSAGE_EVENTS, 1);
     let ann = message("ann", "m", 1).charge().0;
     for id in (0..100).map(|number| number.to_string()) {
         node.send(&room(), &id);
@@ -169,39 +171,39 @@ fn the_events_of_deletes_stay_and_count_in_the_share_of_their_sender() {
     assert_eq!(deletes.len(), 2 * 100);
     let bytes: usize = deletes.iter().map(|event| event.size()).sum();
     let before = node.world.budget.usage_of(ann).promised;
-    node.told(&room());
+    node.take_webhooks(&room());
     node.archive(usize::MAX);
     assert_eq!(before - node.world.budget.usage_of(ann).promised, bytes);
 }
 
 #[test]
-fn an_unread_for_many_members_has_its_text_once() {
+fn an_unread_event_for_many_members_stores_its_text_once() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1000);
     node.append(&room(), message("eve", "m", 60_000));
     node.archive(1);
-    node.pass(10);
-    assert!(node.world.budget.feed_usage().bytes < SHARE);
+    node.advance(10);
+    assert!(node.world.budget.feed_usage().bytes < FEED_QUOTA);
     let events = node.take(Webhook, &room(), 9);
     let ids: BTreeSet<_> = events.iter().map(|event| event_id(event, 1)).collect();
     assert_eq!(ids.len(), 1000);
 }
 
 #[test]
-fn a_sender_loses_its_unread_after_its_other_events() {
+fn unread_events_are_trimmed_last() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1);
     node.send(&room(), "a");
-    node.pass(10);
+    node.advance(10);
     for number in 0..30 {
         node.append(&room(), message("ann", number, 10_000));
     }
-    node.trim_to(SHARE);
-    assert_eq!(node.told(&room()), ["u0 a 1"]);
+    node.trim_to(FEED_QUOTA);
+    assert_eq!(node.take_webhooks(&room()), ["u0 a 1"]);
 }
 
 #[test]
-fn recipients_whose_unread_is_given_up_are_notified_of_another_sender_once() {
+fn a_dropped_unread_event_is_substituted_only_once() {
     for (stream, members) in [(room(), 2), (inbox(0), 1)] {
         for losses in [1, 2] {
             let mut node = large(&[WebhookEvent::Unread], 100);
@@ -214,32 +216,32 @@ fn recipients_whose_unread_is_given_up_are_notified_of_another_sender_once() {
             ] {
                 node.append(&stream, message(from, id, 1));
             }
-            node.pass(20);
+            node.advance(20);
             (0..losses).for_each(|_| node.trim());
-            node.pass(20);
+            node.advance(20);
             let mut expected = vec![format!("gap {}", losses * members)];
             expected.extend(
                 (0..members)
                     .map(|number| format!("u{number} a 4"))
                     .filter(|_| losses == 1),
             );
-            assert_eq!(node.told(&stream), expected);
+            assert_eq!(node.take_webhooks(&stream), expected);
         }
     }
 }
 
 #[test]
-fn an_unread_that_the_receiver_rejects_has_no_substitute() {
+fn a_rejected_unread_event_is_not_substituted() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1);
     node.send(&room(), "a");
     node.append(&room(), message("eve", "b", 1));
-    node.pass(20);
-    let lane = node.copy(&room()).feed.lane(Webhook, &room()).unwrap();
-    let (part, ctx) = ((*lane.keys().next().unwrap(), 0), node.world.context());
-    node.set.give_up_part(&ctx, Webhook, &room(), part, true);
-    node.pass(20);
-    assert_eq!(node.told(&room()), ["gap 1"]);
+    node.advance(20);
+    let lane = node.replica(&room()).feed.lane(Webhook, &room()).unwrap();
+    let (offset, ctx) = (*lane.keys().next().unwrap(), node.world.context());
+    node.set.drop_part(&ctx, Webhook, &room(), offset, 0, true);
+    node.advance(20);
+    assert_eq!(node.take_webhooks(&room()), ["gap 1"]);
 }
 
 #[test]
@@ -247,18 +249,18 @@ fn a_large_room_is_notified_at_a_bounded_rate() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     node.world.config.feed.unread_after_ms = 1500;
     add_members(&mut node, 1000);
-    let mut told = 0;
+    let mut notices = 0;
     for second in 0..22 {
         node.send(&room(), &second.to_string());
-        node.pass(1);
-        told += node.told(&room()).len();
+        node.advance(1);
+        notices += node.take_webhooks(&room()).len();
     }
-    assert!((3000..=22 * 500).contains(&told), "{told}");
+    assert!((3000..=22 * 500).contains(&notices), "{notices}");
 }
 
 /// Returns the shortest time of a look at a room. Each other one of its older messages is deleted,
 /// and all but the last of the newer ones.
-fn time_of_look(members: usize, messages: usize) -> Duration {
+fn scan_time(members: usize, messages: usize) -> Duration {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, members);
     let mut after = 0;
@@ -284,15 +286,15 @@ fn time_of_look(members: usize, messages: usize) -> Duration {
     };
     let time = |_| {
         let start = Instant::now();
-        let look = node.copy(&room()).scan_unread(&room(), overdue, context);
-        assert_eq!(look.operations.len(), 1 + members);
+        let scan = node.replica(&room()).scan_unread(&room(), overdue, context);
+        assert_eq!(scan.operations.len(), 1 + members);
         start.elapsed()
     };
     (0..20).map(time).min().unwrap()
 }
 
 #[test]
-fn a_look_for_unread_counts_the_mentions_that_it_reads_in_vain() {
+fn unread_scans_count_skipped_mentions_as_work() {
     let mut node = Node::new(&[WebhookEvent::Unread]);
     node.world.config.conversations.read_max = 1000;
     node.add_members(["ann", "bob"].map(user));
@@ -315,14 +317,14 @@ fn a_look_for_unread_counts_the_mentions_that_it_reads_in_vain() {
         clock: Version::default(),
         body_bytes_max: 1000,
     };
-    let look = node.copy(&room()).scan_unread(&room(), overdue, context);
-    assert!(look.reads > 100, "{}", look.reads);
+    let scan = node.replica(&room()).scan_unread(&room(), overdue, context);
+    assert!(scan.reads > 100, "{}", scan.reads);
 }
 
 #[test]
-fn a_look_for_unread_costs_the_sum_of_members_and_deleted_messages_and_not_their_product() {
-    let apart = time_of_look(1000, 4) + time_of_look(2, 4000);
-    let together = time_of_look(1000, 4000);
+fn unread_scans_are_linear_in_members_plus_deleted_messages() {
+    let apart = scan_time(1000, 4) + scan_time(2, 4000);
+    let together = scan_time(1000, 4000);
     // The product would be several hundred times the sum. The rest is left for a busy machine.
     assert!(together < 25 * apart, "{together:?} and {apart:?}");
 }

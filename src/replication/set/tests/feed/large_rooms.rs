@@ -1,13 +1,13 @@
-//! `unread` events in rooms with more than 1,000 members.
+//! Tests for `unread` events in rooms with more than 1,000 members.
 
 use ringpost_chat::{NoticeContext, Overdue};
 
 use super::*;
 
-const NOBODY: [&str; 0] = [];
+const NO_NOTICES: [&str; 0] = [];
 
 /// Returns a node whose room has the members `u0`, `u1`, and so on.
-fn room_of(members: usize) -> Node {
+fn room_with_members(members: usize) -> Node {
     let mut world = World::new(&["n1"]);
     world.budget = Arc::new(Budget::new(100_000_000, 100));
     world.config.room_members_max = 100_000;
@@ -42,15 +42,15 @@ fn set_alerts(node: &mut Node, member: &str, alerts: &str) {
 
 /// Lets all messages become overdue, and returns the sorted events.
 fn pushes(node: &mut Node) -> Vec<String> {
-    node.pass(30);
-    let mut told = node.told(&room());
-    told.sort();
-    told
+    node.advance(30);
+    let mut notices = node.take_webhooks(&room());
+    notices.sort();
+    notices
 }
 
 #[test]
 fn a_mention_notifies_each_member_who_has_not_read_or_muted_it() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     set_alerts(&mut node, "u2", "mentions");
     set_alerts(&mut node, "u3", "none");
     let at = post(&mut node, "m", mentioning("u0\nu1\nu2\nu3\nu4\nstranger"));
@@ -60,19 +60,19 @@ fn a_mention_notifies_each_member_who_has_not_read_or_muted_it() {
     post(&mut node, "later", Meta::default());
     assert_eq!(pushes(&mut node), ["u1 m 2", "u2 m 2"]);
     post(&mut node, "last", Meta::default());
-    assert_eq!(pushes(&mut node), NOBODY);
+    assert_eq!(pushes(&mut node), NO_NOTICES);
     set_alerts(&mut node, "u3", "all");
     assert_eq!(pushes(&mut node), ["u3 m 3"]);
 }
 
 #[test]
 fn an_edit_that_adds_a_mention_notifies_and_a_deleted_mention_does_not() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     post(&mut node, "m", Meta::default());
     let deleted = Message::joined("ann", "deleted", mentioning("u2"), "1", 0, false);
     node.append(&room(), deleted);
     node.change(Delete, "deleted", "null");
-    assert_eq!(pushes(&mut node), NOBODY);
+    assert_eq!(pushes(&mut node), NO_NOTICES);
     let edit = Meta {
         change: Some(MessageChange::new(Edit, "m")),
         ..mentioning("u1")
@@ -83,20 +83,20 @@ fn an_edit_that_adds_a_mention_notifies_and_a_deleted_mention_does_not() {
 
 #[test]
 fn a_mention_in_a_streaming_message_notifies_when_the_message_ends() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     let open = Meta {
         state: Some(MessageState::Open),
         ..mentioning("u1")
     };
     post(&mut node, "m", open);
-    assert_eq!(pushes(&mut node), NOBODY);
-    node.pass(31);
+    assert_eq!(pushes(&mut node), NO_NOTICES);
+    node.advance(31);
     assert_eq!(pushes(&mut node), ["u1 m 1"]);
 }
 
 #[test]
-fn a_new_owner_sends_the_missing_notices_and_repeats_none() {
-    let mut node = room_of(1001);
+fn a_new_owner_sends_missing_notices_without_duplicates() {
+    let mut node = room_with_members(1001);
     post(&mut node, "a", mentioning("u1"));
     assert_eq!(pushes(&mut node), ["u1 a 1"]);
     post(&mut node, "b", mentioning("u2"));
@@ -108,42 +108,42 @@ fn a_new_owner_sends_the_missing_notices_and_repeats_none() {
 
 #[test]
 fn replacing_a_waiting_notice_keeps_the_mentions_of_its_other_recipients() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     post(&mut node, "a", mentioning("u1\nu2"));
-    node.pass(30);
+    node.advance(30);
     post(&mut node, "b", mentioning("u1"));
     assert_eq!(pushes(&mut node), ["u1 b 2", "u2 a 2"]);
 }
 
 #[test]
 fn a_dropped_notice_is_substituted_by_a_mention_from_another_sender() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     let earlier = Message::joined("u5", "a", mentioning("u1"), "1", 0, false);
     node.append(&room(), earlier);
     node.send(&room(), "plain");
     post(&mut node, "b", mentioning("u1"));
-    node.pass(30);
+    node.advance(30);
     node.trim();
     assert_eq!(pushes(&mut node), ["gap 1", "u1 a 3"]);
 }
 
 #[test]
 fn a_room_that_grows_loses_no_waiting_notice() {
-    let mut node = room_of(1000);
+    let mut node = room_with_members(1000);
     post(&mut node, "a", Meta::default());
-    node.pass(30);
+    node.advance(30);
     node.add_members([user("new")]);
     post(&mut node, "b", mentioning("u1"));
-    let told = pushes(&mut node);
-    assert_eq!(told.len(), 999);
-    assert!(told.contains(&"u1 b 2".to_owned()));
+    let notices = pushes(&mut node);
+    assert_eq!(notices.len(), 999);
+    assert!(notices.contains(&"u1 b 2".to_owned()));
     post(&mut node, "c", Meta::default());
-    assert_eq!(pushes(&mut node), NOBODY);
+    assert_eq!(pushes(&mut node), NO_NOTICES);
 }
 
 #[test]
 fn a_room_that_shrinks_notifies_everyone_again() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     post(&mut node, "a", mentioning("u1"));
     assert_eq!(pushes(&mut node), ["u1 a 1"]);
     post(&mut node, "b", Meta::default());
@@ -159,7 +159,7 @@ fn a_room_that_shrinks_notifies_everyone_again() {
 
 #[test]
 fn a_message_that_is_dropped_early_does_not_repeat_an_old_mention() {
-    let mut node = room_of(1001);
+    let mut node = room_with_members(1001);
     post(&mut node, "a", mentioning("u1"));
     assert_eq!(pushes(&mut node), ["u1 a 1"]);
     let after = node.end(&room()).offset;
@@ -169,7 +169,9 @@ fn a_message_that_is_dropped_early_does_not_repeat_an_old_mention() {
         through: 0,
         is_displaced: true,
     };
-    let scan = node.copy(&room()).scan_unread(&room(), overdue, context());
+    let scan = node
+        .replica(&room())
+        .scan_unread(&room(), overdue, context());
     assert_eq!(scan.operations.len(), 2, "one event, and u2's membership");
 }
 
@@ -181,15 +183,17 @@ fn context() -> NoticeContext {
 }
 
 #[test]
-fn the_work_of_a_scan_does_not_depend_on_the_number_of_members() {
+fn scan_cost_is_independent_of_the_member_count() {
     let reads = [1001, 20_000].map(|members| {
-        let mut node = room_of(members);
+        let mut node = room_with_members(members);
         let overdue = Overdue {
             after: 0,
             through: post(&mut node, "m", mentioning("u1\nu2")).offset,
             is_displaced: false,
         };
-        let scan = node.copy(&room()).scan_unread(&room(), overdue, context());
+        let scan = node
+            .replica(&room())
+            .scan_unread(&room(), overdue, context());
         assert_eq!(scan.operations.len(), 3);
         scan.reads
     });
@@ -198,12 +202,12 @@ fn the_work_of_a_scan_does_not_depend_on_the_number_of_members() {
 
 #[test]
 fn thousands_of_mentions_are_spread_over_several_scans() {
-    let mut node = room_of(2501);
+    let mut node = room_with_members(2501);
     let names: Vec<_> = (1..=2500).map(|number| format!("u{number}")).collect();
     for users in names.chunks(Mentions::USERS_MAX) {
         post(&mut node, &users[0], mentioning(&users.join("\n")));
     }
-    node.pass(10);
-    assert_eq!(node.told(&room()).len(), 1000);
+    node.advance(10);
+    assert_eq!(node.take_webhooks(&room()).len(), 1000);
     assert_eq!(pushes(&mut node).len(), 1500);
 }

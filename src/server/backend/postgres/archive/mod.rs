@@ -154,7 +154,7 @@ impl Archive {
     async fn purge(&self) -> Result<(), DatabaseError> {
         let database = self.writers.get().await?;
         while tables::purge(&database).await? {}
-        tables::delete_old_tombstones(&database, self.router.sent_marks_ms()).await?;
+        tables::delete_old_tombstones(&database, self.router.sender_tombstones_ms()).await?;
         tables::delete_old_writers(&database).await?;
         database.release();
         Ok(())
