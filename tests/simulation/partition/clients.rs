@@ -1,4 +1,5 @@
-//! The requests of senders, readers and backends, how a node handles them, and what their outcomes must be.
+//! Simulated senders, readers and backends: the requests they issue, the node-side code that serves
+//! those requests, and the checks on each response.
 
 use ringpost::error::Outcome;
 use ringpost::id::UserId;
@@ -13,14 +14,14 @@ use super::ledger::{Effect, STREAMS, id_of, register, stream};
 use super::node::{Input, PARTITIONS};
 use super::world::{Event, World};
 
-/// Time after which a sender repeats a message that has no outcome.
-const REPEAT_MS: Millis = 1500;
-/// The ages of messages and marks, in a history in which they expire.
-const MESSAGE_MS: Millis = 15_000;
-const MARK_MS: Millis = 4000;
+/// How long a sender waits for a response before it retries.
+const RETRY_MS: Millis = 1500;
+/// Retention periods for messages and tombstones, in runs with expiry enabled.
+const MESSAGE_TTL_MS: Millis = 15_000;
+const TOMBSTONE_TTL_MS: Millis = 4000;
 
-/// Names a request.
-pub type Ticket = u64;
+/// Identifies a request within a run.
+pub type RequestId = u64;
 
 #[derive(Debug, Clone)]
 pub enum Request {
@@ -28,24 +29,24 @@ pub enum Request {
         stream: usize,
         id: u64,
     },
-    /// A page or a list, which has to be up to date.
+    /// A read that must be up to date, such as a history page or a list (rule 7).
     Confirm,
-    /// A change whose target the owner does not find.
+    /// A change to a message that does not exist, which must fail with `NotFound`.
     Reject,
-    /// Sets or removes the register, and waits for the disks.
+    /// Sets or removes the register, and waits until the write is on disk.
     Set(Value),
-    /// Removes the messages of a stream by a mark, and waits for the disks.
+    /// Removes a stream's messages with a tombstone, and waits until it is on disk.
     Remove(usize),
-    /// Drops the old messages of a stream.
+    /// Drops a stream's oldest messages.
     Trim(usize),
 }
 
-/// What a positive outcome claims.
+/// The guarantee that a definitive response makes, to be verified against the ledger.
 #[derive(Debug, Clone, Copy)]
 enum Claim {
     Nothing,
     Stored(MessageKey),
-    /// The owner's state was up to date, and is committed up to `through`.
+    /// The owner's state was up to date, and everything up to `through` is committed.
     Current {
         was_stale: bool,
         through: Offset,
@@ -53,36 +54,36 @@ enum Claim {
     OnDisks(Offset),
 }
 
-/// A request that waits in a partition.
+/// A request that is waiting for its outcome in a partition.
 #[derive(Debug, Clone, Copy)]
-pub struct Asker {
-    ticket: Ticket,
+pub struct Waiter {
+    request_id: RequestId,
     claim: Claim,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     pub outcome: Outcome,
     pub copies: usize,
 }
 
-/// A client that sends one message after the other, and repeats each until it has a receipt.
+/// A client that sends one message at a time, retrying each until it is accepted.
 pub struct Sender {
     partition: PartitionId,
     stream: usize,
-    /// The message that has no receipt yet.
+    /// ID of the message currently being sent.
     id: u64,
-    /// Its last request, with the time.
-    asked: Option<(Ticket, Millis)>,
-    /// Number of messages that it still wants to send.
-    pub left: u64,
+    /// The request in flight, and when it was sent.
+    in_flight: Option<(RequestId, Millis)>,
+    /// Number of messages still to be sent.
+    pub remaining: u64,
 }
 
-/// A client that resumes one stream from its position, again and again.
+/// A client that repeatedly resumes one stream from its last position.
 #[derive(Clone, Copy, Default)]
 pub struct Reader {
     position: Position,
-    /// The number of losses before it got that position.
+    /// Number of losses that the partition had suffered when the reader reached `position`.
     era: u32,
 }
 
@@ -92,9 +93,9 @@ pub fn message(id: u64) -> Message {
 }
 
 impl World {
-    // ---- the clients -----------------------------------------------------------------------------
+    // ---- clients --------------------------------------------------------------------------------
 
-    /// Starts a sender for each stream.
+    /// Starts one sender per stream.
     pub fn add_senders(&mut self) {
         for partition in PARTITIONS.all() {
             for stream in 0..STREAMS {
@@ -103,67 +104,76 @@ impl World {
                     partition,
                     stream,
                     id: 10_000 * (self.senders.len() as u64 + 1),
-                    asked: None,
-                    left: u64::MAX,
+                    in_flight: None,
+                    remaining: u64::MAX,
                 });
             }
         }
     }
 
-    /// Sends a request to a node, whatever the links between nodes do.
-    pub fn ask(&mut self, machine: usize, partition: PartitionId, request: Request) -> Ticket {
-        self.tickets += 1;
-        let input = Input::Request(self.tickets, partition, request);
+    /// Sends a request to a node. Client requests are not affected by faults on the links between
+    /// nodes.
+    pub fn send_request(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        request: Request,
+    ) -> RequestId {
+        self.last_request_id += 1;
+        let input = Input::Request(self.last_request_id, partition, request);
         let delay = self.rng.below(self.setup.latency_ms);
         let process = self.cluster.node(machine).process;
         self.after(delay, Event::Input(process, input));
-        self.tickets
+        self.last_request_id
     }
 
-    /// Returns one of the nodes that take themselves for the owner.
-    fn some_owner(&mut self, partition: PartitionId) -> Option<usize> {
+    /// Picks one of the nodes that consider themselves the partition's owner.
+    fn pick_owner(&mut self, partition: PartitionId) -> Option<usize> {
         let mut owners = self.cluster.running();
         owners.retain(|machine| self.cluster.node(*machine).of(partition).is_owner());
         self.rng.pick(&owners)
     }
 
-    /// Lets a sender send its next message, or repeat the last one.
+    /// Advances a sender, which either sends its next message or retries the current one.
     pub fn send_next(&mut self, index: usize) {
         let (now, sender) = (self.cluster.now, &mut self.senders[index]);
-        if let Some((ticket, at)) = sender.asked {
-            let outcome = self.answers.get(&ticket).map(|answer| answer.outcome);
+        if let Some((request_id, at)) = sender.in_flight {
+            let outcome = self
+                .responses
+                .get(&request_id)
+                .map(|response| response.outcome);
             if outcome == Some(Outcome::Done) {
-                (sender.id, sender.left) = (sender.id + 1, sender.left - 1);
+                (sender.id, sender.remaining) = (sender.id + 1, sender.remaining - 1);
             }
-            sender
-                .asked
-                .take_if(|_| outcome.is_some() || now >= at + REPEAT_MS);
+            if outcome.is_some() || now >= at + RETRY_MS {
+                sender.in_flight = None;
+            }
         }
-        if sender.left == 0 {
+        if sender.remaining == 0 {
             return;
         }
         let (partition, stream, id) = (sender.partition, sender.stream, sender.id);
-        if sender.asked.is_none()
-            && let Some(owner) = self.some_owner(partition)
+        if sender.in_flight.is_none()
+            && let Some(owner) = self.pick_owner(partition)
         {
-            let ticket = self.ask(owner, partition, Request::Send { stream, id });
-            self.senders[index].asked = Some((ticket, now));
+            let request_id = self.send_request(owner, partition, Request::Send { stream, id });
+            self.senders[index].in_flight = Some((request_id, now));
         }
-        let delay = 1 + self.rng.below(self.setup.pace_ms);
+        let delay = 1 + self.rng.below(self.setup.send_interval_ms);
         self.after(delay, Event::Sender(index));
     }
 
-    /// Lets a reader or a backend do something.
-    pub fn use_somehow(&mut self) {
+    /// Issues a random read or backend request.
+    pub fn random_request(&mut self) {
         let partition = PartitionId(u16::from(self.rng.one_in(2)));
-        let Some(owner) = self.some_owner(partition) else {
+        let Some(owner) = self.pick_owner(partition) else {
             return;
         };
         let stream = self.rng.index(STREAMS);
         let request = match self.rng.below(24) {
             0..4 => Request::Confirm,
             4..7 => Request::Reject,
-            7 | 8 => Request::Set(Value::Number(self.tickets)),
+            7 | 8 => Request::Set(Value::Number(self.last_request_id)),
             9 => Request::Set(Value::Removed),
             10 => Request::Remove(stream),
             11 | 12 => Request::Trim(stream),
@@ -172,49 +182,57 @@ impl World {
                 return;
             }
         };
-        self.ask(owner, partition, request);
+        self.send_request(owner, partition, request);
     }
 
-    /// Lets the reader of a stream resume at a node. Returns what it is told as `recovered`, if the node serves it.
+    /// Resumes a stream's reader on a node and checks the messages it receives.
+    ///
+    /// Returns the `recovered` flag, or `None` if the node cannot serve the read.
     pub fn read(&mut self, machine: usize, partition: PartitionId, number: usize) -> Option<bool> {
         let (now, node, key) = (self.cluster.now, self.cluster.node(machine), stream(number));
         let (ledger, state) = (&self.ledgers[partition.get()], node.of(partition));
-        let is_informed = node.standing.map.stamp >= ledger.decided;
-        if !self.cluster.works(machine) || !node.has_majority(now) || !is_informed {
+        let is_up_to_date = node.standing.map.stamp >= ledger.loss_stamp;
+        if !self.cluster.is_responsive(machine) || !node.has_majority(now) || !is_up_to_date {
             return None;
         }
         let reader = &mut self.readers[partition.get()][number];
         let Reader { position, era } = *reader;
         let Some(resumed) = state.subscribe(now, &key, Resume::After(position), false) else {
-            self.change(machine, partition, Partition::refresh);
+            self.step(machine, partition, Partition::refresh);
             return None;
         };
-        let (copy, committed) = state.served().expect("it has answered");
-        let entries = copy.messages(&key);
-        let got = entries.filter(|entry| (resumed.cursor + 1..=committed).contains(&entry.offset));
-        let got: Vec<(Offset, u64)> = got.map(|entry| (entry.offset, id_of(entry))).collect();
+        let (replica, committed) = state.served().expect("the node accepted the subscription");
+        let entries = replica.messages(&key);
+        let received =
+            entries.filter(|entry| (resumed.cursor + 1..=committed).contains(&entry.offset));
+        let received: Vec<(Offset, u64)> =
+            received.map(|entry| (entry.offset, id_of(entry))).collect();
         let log = &ledger.log[number];
         assert!(
-            got.iter().all(|(offset, id)| log.get(offset) == Some(id)),
-            "a reader gets another order: {partition:?} {got:?}"
+            received
+                .iter()
+                .all(|(offset, id)| log.get(offset) == Some(id)),
+            "a reader saw a different order: {partition:?} {received:?}"
         );
         let is_recovered = resumed.recovered == Some(true);
         if is_recovered && position != Position::START {
             assert!(
                 era == ledger.era,
-                "a loss is not announced: {partition:?} {position:?}"
+                "a loss was not reported to a reader: {partition:?} {position:?}"
             );
-            let due = log
+            let expected = log
                 .range(position.offset + 1..)
                 .map(|(offset, id)| (*offset, *id));
-            let due: Vec<_> = due.take_while(|(offset, _)| *offset <= committed).collect();
+            let expected: Vec<_> = expected
+                .take_while(|(offset, _)| *offset <= committed)
+                .collect();
             assert_eq!(
-                got, due,
-                "recovered with other messages: {partition:?} {position:?}"
+                received, expected,
+                "recovery returned the wrong messages: {partition:?} {position:?}"
             );
         }
-        (reader.position, reader.era) = (copy.history().position(committed), ledger.era);
-        let is_known = copy.history().knows(position);
+        (reader.position, reader.era) = (replica.history().position(committed), ledger.era);
+        let is_known = replica.history().knows(position);
         self.count(match is_recovered {
             true => "reads: recovered",
             false if era != ledger.era => "reads: not recovered, after a loss",
@@ -224,64 +242,64 @@ impl World {
         Some(is_recovered)
     }
 
-    // ---- the node --------------------------------------------------------------------------------
+    // ---- request handling -----------------------------------------------------------------------
 
-    /// Handles a request as the router does.
+    /// Handles a request the way the router would.
     pub fn serve(
         &mut self,
         machine: usize,
         partition: PartitionId,
-        ticket: Ticket,
+        request_id: RequestId,
         request: Request,
     ) {
         self.cluster.node_mut(machine).open_requests += 1;
         let (now, node) = (self.cluster.now, self.cluster.node(machine));
         let (state, ledger) = (node.of(partition), &mut self.ledgers[partition.get()]);
-        let asker = |claim| Asker { ticket, claim };
-        let is_taken = match request {
+        let waiter = |claim| Waiter { request_id, claim };
+        let can_accept = match request {
             Request::Confirm => node.has_majority(now),
             _ => state.accepting().map(|(_, copies)| copies) >= Some(node.placement.min_copies),
         };
-        let Some((copy, committed)) = state.served().filter(|_| is_taken) else {
-            return self.wait(machine, partition, asker(Claim::Nothing), 0, Outcome::Busy);
+        let Some((replica, committed)) = state.served().filter(|_| can_accept) else {
+            return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Busy);
         };
-        let was_stale = node.standing.map.stamp < ledger.decided
+        let was_stale = node.standing.map.stamp < ledger.loss_stamp
             || state.entry().epoch < ledger.epoch
             || committed < ledger.history.end();
-        let current = |through| asker(Claim::Current { was_stale, through });
+        let current = |through| waiter(Claim::Current { was_stale, through });
         let (number, key, value) = match request {
             Request::Send { stream, id } => {
-                return self.store(machine, partition, ticket, stream, id);
+                return self.store(machine, partition, request_id, stream, id);
             }
             Request::Confirm => {
-                return self.change(machine, partition, |state, step| {
+                return self.step(machine, partition, |state, step| {
                     state.confirm(step, current(0));
                 });
             }
             Request::Reject => {
-                let asker = current(copy.end());
-                return self.wait(machine, partition, asker, 0, Outcome::NotFound);
+                let waiter = current(replica.end());
+                return self.wait(machine, partition, waiter, 0, Outcome::NotFound);
             }
             Request::Trim(number) => {
                 let (stream, through) = (stream(number), committed.saturating_sub(12));
                 self.append(machine, partition, &Operation::Drop { stream, through });
-                return self.wait(machine, partition, asker(Claim::Nothing), 0, Outcome::Done);
+                return self.wait(machine, partition, waiter(Claim::Nothing), 0, Outcome::Done);
             }
             Request::Set(value) => {
-                ledger.note(copy, Effect::Set(value.clone()));
+                ledger.record_append(replica, Effect::Set(value.clone()));
                 (0, register(), value)
             }
             Request::Remove(stream) => {
                 let through = committed;
-                ledger.note(copy, Effect::Drop { stream, through });
+                ledger.record_append(replica, Effect::Drop { stream, through });
                 (stream, Key::Messages, Value::Removed)
             }
         };
-        self.change(machine, partition, |state, step| {
+        self.step(machine, partition, |state, step| {
             let (offset, _) = state
                 .put(step, &stream(number), key, value)
-                .expect("it serves");
-            state.wait_for_disks(step, asker(Claim::OnDisks(offset)), offset);
+                .expect("the node is serving the partition");
+            state.wait_for_disks(step, waiter(Claim::OnDisks(offset)), offset);
         });
     }
 
@@ -289,16 +307,18 @@ impl World {
         &mut self,
         machine: usize,
         partition: PartitionId,
-        ticket: Ticket,
+        request_id: RequestId,
         number: usize,
         id: u64,
     ) {
         let (node, stream, message) = (self.cluster.node(machine), stream(number), message(id));
-        let (key, copy) = (
+        let (key, replica) = (
             message.key(&stream),
-            node.of(partition).copy().expect("it serves"),
+            node.of(partition)
+                .replica()
+                .expect("the node is serving the partition"),
         );
-        let version = copy.next_version(node.members(self.cluster.now, partition).clock);
+        let version = replica.next_version(node.members(self.cluster.now, partition).clock);
         let operation = Operation::Append {
             reactions: ringpost_chat::Reactions::default(),
             stream,
@@ -309,50 +329,53 @@ impl World {
             is_restored: false,
             count: Count::default(),
         };
-        let known = copy.accepted(&key);
+        let known = replica.accepted(&key);
         let offset = known.unwrap_or_else(|| self.append(machine, partition, &operation));
         let claim = Claim::Stored(key);
         self.wait(
             machine,
             partition,
-            Asker { ticket, claim },
+            Waiter { request_id, claim },
             offset,
             Outcome::Done,
         );
     }
 
     fn append(&mut self, machine: usize, partition: PartitionId, operation: &Operation) -> Offset {
-        let copy = self.cluster.node(machine).of(partition).copy();
-        self.ledgers[partition.get()].note(copy.expect("it serves"), Effect::of(operation));
-        let offset = self.change(machine, partition, |state, step| {
+        let replica = self.cluster.node(machine).of(partition).replica();
+        self.ledgers[partition.get()].record_append(
+            replica.expect("the node is serving the partition"),
+            Effect::of(operation),
+        );
+        let offset = self.step(machine, partition, |state, step| {
             state.append(step, operation)
         });
-        offset.expect("it serves")
+        offset.expect("the node is serving the partition")
     }
 
     fn wait(
         &mut self,
         machine: usize,
         partition: PartitionId,
-        asker: Asker,
+        waiter: Waiter,
         offset: Offset,
         outcome: Outcome,
     ) {
-        self.change(machine, partition, |state, step| {
-            state.wait(step, asker, vec![(offset, outcome)]);
+        self.step(machine, partition, |state, step| {
+            state.wait(step, waiter, vec![(offset, outcome)]);
         });
     }
 
-    /// Drops what is too old from a partition that a node serves.
+    /// Expires old data from a partition, if the node is serving it.
     pub fn sweep(&mut self, machine: usize, partition: PartitionId) {
-        // A repeat would be stored twice if its id were forgotten.
-        let is_quiet = self.senders.iter().all(|sender| sender.left == 0);
+        // Keep IDs while senders are active, or a retry would be stored twice.
+        let is_quiet = self.senders.iter().all(|sender| sender.remaining == 0);
         let policy = RetentionPolicy {
             ids_ms: if is_quiet { 5000 } else { 1 << 40 },
-            low_watermarks_ms: MESSAGE_MS,
-            marks_ms: MARK_MS,
-            longest_ms: MESSAGE_MS,
-            shortest_ms: MARK_MS,
+            low_watermarks_ms: MESSAGE_TTL_MS,
+            marks_ms: TOMBSTONE_TTL_MS,
+            longest_ms: MESSAGE_TTL_MS,
+            shortest_ms: TOMBSTONE_TTL_MS,
             node_bytes_max: usize::MAX,
             partitions: PARTITIONS.count().into(),
         };
@@ -361,40 +384,47 @@ impl World {
             waiting_bytes_max: usize::MAX,
             read_max: usize::MAX,
             read_bytes_max: usize::MAX,
-            age_max_ms: MESSAGE_MS,
+            age_max_ms: MESSAGE_TTL_MS,
             ids_max: usize::MAX,
             when_full: WhenFull::Reject,
         };
         let now = self.cluster.now;
         let slot = &mut self.cluster.node_mut(machine).slots[partition.get()];
-        let Some((copy, committed)) = slot.state.served() else {
+        let Some((replica, committed)) = slot.state.served() else {
             slot.retention = Retention::default();
             return;
         };
-        let may_forget = slot.state.may_forget_marks();
+        let may_forget = slot.state.may_purge_tombstones();
         let sweep = slot
             .retention
-            .sweep(now, copy, committed, &policy, may_forget, |_| limits);
+            .sweep(now, replica, committed, &policy, may_forget, |_| limits);
         for operation in sweep.operations {
             self.append(machine, partition, &operation);
         }
     }
 
-    // ---- the outcomes ----------------------------------------------------------------------------
+    // ---- responses ------------------------------------------------------------------------------
 
-    /// Checks the outcome of a request, and gives it to its client.
-    pub fn answer(&mut self, machine: usize, partition: PartitionId, asker: Asker, answer: Answer) {
+    /// Records a response for its client, and verifies the guarantee that it makes.
+    pub fn respond(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        waiter: Waiter,
+        response: Response,
+    ) {
         self.cluster.node_mut(machine).open_requests -= 1;
-        self.answers.insert(asker.ticket, answer);
-        self.log(|| format!("{partition:?} n{machine} answers {asker:?} with {answer:?}"));
-        if !matches!(answer.outcome, Outcome::Done | Outcome::NotFound) {
+        self.responses.insert(waiter.request_id, response);
+        self.log(|| format!("{partition:?} n{machine} responds to {waiter:?} with {response:?}"));
+        if !matches!(response.outcome, Outcome::Done | Outcome::NotFound) {
             return;
         }
         let (node, ledger) = (self.cluster.node(machine), &self.ledgers[partition.get()]);
-        // The ledger no longer has what came before a loss. `Ledger::commit` checks that such an owner commits nothing new.
-        let is_before_loss = node.standing.map.stamp < ledger.decided;
+        // The ledger discards its history at a loss, so it cannot vouch for an owner whose map
+        // predates the loss. `Ledger::commit` checks that such an owner commits nothing new.
+        let is_before_loss = node.standing.map.stamp < ledger.loss_stamp;
         let is_committed = |offset| is_before_loss || offset <= ledger.history.end();
-        let name = match asker.claim {
+        let name = match waiter.claim {
             Claim::Nothing => return,
             Claim::Stored(key) => {
                 assert!(
@@ -402,34 +432,34 @@ impl World {
                     "a receipt without a commit"
                 );
                 let allowed =
-                    node.placement.min_copies..=self.incarnations(machine, partition, key);
+                    node.placement.min_copies..=self.max_replica_count(machine, partition, key);
                 assert!(
-                    allowed.contains(&answer.copies),
-                    "{answer:?} instead of {allowed:?} copies"
+                    allowed.contains(&response.copies),
+                    "{response:?} instead of {allowed:?} copies"
                 );
                 "receipts"
             }
             Claim::Current { was_stale, through } => {
                 assert!(
                     !was_stale,
-                    "a stale answer: {partition:?} n{machine} {answer:?}"
+                    "a stale response: {partition:?} n{machine} {response:?}"
                 );
                 assert!(
                     is_committed(through),
-                    "a refusal depends on what is not committed"
+                    "a rejection depends on uncommitted operations"
                 );
-                "confirmed reads and refusals"
+                "confirmed reads and rejections"
             }
             Claim::OnDisks(offset) => {
                 let flushed = ledger.flushed.get(&(node.process, offset));
                 let disks = flushed.map_or(0, std::collections::BTreeSet::len);
                 assert!(
                     is_committed(offset),
-                    "a write is confirmed before its commit"
+                    "a write was confirmed before it committed"
                 );
                 assert!(
                     disks >= node.placement.min_copies,
-                    "a write is on {disks} disks"
+                    "a write reached only {disks} disks"
                 );
                 "writes on disks"
             }
@@ -437,8 +467,9 @@ impl World {
         self.count(name);
     }
 
-    /// Returns the number of an owner's named copies that may have had a message when they last acknowledged.
-    fn incarnations(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
+    /// Returns an upper bound on the number of listed replicas that held a message when they last
+    /// acknowledged.
+    fn max_replica_count(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
         let node = self.cluster.node(owner);
         let entry = node.of(partition).entry();
         let named = node
@@ -447,11 +478,12 @@ impl World {
             .iter()
             .filter(|member| entry.names(member.incarnation));
         let running = named.filter_map(|member| self.cluster.find(member.process));
-        let copies = running.filter_map(|machine| self.cluster.node(machine).of(partition).copy());
-        // A later owner may have reset the copy since.
-        let lacking = copies.filter(|copy| {
-            copy.history().position(0).epoch == entry.epoch && copy.accepted(&key).is_none()
+        let copies =
+            running.filter_map(|machine| self.cluster.node(machine).of(partition).replica());
+        // Only count replicas in this epoch, because a later owner may have reset the others.
+        let without_message = copies.filter(|replica| {
+            replica.history().position(0).epoch == entry.epoch && replica.accepted(&key).is_none()
         });
-        entry.named.len() - lacking.count()
+        entry.named.len() - without_message.count()
     }
 }

@@ -1,4 +1,4 @@
-//! The machines, the links between them, and what gossip finds out over these links.
+//! The simulated machines, the links between them, and a simple model of gossip over those links.
 
 use std::sync::Arc;
 
@@ -7,29 +7,30 @@ use ringpost_chat::{Millis, Process};
 use ringpost_cluster::ring::view::View;
 use ringpost_testkit::agreed::Surroundings;
 
-use super::node::{Node, Rumour, machine_of, view_of};
+use super::node::{Node, Rumor, machine_of, view_of};
 
-/// After this time without news, gossip reports a member as down.
+/// How long a member can be unreachable before gossip reports it as down.
 const DOWN_MS: Millis = 2000;
 
-/// The way from one machine to another.
+/// One direction of the network between two machines.
 #[derive(Debug, Default, Clone)]
 pub struct Link {
     pub connection: u64,
     pub last_arrival: Millis,
-    /// If set, what was on its way over an earlier connection is not lost, but so much later.
+    /// If set, messages in flight on an earlier connection arrive this much later instead of being
+    /// lost.
     pub straggle_ms: Option<Millis>,
-    /// Nothing passes before this time.
+    /// All traffic is dropped until this time.
     pub blocked_until: Millis,
-    /// Gossip and the map pass before this time, but no message of a partition.
+    /// Replication messages are dropped until this time, while gossip and Raft still work.
     pub muted_until: Millis,
-    /// Before this time the first node takes the second one for dead, whatever it hears.
-    pub doubted_until: Millis,
+    /// Until this time, the source node considers the destination down even if it is reachable.
+    pub suspected_until: Millis,
 }
 
 pub struct Cluster {
     pub now: Millis,
-    /// The process of each machine.
+    /// The process running on each machine, if any.
     pub nodes: Vec<Option<Node>>,
     pub links: Vec<Vec<Link>>,
 }
@@ -44,14 +45,14 @@ impl Cluster {
     }
 
     pub fn node(&self, machine: usize) -> &Node {
-        self.nodes[machine].as_ref().expect("it runs")
+        self.nodes[machine].as_ref().expect("the node is running")
     }
 
     pub fn node_mut(&mut self, machine: usize) -> &mut Node {
-        self.nodes[machine].as_mut().expect("it runs")
+        self.nodes[machine].as_mut().expect("the node is running")
     }
 
-    /// Returns the machines that have a process.
+    /// Returns the machines that are running a process.
     pub fn running(&self) -> Vec<usize> {
         let machines = 0..self.nodes.len();
         machines
@@ -59,14 +60,14 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the machine of a process, if that still runs.
+    /// Returns the machine that a process runs on, or `None` if the process has stopped.
     pub fn find(&self, process: Process) -> Option<usize> {
         let mut nodes = self.nodes.iter();
         nodes.position(|node| node.as_ref().is_some_and(|node| node.process == process))
     }
 
-    /// Returns true if a machine has a process that does not stand still.
-    pub fn works(&self, machine: usize) -> bool {
+    /// Returns whether a machine is running a process that is not paused.
+    pub fn is_responsive(&self, machine: usize) -> bool {
         matches!(&self.nodes[machine], Some(node) if node.paused_until <= self.now)
     }
 
@@ -74,22 +75,23 @@ impl Cluster {
         self.links[from][to].blocked_until <= self.now
     }
 
-    /// Returns true if a probe of one node gets an answer from another one, perhaps with the help of a third.
-    fn hears(&self, one: usize, other: usize) -> bool {
+    /// Returns whether a probe from `one` to `other` would succeed, directly or via a third node.
+    fn can_probe(&self, one: usize, other: usize) -> bool {
         let is_direct =
-            |from, to| self.works(to) && self.is_open(from, to) && self.is_open(to, from);
+            |from, to| self.is_responsive(to) && self.is_open(from, to) && self.is_open(to, from);
         is_direct(one, other)
             || (0..self.nodes.len()).any(|third| is_direct(one, third) && is_direct(third, other))
     }
 
-    /// Brings the view of a node up to date. Returns the machines to which it opens new links.
+    /// Updates a node's view of the membership. Returns the machines that it must open new links
+    /// to.
     pub fn gossip(&mut self, machine: usize) -> Vec<usize> {
-        let (now, mut rumours) = (self.now, Vec::new());
+        let (now, mut rumors) = (self.now, Vec::new());
         for other in 0..self.nodes.len() {
-            let rumour = if other == machine || self.hears(machine, other) {
-                self.node_mut(machine).heard.insert(other, now);
+            let rumor = if other == machine || self.can_probe(machine, other) {
+                self.node_mut(machine).last_seen.insert(other, now);
                 let node = self.node(other);
-                Some(Rumour {
+                Some(Rumor {
                     machine: other,
                     process: node.process,
                     phase: node.phase,
@@ -97,30 +99,30 @@ impl Cluster {
                     is_down: false,
                 })
             } else {
-                let mut known = self.node(machine).rumours.iter();
-                known.find(|rumour| rumour.machine == other).copied()
+                let mut known = self.node(machine).rumors.iter();
+                known.find(|rumor| rumor.machine == other).copied()
             };
-            rumours.extend(rumour.map(|rumour| Rumour {
-                is_down: now > self.node(machine).heard[&other] + DOWN_MS
-                    || now < self.links[machine][other].doubted_until,
-                ..rumour
+            rumors.extend(rumor.map(|rumor| Rumor {
+                is_down: now > self.node(machine).last_seen[&other] + DOWN_MS
+                    || now < self.links[machine][other].suspected_until,
+                ..rumor
             }));
         }
         let node = self.node_mut(machine);
-        if rumours == node.rumours {
+        if rumors == node.rumors {
             return Vec::new();
         }
-        let is_new = |rumour: &&Rumour| !rumour.is_down && !node.sees(rumour.process);
-        let new = rumours.iter().filter(is_new).map(|rumour| rumour.machine);
+        let is_new = |rumor: &&Rumor| !rumor.is_down && !node.sees(rumor.process);
+        let new = rumors.iter().filter(is_new).map(|rumor| rumor.machine);
         let new = new.collect();
-        (node.view, node.rumours) = (Arc::new(view_of(machine, &rumours)), rumours);
+        (node.view, node.rumors) = (Arc::new(view_of(machine, &rumors)), rumors);
         new
     }
 }
 
 impl Surroundings for Cluster {
     fn is_awake(&self, node: &NodeId) -> bool {
-        self.works(machine_of(node))
+        self.is_responsive(machine_of(node))
     }
 
     fn reaches(&self, from: &NodeId, to: &NodeId) -> bool {

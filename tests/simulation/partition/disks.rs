@@ -1,4 +1,5 @@
-//! The data directories: how a process writes to them, what its end does to them, and what the next one reads.
+//! Simulated data directories: journal writes, the data lost when a process stops, and replay on
+//! restart.
 
 use std::sync::Arc;
 
@@ -10,51 +11,52 @@ use ringpost_replication::ReplicaMessage;
 use super::node::{Input, Node, PARTITIONS};
 use super::world::{Event, World};
 
-/// Where the nodes of a history keep their copies.
+/// Where the nodes in a run store their replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Storage {
     Memory,
-    /// On disk, a little later.
+    /// On disk, with writes flushed in the background.
     Timed,
-    /// `--sync always`.
+    /// On disk, with `--sync always`.
     Strict,
 }
 
-/// How a process ends, and what becomes of its directory.
+/// How a process stops, and what happens to its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
-    /// It writes all its changes first.
+pub enum StopMode {
+    /// All changes are written before the process exits.
     Clean,
-    /// Some of its last changes are lost. The directory stays intact only under `--sync always`.
+    /// The latest changes may be lost. The directory stays intact only under `--sync always`.
     Crash,
-    /// The end of the journal cannot be read.
+    /// The journal is truncated at a random point.
     Damage,
     /// The directory is lost.
     Wipe,
-    /// The operator puts an old copy of the directory back, and declares that.
+    /// The operator restores the directory from a backup, and declares the restore.
     Restore,
 }
 
-/// A step that waits for the disk.
+/// An action that is deferred until a disk write completes.
 #[derive(Debug)]
-pub enum Waiting {
+pub enum DiskStep {
     Ack(Process, ReplicaMessage),
     Own(Position),
-    /// The answer to a node, perhaps this one, that wants an operation on disk.
+    /// The reply to a node, possibly this one, that asked for an operation to be flushed.
     Flushed(Process, ReplicaMessage),
 }
 
-/// The data directory of a machine. It stays empty in a history without disks.
+/// A machine's data directory. It stays empty in diskless runs.
 #[derive(Default)]
 pub struct Disk {
-    /// Names the directory as a voter.
+    /// Identifies the directory, and with it the voter.
     pub number: u64,
     records: Vec<JournalRecord>,
-    /// The processes whose copies the machine has completely. Without a disk that is only the running one.
+    /// Tokens of the processes whose data is intact on this machine. On a diskless machine, this is
+    /// only the running process.
     pub tokens: Vec<DirectoryToken>,
-    /// An earlier state of the records.
+    /// An earlier snapshot of `records`.
     backup: Vec<JournalRecord>,
-    /// The machine's real directory, while this one is only its empty mount point.
+    /// The real directory while its volume is unmounted. `self` is then the empty mount point.
     pub unmounted: Option<Box<Self>>,
 }
 
@@ -63,14 +65,14 @@ impl Disk {
         self.backup.clone_from(&self.records);
     }
 
-    /// Gives a new process the copies of this directory.
+    /// Replays the directory's replicas into a new process.
     pub fn load(&mut self, node: &mut Node, now: Millis, is_strict: bool) {
         let journal = Arc::new(Journal::new(is_strict));
         let mut replay = Replay::new(&journal, &node.budget, 0);
         self.records
             .drain(..)
-            .for_each(|record| replay.repeat(record));
-        let mut copies = replay.end();
+            .for_each(|record| replay.apply(record));
+        let mut copies = replay.finish();
         for (partition, slot) in PARTITIONS.all().zip(&mut node.slots) {
             let copies = copies.remove(&partition).unwrap_or_default();
             slot.state.attach_journal(&journal, copies);
@@ -88,34 +90,36 @@ impl Disk {
 }
 
 impl World {
-    /// Lets a step wait until the changes so far are on disk, if `must_wait`. No step overtakes another one.
+    /// Runs `step`, deferring it until all current changes are on disk if `must_wait` is set.
+    ///
+    /// Steps run in order, so a step is also deferred if an earlier one is still waiting.
     pub fn await_disk(
         &mut self,
         machine: usize,
         partition: PartitionId,
-        step: Waiting,
+        step: DiskStep,
         must_wait: bool,
     ) {
         let node = self.cluster.node_mut(machine);
-        let is_unwritten = node
+        let has_unwritten = node
             .journal
             .iter()
             .any(|journal| journal.count() > journal.written());
-        if (must_wait && is_unwritten) || !node.unwritten.is_empty() {
-            node.unwritten.push((partition, step));
+        if (must_wait && has_unwritten) || !node.awaiting_disk.is_empty() {
+            node.awaiting_disk.push((partition, step));
         } else {
-            self.go_on(machine, partition, step);
+            self.run_disk_step(machine, partition, step);
         }
     }
 
-    /// Begins a write if there are changes, unless one is in progress.
-    pub fn begin_write(&mut self, machine: usize) {
+    /// Starts a write if there are unwritten changes and no write is in progress.
+    pub fn start_write(&mut self, machine: usize) {
         let node = self.cluster.node_mut(machine);
-        let is_unwritten = node
+        let has_unwritten = node
             .journal
             .iter()
             .any(|journal| journal.count() > journal.written());
-        if !is_unwritten || std::mem::replace(&mut node.is_writing, true) {
+        if !has_unwritten || std::mem::replace(&mut node.is_writing, true) {
             return;
         }
         let process = node.process;
@@ -128,11 +132,11 @@ impl World {
         self.after(delay, Event::Input(process, Input::Written));
     }
 
-    /// Ends a write, and goes on with the steps that have waited for it.
-    pub fn end_write(&mut self, machine: usize) {
+    /// Completes a write and runs the steps that were waiting for it.
+    pub fn finish_write(&mut self, machine: usize) {
         let now = self.cluster.now;
         let (node, disk) = (self.cluster.node_mut(machine), &mut self.disks[machine]);
-        let journal = node.journal.as_ref().expect("it has a disk");
+        let journal = node.journal.as_ref().expect("the node has a disk");
         let taken = journal.take(usize::MAX, 0);
         journal.set_written(taken.count);
         disk.records.extend(taken.records);
@@ -140,54 +144,56 @@ impl World {
             disk.write_checkpoints(node, now);
         }
         node.is_writing = false;
-        for (partition, step) in std::mem::take(&mut node.unwritten) {
-            self.go_on(machine, partition, step);
+        for (partition, step) in std::mem::take(&mut node.awaiting_disk) {
+            self.run_disk_step(machine, partition, step);
         }
     }
 
-    fn go_on(&mut self, machine: usize, partition: PartitionId, step: Waiting) {
+    fn run_disk_step(&mut self, machine: usize, partition: PartitionId, step: DiskStep) {
         let me = self.cluster.node(machine).process;
         match step {
-            Waiting::Ack(to, ack) => self.transmit(machine, to, partition, ack),
-            Waiting::Own(position) => {
-                self.change(machine, partition, |state, step| {
+            DiskStep::Ack(to, ack) => self.transmit(machine, to, partition, ack),
+            DiskStep::Own(position) => {
+                self.step(machine, partition, |state, step| {
                     state.written(step, position);
                 });
             }
-            Waiting::Flushed(to, answer) => {
-                if let ReplicaMessage::Flushed { offset, .. } = answer {
+            DiskStep::Flushed(to, response) => {
+                if let ReplicaMessage::Flushed { offset, .. } = response {
                     let flushed = &mut self.ledgers[partition.get()].flushed;
                     flushed.entry((to, offset)).or_default().insert(me);
                 }
                 if to == me {
-                    self.after(0, Event::Input(me, Input::Message(partition, me, answer)));
+                    self.after(0, Event::Input(me, Input::Message(partition, me, response)));
                 } else {
-                    self.transmit(machine, to, partition, answer);
+                    self.transmit(machine, to, partition, response);
                 }
             }
         }
     }
 
-    /// Leaves the directory of a process as its end does.
-    pub fn leave_disk(&mut self, machine: usize, node: &Node, ending: Ending) {
+    /// Puts a stopped process's directory in the state that `stop_mode` calls for.
+    pub fn stop_disk(&mut self, machine: usize, node: &Node, stop_mode: StopMode) {
         let disk = &mut self.disks[machine];
         let Some(journal) = &node.journal else {
             return disk.tokens.clear();
         };
-        let bytes = match ending {
-            Ending::Clean => usize::MAX,
+        let bytes = match stop_mode {
+            StopMode::Clean => usize::MAX,
             _ => self.rng.index(2) * self.rng.index(2000),
         };
         disk.records.extend(journal.take(bytes, 0).records);
-        match ending {
-            Ending::Clean => return,
-            Ending::Crash if journal.is_strict => return,
-            Ending::Crash => {}
-            Ending::Damage => disk
+        match stop_mode {
+            StopMode::Clean => return,
+            StopMode::Crash if journal.is_strict => return,
+            StopMode::Crash => {}
+            StopMode::Damage => disk
                 .records
                 .truncate(self.rng.index(disk.records.len() + 1)),
-            Ending::Wipe => (disk.records, disk.number) = (Vec::new(), self.rng.next()),
-            Ending::Restore => (disk.records, disk.number) = (disk.backup.clone(), self.rng.next()),
+            StopMode::Wipe => (disk.records, disk.number) = (Vec::new(), self.rng.next()),
+            StopMode::Restore => {
+                (disk.records, disk.number) = (disk.backup.clone(), self.rng.next())
+            }
         }
         disk.tokens.clear();
     }

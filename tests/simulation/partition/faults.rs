@@ -1,4 +1,4 @@
-//! A random history: its settings, its faults, and their end.
+//! Randomized runs: choosing a configuration, injecting faults, and healing the cluster afterwards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use ringpost_cluster::map::Removal;
 use ringpost_cluster::ring::PartitionId;
 use ringpost_testkit::agreed::News;
 
-use super::disks::{Ending, Storage};
+use super::disks::{StopMode, Storage};
 use super::node::{Phase, machine_of, node_id};
 use super::random::Rng;
 use super::world::{Event, Setup, World};
 
-/// The time in which faults happen.
+/// Length of the fault injection phase.
 const FAULTS_MS: Millis = 45_000;
 
-/// Runs the history of a seed, and returns how often what has happened in it. Panics if a check fails.
+/// Runs one seed, and returns how often each notable event occurred. Panics if a check fails.
 pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
     let mut rng = Rng::new(seed);
     let machines = rng.choose(&[2, 3, 3, 3, 4, 4, 5, 5, 6]);
     let replicas = rng.choose(&[1, 2, 2, 2, 2, 3, 3]);
-    let most = u8::try_from(replicas.min(machines)).expect("small");
+    let copies_max = u8::try_from(replicas.min(machines)).expect("fits in a u8");
     let (auto, one) = (MinCopies::Auto, MinCopies::Fixed(1));
     let setup = Setup {
         machines,
         replicas,
-        min_copies: rng.choose(&[auto, auto, auto, one, MinCopies::Fixed(most)]),
+        min_copies: rng.choose(&[auto, auto, auto, one, MinCopies::Fixed(copies_max)]),
         storage: rng.choose(&[
             Storage::Memory,
             Storage::Timed,
@@ -35,30 +35,30 @@ pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
             Storage::Strict,
         ]),
         latency_ms: rng.choose(&[2, 20, 150]),
-        pace_ms: rng.choose(&[400, 1000, 4000]),
+        send_interval_ms: rng.choose(&[400, 1000, 4000]),
         chunk_bytes: rng.choose(&[100, 600, 65_536]),
-        copying_ms: rng.choose(&[2, 200, 3000]),
+        chunk_delay_ms: rng.choose(&[2, 200, 3000]),
         repair_after_ms: rng.choose(&[Some(0), Some(3000), Some(20_000), None]),
-        ages: rng.one_in(5),
-        strike_one_in: rng.choose(&[None, Some(10), Some(40)]),
+        has_expiry: rng.one_in(5),
+        targeted_fault_one_in: rng.choose(&[None, Some(10), Some(40)]),
     };
-    // The last machine may join later.
-    let nodes = machines - usize::from(machines > usize::from(most).max(2) && rng.one_in(3));
+    // Sometimes leave out the last machine, so that it can join during the run.
+    let nodes = machines - usize::from(machines > usize::from(copies_max).max(2) && rng.one_in(3));
     let mut world = World::new(setup, nodes, rng, is_traced);
     world.agreed.max_absence = world.rng.one_in(4).then_some(Duration::from_secs(5));
     world.settle();
     world.has_faults = true;
     world.agreed.is_unreliable = !world.rng.one_in(4);
     world.add_senders();
-    world.after(0, Event::Use);
+    world.after(0, Event::RandomRequest);
     world.after(2000, Event::Fault);
     world.run_for(FAULTS_MS);
     world.heal();
     world.settle();
-    if setup.ages {
+    if setup.has_expiry {
         assert!(
-            world.run_until(60_000, World::has_forgotten_all),
-            "something never expires"
+            world.run_until(60_000, World::has_all_expired),
+            "some data never expired"
         );
         world.settle();
     }
@@ -67,22 +67,22 @@ pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
 }
 
 impl World {
-    /// Causes a random fault, and plans the next one.
-    pub fn fault(&mut self) {
+    /// Injects a random fault and schedules the next one.
+    pub fn inject_fault(&mut self) {
         let longest = self.rng.choose(&[500, 4000, 9000]);
         let delay = self.rng.below(longest);
         self.after(delay, Event::Fault);
         let (one, other, time) = (self.victim(), self.victim(), self.duration());
         let all = 0..self.setup.machines;
         match self.rng.below(28) {
-            0..8 => self.strike(one),
+            0..8 => self.fail_node(one),
             8 if self.rng.one_in(2) => {
                 self.log(|| "the POWER fails".to_owned());
-                all.for_each(|machine| self.restart(machine, Ending::Crash));
+                all.for_each(|machine| self.restart(machine, StopMode::Crash));
             }
             8 | 9 => {
-                self.strike(one);
-                self.strike(other);
+                self.fail_node(one);
+                self.fail_node(other);
             }
             10..12 => {
                 self.log(|| format!("the connections of n{one} BREAK"));
@@ -91,12 +91,12 @@ impl World {
             }
             12 | 13 if one != other => self.block(one, other, time),
             14..17 if one != other => self.mute(one, other, time),
-            17 | 18 => self.split(time),
+            17 | 18 => self.partition_network(time),
             19 | 20 => {
-                self.log(|| format!("gossip DOUBTS n{one} for {time} ms"));
+                self.log(|| format!("gossip SUSPECTS n{one} for {time} ms"));
                 for machine in all.filter(|machine| *machine != one) {
                     let until = (self.cluster.now + time) * self.rng.below(2);
-                    self.cluster.links[machine][one].doubted_until = until;
+                    self.cluster.links[machine][one].suspected_until = until;
                 }
             }
             21 | 22 | 25 | 26 => {
@@ -116,30 +116,30 @@ impl World {
         }
     }
 
-    /// Returns a machine, and mostly one that an entry names.
+    /// Picks a machine, preferring those that hold a listed replica.
     fn victim(&mut self) -> usize {
         let partition = PartitionId(u16::from(self.rng.one_in(3)));
         let named = self.agreed.map().entries.of(partition).named.iter();
-        let named: Vec<usize> = named.map(|copy| machine_of(&copy.node)).collect();
+        let named: Vec<usize> = named.map(|replica| machine_of(&replica.node)).collect();
         let named = self.rng.pick(&named).filter(|_| !self.rng.one_in(4));
         named.unwrap_or_else(|| self.rng.index(self.setup.machines))
     }
 
-    /// Returns the length of a fault. Some outlast a lease, and the wait for its end.
+    /// Picks a fault duration. The longest outlast both a lease and the wait for leases to expire.
     fn duration(&mut self) -> Millis {
         let longest = self.rng.choose(&[1000, 3000, 3000, 7000, 7000, 25_000]);
         1 + self.rng.below(longest)
     }
 
-    /// Stops, pauses or cuts off the process of a machine.
-    pub fn strike(&mut self, machine: usize) {
+    /// Stops, pauses or isolates the process on a machine.
+    pub fn fail_node(&mut self, machine: usize) {
         let time = self.duration();
         match self.rng.below(18) {
-            0..6 => self.restart(machine, Ending::Crash),
-            6 => self.restart(machine, Ending::Clean),
-            7 => self.restart(machine, Ending::Damage),
-            8 => self.restart(machine, Ending::Wipe),
-            9 => self.restart(machine, Ending::Restore),
+            0..6 => self.restart(machine, StopMode::Crash),
+            6 => self.restart(machine, StopMode::Clean),
+            7 => self.restart(machine, StopMode::Damage),
+            8 => self.restart(machine, StopMode::Wipe),
+            9 => self.restart(machine, StopMode::Restore),
             10..14 => self.pause(machine, time),
             14 | 15 if self.setup.storage != Storage::Memory => self.unmount(machine, time),
             _ => {
@@ -151,38 +151,38 @@ impl World {
         }
     }
 
-    /// Sometimes plans a fault of a node that is in the middle of a change.
-    pub fn strike_perhaps(&mut self, machine: usize) {
+    /// Occasionally schedules a fault on a node that is in the middle of a map change.
+    pub fn maybe_fail_node(&mut self, machine: usize) {
         if self
             .setup
-            .strike_one_in
+            .targeted_fault_one_in
             .is_some_and(|count| self.rng.one_in(count))
         {
             let delay = self.rng.below(2) * self.rng.below(200);
-            self.after(delay, Event::Strike(machine));
+            self.after(delay, Event::FailNode(machine));
         }
     }
 
-    /// Sometimes plans a fault of the coordinator, or of a node that it has just named.
-    pub fn strike_after(&mut self, news: &News) {
+    /// Occasionally follows a Raft event with a fault on the coordinator or on a likely replica.
+    pub fn maybe_fail_after(&mut self, news: &News) {
         let machine = match news {
             News::Elected(node) | News::Decided(node) => machine_of(node),
             News::Applied { change: None, .. } => return,
             News::Applied { .. } | News::Founded { .. } => self.victim(),
         };
-        self.strike_perhaps(machine);
+        self.maybe_fail_node(machine);
     }
 
-    fn restart(&mut self, machine: usize, ending: Ending) {
-        self.stop(machine, ending);
+    fn restart(&mut self, machine: usize, stop_mode: StopMode) {
+        self.stop(machine, stop_mode);
         let delay = self.duration();
         self.after(delay, Event::Start(machine));
     }
 
-    /// Restarts a node on an empty directory, and gives it the real one back after some time.
+    /// Restarts a node on an empty directory, and remounts the real one after `time`.
     fn unmount(&mut self, machine: usize, time: Millis) {
-        let ending = self.rng.choose(&[Ending::Clean, Ending::Crash]);
-        self.stop(machine, ending);
+        let stop_mode = self.rng.choose(&[StopMode::Clean, StopMode::Crash]);
+        self.stop(machine, stop_mode);
         let disk = &mut self.disks[machine];
         if self.cluster.nodes[machine].is_none() && disk.unmounted.is_none() {
             let real = std::mem::take(disk);
@@ -199,20 +199,17 @@ impl World {
         if self.disks[machine].unmounted.is_none() {
             return;
         }
-        self.stop(machine, Ending::Clean);
+        self.stop(machine, StopMode::Clean);
         if self.cluster.nodes[machine].is_some() {
             return self.after(1, Event::Remount(machine));
         }
-        self.disks[machine] = *self.disks[machine]
-            .unmounted
-            .take()
-            .expect("it was checked");
+        self.disks[machine] = *self.disks[machine].unmounted.take().expect("checked above");
         self.agreed.unmounted.remove(&node_id(machine));
         self.count("late volumes");
         self.start(machine);
     }
 
-    /// Removes a member as an operator does. If it runs, it joins again.
+    /// Removes a member, as an operator would. If the node is still running, it rejoins.
     pub fn remove(&mut self, machine: usize) {
         let record = self
             .agreed
@@ -223,11 +220,11 @@ impl World {
         }
     }
 
-    fn split(&mut self, time: Millis) {
+    fn partition_network(&mut self, time: Millis) {
         let (sides, is_one_way) = (self.rng.next(), self.rng.one_in(4));
-        let is_apart = |machine: &usize| (sides >> machine) & 1 == 1;
-        for one in (0..self.setup.machines).filter(is_apart) {
-            for other in (0..self.setup.machines).filter(|other| !is_apart(other)) {
+        let is_first_side = |machine: &usize| (sides >> machine) & 1 == 1;
+        for one in (0..self.setup.machines).filter(is_first_side) {
+            for other in (0..self.setup.machines).filter(|other| !is_first_side(other)) {
                 self.block(one, other, time);
                 if !is_one_way {
                     self.block(other, one, time);
@@ -236,33 +233,36 @@ impl World {
         }
     }
 
-    /// Lets nothing pass from one machine to another for some time.
+    /// Drops all traffic from one machine to another for `time`.
     fn block(&mut self, from: usize, to: usize, time: Millis) {
         self.log(|| format!("n{from} to n{to} is BLOCKED for {time} ms"));
         self.cluster.links[from][to].blocked_until = self.cluster.now + time;
         self.after(time, Event::Reconnect(from, to));
     }
 
-    /// Like [`Self::block`], but gossip and the map still pass.
+    /// Like [`Self::block`], but lets gossip and Raft traffic through.
     pub fn mute(&mut self, from: usize, to: usize, time: Millis) {
         self.log(|| format!("n{from} to n{to} is MUTED for {time} ms"));
         self.cluster.links[from][to].muted_until = self.cluster.now + time;
         self.after(time, Event::Reconnect(from, to));
     }
 
-    /// Ends all faults, and starts the nodes that the cluster needs. Each sender has one more message.
+    /// Ends all faults and starts the nodes that the cluster needs. Each sender finishes its
+    /// current message and sends one more.
     pub fn heal(&mut self) {
         self.log(|| "all faults END".to_owned());
         (self.has_faults, self.agreed.is_unreliable) = (false, false);
         (self.held.chunks, self.held.proposals) = (false, None);
-        (self.setup.chunk_bytes, self.setup.copying_ms) = (self.setup.chunk_bytes.max(600), 50);
-        self.senders.iter_mut().for_each(|sender| sender.left = 2);
+        (self.setup.chunk_bytes, self.setup.chunk_delay_ms) = (self.setup.chunk_bytes.max(600), 50);
+        self.senders
+            .iter_mut()
+            .for_each(|sender| sender.remaining = 2);
         let (now, machines) = (self.cluster.now, self.setup.machines);
         for from in 0..machines {
             for to in 0..machines {
                 let link = &mut self.cluster.links[from][to];
                 let was_closed = now < link.blocked_until.max(link.muted_until);
-                (link.blocked_until, link.muted_until, link.doubted_until) = (0, 0, 0);
+                (link.blocked_until, link.muted_until, link.suspected_until) = (0, 0, 0);
                 if was_closed {
                     self.reconnect(from, to);
                 }

@@ -1,4 +1,5 @@
-//! The truth about one partition: what its owners have committed, and the data to which that leads.
+//! The reference model of one partition: the operations that its owners have committed, and the
+//! resulting data. Replicas and responses are checked against it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -11,7 +12,7 @@ use ringpost_cluster::map::Stamp;
 
 pub const STREAMS: usize = 2;
 
-/// Returns one of the inboxes of a partition.
+/// Returns the key of one of the partition's inboxes.
 pub fn stream(number: usize) -> StreamKey {
     StreamKey::Inbox(UserId::new(["s0", "s1"][number]).expect("a valid name"))
 }
@@ -20,17 +21,17 @@ fn number_of(stream: &StreamKey) -> usize {
     usize::from(stream.as_str() == "s1")
 }
 
-/// Returns the key of the one entry, in stream 0, that backends set and remove.
+/// Returns the key of the *register*, a single value in stream 0 that backends set and remove.
 pub fn register() -> Key {
     Key::Named("register".into())
 }
 
-/// Returns the number that is the id of a message.
+/// Returns a message's numeric ID.
 pub fn id_of(entry: &Entry) -> u64 {
     entry.message.id().parse().expect("a number")
 }
 
-/// What an operation does to the data.
+/// The effect of an operation on the modeled data.
 #[derive(Debug)]
 pub enum Effect {
     Message {
@@ -68,10 +69,10 @@ impl Effect {
     }
 }
 
-/// The ids of messages, by stream and offset.
+/// Message IDs by stream and offset.
 type Messages = [BTreeMap<Offset, u64>; STREAMS];
 
-/// The content of a partition.
+/// The contents of a partition.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Data {
     pub messages: Messages,
@@ -79,13 +80,13 @@ pub struct Data {
 }
 
 impl Data {
-    pub fn of(copy: &PartitionLog) -> Self {
+    pub fn of(replica: &PartitionLog) -> Self {
         let mut data = Self::default();
-        for (key, stream) in copy.streams() {
+        for (key, stream) in replica.streams() {
             let entries = stream.after(0).map(|entry| (entry.offset, id_of(entry)));
             data.messages[number_of(key)].extend(entries);
         }
-        let value = copy.keyed(&stream(0), &register());
+        let value = replica.keyed(&stream(0), &register());
         let value = value.map(|Versioned { value, .. }| value.clone());
         data.register = value.filter(|value| !value.is_mark());
         data
@@ -96,62 +97,67 @@ impl Data {
 pub struct Ledger {
     /// The history up to the last committed operation.
     pub history: History,
-    /// The latest epoch whose owner has opened.
+    /// The latest epoch in which an owner opened the partition.
     pub epoch: EpochId,
     pub data: Data,
-    /// All messages that were committed, also those that were dropped since.
+    /// Every committed message, including those that have since been dropped.
     pub log: Messages,
-    /// The keys of these messages.
+    /// The deduplication keys of the messages in `log`.
     pub keys: HashSet<MessageKey>,
-    /// The number of losses so far.
+    /// Number of losses so far.
     pub era: u32,
-    /// The map that has decided on the last loss.
-    pub decided: Stamp,
-    /// No owner has opened since that decision, so nobody knows yet what is left.
-    pub is_unknown: bool,
-    /// All operations that any owner has appended, each with the era in which it did.
+    /// The stamp of the map that declared the latest loss.
+    pub loss_stamp: Stamp,
+    /// Whether no owner has opened since the latest loss, so the surviving data is still unknown.
+    pub is_recovering: bool,
+    /// Every operation that any owner has appended, with the era in which it was appended.
     appended: BTreeMap<Position, (u32, Effect)>,
-    /// The processes that have told an owner that its operation is on their disks.
+    /// For each owner and offset, the processes that reported the operation as flushed to disk.
     pub flushed: BTreeMap<(Process, Offset), BTreeSet<Process>>,
 }
 
 impl Ledger {
-    /// Notes the operation that an owner is about to append to its copy.
-    pub fn note(&mut self, copy: &PartitionLog, effect: Effect) {
-        let position = copy.history().position(copy.end() + 1);
+    /// Records the operation that an owner is about to append to its replica.
+    pub fn record_append(&mut self, replica: &PartitionLog, effect: Effect) {
+        let position = replica.history().position(replica.end() + 1);
         let earlier = self.appended.insert(position, (self.era, effect));
         assert!(earlier.is_none(), "two operations at {position:?}");
     }
 
-    /// Notes that this map has decided on a loss.
-    pub fn lose(&mut self, decided: Stamp) {
-        (self.era, self.decided, self.is_unknown) = (self.era + 1, decided, true);
+    /// Records a loss declared by the map with this stamp.
+    pub fn record_loss(&mut self, loss_stamp: Stamp) {
+        (self.era, self.loss_stamp, self.is_recovering) = (self.era + 1, loss_stamp, true);
     }
 
-    /// Checks and records that an owner with this map has opened, or has committed more.
-    pub fn commit(&mut self, map: Stamp, copy: &PartitionLog, committed: Offset) {
-        let history = copy.history().through(committed);
-        if map < self.decided {
-            // An acknowledgement from before the loss may arrive late. Nothing that was appended after it gets one.
+    /// Checks and records an owner's progress when it opens the partition or commits more
+    /// operations. `map` is the stamp of the owner's map.
+    pub fn commit(&mut self, map: Stamp, replica: &PartitionLog, committed: Offset) {
+        let history = replica.history().through(committed);
+        if map < self.loss_stamp {
+            // An acknowledgment sent before the loss may arrive late and commit an old operation,
+            // but nothing appended after the loss may commit on this owner.
             let last = history.operation(committed).map(|at| self.appended[&at].0);
-            return assert!(last < Some(self.era), "a commit behind a loss: {history:?}");
+            return assert!(
+                last < Some(self.era),
+                "a stale owner committed after a loss: {history:?}"
+            );
         }
         let epoch = history.position(0).epoch;
-        if std::mem::take(&mut self.is_unknown) {
-            let keys = copy.first_ids(usize::MAX, |_| true).into_iter();
+        if std::mem::take(&mut self.is_recovering) {
+            let keys = replica.first_ids(usize::MAX, |_| true).into_iter();
             self.keys = keys.map(|(key, _)| key).collect();
-            (self.data, self.history, self.epoch) = (Data::of(copy), history, epoch);
+            (self.data, self.history, self.epoch) = (Data::of(replica), history, epoch);
             return self.log.clone_from(&self.data.messages);
         }
         self.epoch = self.epoch.max(epoch);
         let end = self.history.end();
         assert!(
             history.common(&self.history) == end.min(committed),
-            "two orders: {history:?} is committed after {:?}",
+            "conflicting commits: {history:?} is committed after {:?}",
             self.history
         );
         for offset in end + 1..=committed {
-            self.apply(history.operation(offset).expect("its epoch is recent"));
+            self.apply(history.operation(offset).expect("the epoch is recent"));
         }
         if committed > end || (committed == end && epoch == self.epoch) {
             self.history = history;

@@ -1,21 +1,30 @@
-//! Checks the replication protocol of partitions under faults, from a seed. The real state machines of partitions, the real map
-//! and the real coordinator run with simulated links, disks, gossip and clients, and with a model of the agreed log.
+//! Deterministic simulation of the replication protocol under faults.
 //!
-//! After each step:
+//! The partition state machines, the partition map and the coordinator are the production code.
+//! Links, disks, gossip and clients are simulated, and Raft is replaced by a model of a replicated
+//! log. A seed determines the whole run. Rule numbers refer to `docs/concepts/replication.md`.
 //!
-//! - All owners commit one sequence of operations, and all readers get their messages in that order.
-//! - Each named copy has all committed operations, and no two of them contradict each other.
-//! - A receipt means that the message is committed, and names no copy that lacks it.
-//! - A confirmed read and a final refusal are never stale.
-//! - `recovered:true` means that no message is missing.
+//! These invariants are checked after every step:
 //!
-//! The only excuse is a loss that the map has decided. It may do so only when all in-sync copies are gone, and each reader has to
-//! learn of it. After the last fault, each partition must come to rest on the nodes that the ring wants, with equal copies.
+//! - All owners commit a single sequence of operations, and all readers see messages in that order.
+//! - Every listed replica holds all committed operations, and no two listed replicas conflict.
+//! - A receipt is sent only for a committed message, and counts only replicas that hold it.
+//! - Confirmed reads and definitive errors are never stale.
+//! - `recovered:true` means that the reader missed no message.
 //!
-//! `scenarios` has single histories, under the same checks.
+//! The only exemption is a loss declared by the map. That is allowed only once all in-sync replicas
+//! are gone, and every reader must be notified. After the last fault, each partition must converge
+//! to identical replicas on the nodes that the ring assigns.
 //!
-//! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
-//! runs one seed and prints its history. The script `planted` checks that the simulation finds known bugs.
+//! `scenarios` contains hand-written runs that are subject to the same checks, and the `planted`
+//! script verifies that the simulation catches known bugs.
+//!
+//! To run more seeds, or to run a single seed and print its events:
+//!
+//! ```sh
+//! RINGPOST_SIM_RUNS=10000 cargo test --profile simulation --test partition_simulation
+//! RINGPOST_SIM_SEED=7 cargo test --test partition_simulation -- --nocapture
+//! ```
 
 mod checks;
 mod clients;
@@ -33,19 +42,19 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Number of seeds in a normal run.
+/// Default number of seeds.
 const RUNS: u64 = if cfg!(debug_assertions) { 80 } else { 400 };
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
     Some(value.parse().expect("a number"))
 }
 
 #[test]
 fn accepted_messages_survive_faults() {
-    let only = number("RINGPOST_SIM_SEED");
-    let first = only.or(number("RINGPOST_SIM_FIRST")).unwrap_or(1);
-    let runs = only.map_or(number("RINGPOST_SIM_RUNS").unwrap_or(RUNS), |_| 1);
+    let only = env_number("RINGPOST_SIM_SEED");
+    let first = only.or(env_number("RINGPOST_SIM_FIRST")).unwrap_or(1);
+    let runs = only.map_or(env_number("RINGPOST_SIM_RUNS").unwrap_or(RUNS), |_| 1);
     let next = AtomicU64::new(first);
     let (totals, failures) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     let work = || {
@@ -54,9 +63,9 @@ fn accepted_messages_survive_faults() {
             if seed >= first + runs {
                 return;
             }
-            // A check that fails panics, as an assertion of the product does.
+            // Failed checks panic, and so do assertions in the production code.
             let Ok(counts) = std::panic::catch_unwind(|| faults::run(seed, only.is_some())) else {
-                println!("seed {seed} has failed");
+                println!("seed {seed} failed");
                 failures.lock().expect("not poisoned").push(seed);
                 continue;
             };
@@ -72,6 +81,6 @@ fn accepted_messages_survive_faults() {
     let failures = failures.into_inner().expect("not poisoned");
     assert!(
         failures.is_empty(),
-        "of {runs} seeds from {first}, these failed; RINGPOST_SIM_SEED runs one: {failures:?}"
+        "failed seeds ({runs} run from {first}): {failures:?}; rerun one with RINGPOST_SIM_SEED"
     );
 }

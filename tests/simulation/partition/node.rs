@@ -1,4 +1,5 @@
-//! One running process: its partitions, and what it knows about the members from gossip and from the map.
+//! The state of one running process: its partitions, and its view of the membership from gossip and
+//! the partition map.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -12,51 +13,51 @@ use ringpost_replication::{
     ChunkPriority, IncarnationStatus, Members, Partition, ReplicaMessage, Transfers,
 };
 
-use super::clients::{Asker, Request, Ticket};
-use super::disks::Waiting;
+use super::clients::{Request, RequestId, Waiter};
+use super::disks::DiskStep;
 use super::world::Setup;
 
 pub const PARTITIONS: Partitions = Partitions(1);
 
-/// Returns the id of the node on a machine.
+/// Returns the ID of the node that runs on a machine.
 pub fn node_id(machine: usize) -> NodeId {
     NodeId::new(&format!("n{machine}")).expect("a valid name")
 }
 
-/// Returns the machine of a node.
+/// Returns the machine that a node runs on.
 pub fn machine_of(node: &NodeId) -> usize {
     usize::from(node.as_str().as_bytes()[1] - b'0')
 }
 
-/// Returns the wall clock at a time of the simulation, in microseconds since the Unix epoch.
+/// Converts simulated time to microseconds since the Unix epoch.
 pub fn unix_us(now: Millis) -> u64 {
     (1_800_000_000_000 + now) * 1000
 }
 
-/// What a process has to handle.
+/// An input for a process to handle.
 #[derive(Debug)]
 pub enum Input {
     Connected(Process),
     Message(PartitionId, Process, ReplicaMessage),
-    Request(Ticket, PartitionId, Request),
+    Request(RequestId, PartitionId, Request),
     WantsChunk(PartitionId, Process, ChunkPriority),
-    /// The disk has written all changes so far.
+    /// The disk write in progress has completed.
     Written,
 }
 
-/// How far the drain of a process is.
+/// How far a process has progressed in draining.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Running,
-    /// It has left the ring, and keeps its copies.
+    /// The node has left the ring but still keeps its replicas.
     Draining,
-    /// It gives up its places.
+    /// The node is handing off its remaining replicas.
     Leaving,
 }
 
-/// What gossip says about a member.
+/// A member's state according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rumour {
+pub struct Rumor {
     pub machine: usize,
     pub process: Process,
     pub phase: Phase,
@@ -64,49 +65,50 @@ pub struct Rumour {
     pub is_down: bool,
 }
 
-/// Returns a view with the real ring.
-pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
-    // A ring takes longer to build than a whole history takes to run.
+/// Builds a membership view that uses the production ring.
+pub fn view_of(me: usize, rumors: &[Rumor]) -> View {
+    // Rings are cached because building one takes longer than simulating an entire run.
     static RINGS: Mutex<BTreeMap<Vec<usize>, Arc<LazyRing>>> = Mutex::new(BTreeMap::new());
-    let member = |rumour: &Rumour| Member {
-        id: node_id(rumour.machine),
-        generation: Generation(rumour.process.started_ms),
+    let member = |rumor: &Rumor| Member {
+        id: node_id(rumor.machine),
+        generation: Generation(rumor.process.started_ms),
         revision: 0,
         peer: "host:1".into(),
         url: "ws://host:2".into(),
         weight: 1,
         zone: None,
         replicas: 2,
-        draining: rumour.phase != Phase::Running,
-        leaving: rumour.phase == Phase::Leaving,
-        restarts: rumour.restarts,
+        draining: rumor.phase != Phase::Running,
+        leaving: rumor.phase == Phase::Leaving,
+        restarts: rumor.restarts,
         unstable: None,
         disk: None,
-        state: if rumour.is_down {
+        state: if rumor.is_down {
             MemberState::Down
         } else {
             MemberState::Alive
         },
     };
-    let members = rumours.iter().map(member).collect();
+    let members = rumors.iter().map(member).collect();
     let mut view = View::new(node_id(me), Seed(7), PARTITIONS, members);
-    let on_ring = rumours
+    let on_ring = rumors
         .iter()
         .filter(|other| !other.is_down && other.phase == Phase::Running);
-    let on_ring = on_ring.map(|rumour| rumour.machine).collect();
+    let on_ring = on_ring.map(|rumor| rumor.machine).collect();
     let mut rings = RINGS.lock().expect("not poisoned");
     view.ring = Arc::clone(rings.entry(on_ring).or_insert(view.ring));
     view
 }
 
-/// The members of a view and a map, as the router computes them.
+/// The membership as partitions see it, derived from the gossip view and the map in the same way as
+/// in the router.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     map: u64,
     pub me: Option<Incarnation>,
     pub incarnations: Vec<IncarnationStatus>,
     missing: Vec<DirectoryId>,
-    /// By partition.
+    /// The preference list of each partition.
     preferences: Vec<Vec<Process>>,
     sees_majority: bool,
     awaits_leases: bool,
@@ -119,10 +121,10 @@ impl Placement {
     pub fn new(node: &Node, setup: &Setup) -> Self {
         let (replicas, min_copies) = (setup.replicas, setup.min_copies);
         let (map, voters) = (&node.standing.map, &node.standing.voters);
-        let live = || node.rumours.iter().filter(|rumour| !rumour.is_down);
+        let live = || node.rumors.iter().filter(|rumor| !rumor.is_down);
         let incarnations = map.members.iter().map(|(id, member)| {
             let process = Process::new(id, member.process);
-            let is_live = member.has_joined && live().any(|rumour| rumour.process == process);
+            let is_live = member.has_joined && live().any(|rumor| rumor.process == process);
             let seen = node.view.member(id).filter(|_| is_live);
             IncarnationStatus {
                 node: id.clone(),
@@ -142,15 +144,15 @@ impl Placement {
         };
         let preference = |partition| {
             let on_ring = node.view.home(partition);
-            let on_ring = on_ring.map(|place| node.rumours[place].process);
+            let on_ring = on_ring.map(|place| node.rumors[place].process);
             let mut order: Vec<Process> = on_ring.filter(has_joined).collect();
             if !order.is_empty() {
-                let draining = live().filter(|rumour| rumour.phase == Phase::Draining);
-                order.extend(draining.map(|rumour| rumour.process).filter(has_joined));
+                let draining = live().filter(|rumor| rumor.phase == Phase::Draining);
+                order.extend(draining.map(|rumor| rumor.process).filter(has_joined));
             }
             order
         };
-        let is_live = |voter: &&NodeId| live().any(|rumour| rumour.machine == machine_of(voter));
+        let is_live = |voter: &&NodeId| live().any(|rumor| rumor.machine == machine_of(voter));
         let staying = map.members.values().filter(|member| !member.is_leaving);
         Self {
             map: map.stamp.map.name,
@@ -170,7 +172,7 @@ impl Placement {
         }
     }
 
-    /// Returns the input of a step.
+    /// Returns the membership input for one step of a partition's state machine.
     pub fn members(&self, partition: PartitionId, moment: Moment) -> Members<'_> {
         Members {
             now: moment.now,
@@ -195,7 +197,7 @@ impl Placement {
     }
 }
 
-/// The part of a step's input that depends on the time.
+/// The time-dependent part of a step's input.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     now: Millis,
@@ -204,13 +206,13 @@ pub struct Moment {
     chunk_bytes: usize,
 }
 
-/// A partition on one node.
+/// One partition's state on one node.
 pub struct Slot {
-    pub state: Partition<Asker>,
-    /// It is not settled, and so gets ticks.
+    pub state: Partition<Waiter>,
+    /// Whether the partition has unfinished work and therefore needs ticks.
     pub is_active: bool,
     pub retention: Retention,
-    /// The end at which the data of its copy was last compared with the ledger.
+    /// The end offset at which the replica's data was last compared with the ledger.
     pub compared: Option<Offset>,
 }
 
@@ -221,31 +223,31 @@ pub struct Node {
     pub budget: Arc<Budget>,
     pub transfers: Transfers,
     pub journal: Option<Arc<Journal>>,
-    /// The steps that wait for the next write.
-    pub unwritten: Vec<(PartitionId, Waiting)>,
+    /// Steps waiting for the next disk write.
+    pub awaiting_disk: Vec<(PartitionId, DiskStep)>,
     pub is_writing: bool,
-    /// What has arrived while the process stands still.
+    /// Inputs that arrived while the process was paused.
     pub inbox: VecDeque<Input>,
     pub paused_until: Millis,
     pub phase: Phase,
-    /// It drains, and is expected back.
+    /// Whether the node is draining for a restart rather than leaving permanently.
     pub restarts: bool,
-    /// In the order of the view's members.
-    pub rumours: Vec<Rumour>,
-    /// The time of the last news of each machine.
-    pub heard: BTreeMap<usize, Millis>,
+    /// In the same order as the members of `view`.
+    pub rumors: Vec<Rumor>,
+    /// When each machine last responded to a probe.
+    pub last_seen: BTreeMap<usize, Millis>,
     pub view: Arc<View>,
     pub standing: Standing,
     pub placement: Placement,
-    /// The partitions were last told that the node has a majority.
+    /// The quorum status that was last reported to the partitions.
     pub had_majority: bool,
-    /// Number of requests that wait for their outcomes.
+    /// Number of requests still waiting for a response.
     pub open_requests: usize,
     pub clock_ahead: Millis,
 }
 
 impl Node {
-    /// Returns a process that knows only itself.
+    /// Creates a process that has not discovered any peers yet.
     pub fn new(machine: usize, now: Millis) -> Self {
         let id = node_id(machine);
         let (process, budget) = (Process::new(&id, Generation(now)), Arc::default());
@@ -255,7 +257,7 @@ impl Node {
             retention: Retention::default(),
             compared: None,
         };
-        let rumours = vec![Rumour {
+        let rumors = vec![Rumor {
             machine,
             process,
             phase: Phase::Running,
@@ -269,15 +271,15 @@ impl Node {
             budget,
             transfers: Transfers::new(usize::MAX),
             journal: None,
-            unwritten: Vec::new(),
+            awaiting_disk: Vec::new(),
             is_writing: false,
             inbox: VecDeque::new(),
             paused_until: 0,
             phase: Phase::Running,
             restarts: false,
-            view: Arc::new(view_of(machine, &rumours)),
-            rumours,
-            heard: BTreeMap::new(),
+            view: Arc::new(view_of(machine, &rumors)),
+            rumors,
+            last_seen: BTreeMap::new(),
             standing: Standing::default(),
             placement: Placement::default(),
             had_majority: false,
@@ -286,7 +288,7 @@ impl Node {
         }
     }
 
-    pub fn of(&self, partition: PartitionId) -> &Partition<Asker> {
+    pub fn of(&self, partition: PartitionId) -> &Partition<Waiter> {
         &self.slots[partition.get()].state
     }
 
@@ -295,11 +297,11 @@ impl Node {
         self.placement.me.is_some() && self.placement.sees_majority && has_lease
     }
 
-    /// Returns true if gossip says that a process lives. Otherwise this node has no link to it.
+    /// Returns whether gossip reports a process as up. A node has links only to such processes.
     pub fn sees(&self, process: Process) -> bool {
-        self.rumours
+        self.rumors
             .iter()
-            .any(|rumour| rumour.process == process && !rumour.is_down)
+            .any(|rumor| rumor.process == process && !rumor.is_down)
     }
 
     pub fn moment(&self, now: Millis, chunk_bytes: usize) -> Moment {
@@ -311,7 +313,7 @@ impl Node {
         }
     }
 
-    /// Returns the input of a call that changes nothing.
+    /// Returns the membership input for a read-only call.
     pub fn members(&self, now: Millis, partition: PartitionId) -> Members<'_> {
         self.placement.members(partition, self.moment(now, 0))
     }

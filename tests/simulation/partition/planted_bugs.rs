@@ -1,4 +1,5 @@
-//! Keeps `planted.toml` in step with the source. The script `planted` checks that the simulation finds these bugs.
+//! Checks that the patterns in `planted.toml` still match the source. The `planted` script checks
+//! that the simulations catch the bugs.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +14,7 @@ struct Bugs {
 struct Bug {
     name: String,
     file: PathBuf,
-    /// The text that the bug replaces.
+    /// The source text that the bug replaces.
     right: String,
 }
 
@@ -24,6 +25,9 @@ fn every_bug_can_be_planted() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
         let source = std::fs::read_to_string(path).unwrap_or_default();
         let count = source.matches(&right).count();
-        assert_eq!(count, 1, "{name}: {file:?} must contain once: {right}");
+        assert_eq!(
+            count, 1,
+            "{name}: {file:?} must contain this exactly once: {right}"
+        );
     }
 }

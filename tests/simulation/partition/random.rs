@@ -1,6 +1,7 @@
-//! The random numbers of a history. They are the same in each version of each library, so a seed stays valid.
+//! A self-contained random number generator, so that upgrading a dependency never changes what a
+//! seed does.
 
-/// The generator `SplitMix64`.
+/// The `SplitMix64` generator.
 pub struct Rng(u64);
 
 impl Rng {
@@ -20,19 +21,19 @@ impl Rng {
     }
 
     pub fn index(&mut self, bound: usize) -> usize {
-        usize::try_from(self.below(bound as u64)).expect("small")
+        usize::try_from(self.below(bound as u64)).expect("less than the bound")
     }
 
     pub fn one_in(&mut self, count: u64) -> bool {
         self.below(count) == 0
     }
 
-    /// Returns one of the items, of which there must be some.
+    /// Returns a random item. Panics if `items` is empty.
     pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.index(items.len())]
     }
 
-    /// Returns one of the items, if there are any.
+    /// Returns a random item, or `None` if `items` is empty.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
         (!items.is_empty()).then(|| self.choose(items))
     }

@@ -1,4 +1,5 @@
-//! Single histories of one partition, step by step. All checks of the random ones apply, too.
+//! Hand-written scenarios for a single partition. All invariants of the randomized runs are checked
+//! here as well.
 
 use ringpost::config::MinCopies;
 use ringpost::error::Outcome;
@@ -6,34 +7,34 @@ use ringpost_chat::{Millis, PartitionLog, Process, Value};
 use ringpost_cluster::map::{Entry, LEASE};
 use ringpost_cluster::ring::PartitionId;
 
-use super::clients::{Answer, Request, Ticket, message};
-use super::disks::{Ending, Storage};
+use super::clients::{Request, RequestId, Response, message};
+use super::disks::{StopMode, Storage};
 use super::ledger::stream;
-use super::node::{Phase, Rumour, machine_of, node_id, view_of};
+use super::node::{Phase, Rumor, machine_of, node_id, view_of};
 use super::random::Rng;
 use super::world::{CHUNK_BYTES, RECALLED_BYTES, Setup, World};
 
 const PARTITION: PartitionId = PartitionId(0);
-/// Longer than any scenario.
+/// Longer than any scenario runs.
 const FOREVER: Millis = 1_000_000;
 
-/// Returns the ring's order for the partition among some machines.
+/// Returns the partition's preference list on a ring of these machines.
 fn ring(machines: impl IntoIterator<Item = usize>) -> Vec<usize> {
-    let rumour = |machine| Rumour {
+    let rumor = |machine| Rumor {
         machine,
         process: Process::default(),
         phase: Phase::Running,
         restarts: false,
         is_down: false,
     };
-    let rumours: Vec<Rumour> = machines.into_iter().map(rumour).collect();
-    let view = view_of(0, &rumours);
+    let rumors: Vec<Rumor> = machines.into_iter().map(rumor).collect();
+    let view = view_of(0, &rumors);
     view.home(PARTITION)
-        .map(|place| rumours[place].machine)
+        .map(|place| rumors[place].machine)
         .collect()
 }
 
-/// Returns a settled cluster that has message 1, and its machines in the ring's order.
+/// Returns a settled cluster that holds message 1, along with its machines in preference order.
 fn cluster<const MACHINES: usize>(replicas: usize, storage: Storage) -> (World, [usize; MACHINES]) {
     let setup = Setup {
         machines: MACHINES,
@@ -41,14 +42,14 @@ fn cluster<const MACHINES: usize>(replicas: usize, storage: Storage) -> (World, 
         min_copies: MinCopies::Auto,
         storage,
         latency_ms: 2,
-        pace_ms: 20,
+        send_interval_ms: 20,
         chunk_bytes: 600,
-        copying_ms: 2,
+        chunk_delay_ms: 2,
         repair_after_ms: Some(0),
-        ages: false,
-        strike_one_in: None,
+        has_expiry: false,
+        targeted_fault_one_in: None,
     };
-    let seed = super::number("RINGPOST_SIM_SEED");
+    let seed = super::env_number("RINGPOST_SIM_SEED");
     let mut world = World::new(setup, MACHINES, Rng::new(seed.unwrap_or(1)), seed.is_some());
     let order: [usize; MACHINES] = ring(0..MACHINES).try_into().expect("all are on the ring");
     world.settle();
@@ -66,7 +67,7 @@ impl World {
         let mut all: Vec<usize> = self
             .entry()
             .in_sync()
-            .map(|copy| machine_of(&copy.node))
+            .map(|replica| machine_of(&replica.node))
             .collect();
         all.sort_unstable();
         all
@@ -76,24 +77,24 @@ impl World {
         self.entry()
             .temp_replicas()
             .next()
-            .map(|copy| machine_of(&copy.node))
+            .map(|replica| machine_of(&replica.node))
     }
 
-    fn copy(&self, machine: usize) -> &PartitionLog {
+    fn replica(&self, machine: usize) -> &PartitionLog {
         self.cluster
             .node(machine)
             .of(PARTITION)
-            .copy()
-            .expect("it has a copy")
+            .replica()
+            .expect("the node has a replica")
     }
 
     fn has(&self, machine: usize, id: u64) -> bool {
-        self.copy(machine)
+        self.replica(machine)
             .accepted(&message(id).key(&stream(0)))
             .is_some()
     }
 
-    /// Returns the machine that has opened the map's epoch.
+    /// Returns the machine that is serving the partition under the map's current entry.
     fn serving(&self) -> Option<usize> {
         let machine = self.cluster.find(self.entry().owner?.process)?;
         let state = self.cluster.node(machine).of(PARTITION);
@@ -104,7 +105,7 @@ impl World {
     fn expect(&mut self, condition: impl Fn(&Self) -> bool) {
         assert!(
             self.run_until(40_000, condition),
-            "it has not happened: {:?}",
+            "timed out waiting for the condition: {:?}",
             self.entry()
         );
     }
@@ -112,50 +113,51 @@ impl World {
     #[track_caller]
     fn expect_owner(&mut self) -> usize {
         self.expect(|world| world.serving().is_some());
-        self.serving().expect("it serves")
+        self.serving().expect("the partition is open")
     }
 
     #[track_caller]
-    fn expect_answer(&mut self, ticket: Ticket) -> Answer {
-        self.expect(|world| world.answers.contains_key(&ticket));
-        self.answers[&ticket]
+    fn expect_response(&mut self, request_id: RequestId) -> Response {
+        self.expect(|world| world.responses.contains_key(&request_id));
+        self.responses[&request_id]
     }
 
-    /// Expects that no owner opens for longer than any timeout of the protocol.
+    /// Asserts that the partition stays unavailable for longer than any protocol timeout.
     #[track_caller]
     fn expect_waiting(&mut self) {
         assert!(!self.run_until(30_000, |world| world.serving().is_some()));
     }
 
-    fn send_to(&mut self, machine: usize, id: u64) -> Ticket {
-        self.ask(machine, PARTITION, Request::Send { stream: 0, id })
+    fn send_to(&mut self, machine: usize, id: u64) -> RequestId {
+        self.send_request(machine, PARTITION, Request::Send { stream: 0, id })
     }
 
-    /// Sends a message, and expects a receipt. Returns its number of copies.
+    /// Sends a message and asserts that it is accepted. Returns the receipt's `copies`.
     #[track_caller]
     fn store_at(&mut self, machine: usize, id: u64) -> usize {
-        let ticket = self.send_to(machine, id);
-        let answer = self.expect_answer(ticket);
-        assert_eq!(answer.outcome, Outcome::Done);
-        answer.copies
+        let request_id = self.send_to(machine, id);
+        let response = self.expect_response(request_id);
+        assert_eq!(response.outcome, Outcome::Done);
+        response.copies
     }
 
-    /// Lets the owner apply a message that `replica` does not get.
+    /// Makes the owner apply a message that never reaches `replica`.
     fn apply_without(&mut self, owner: usize, replica: usize, id: u64) {
         self.mute(owner, replica, 1000);
         self.send_to(owner, id);
         self.expect(|world| world.has(owner, id));
     }
 
-    /// Kills a replica, and returns the stand-in that the owner has got for it. That is not filled.
+    /// Crashes a replica and returns the temporary replica that replaces it. Backfill is held back.
     fn replace(&mut self, replica: usize) -> usize {
         self.held.chunks = true;
-        self.stop(replica, Ending::Crash);
+        self.stop(replica, StopMode::Crash);
         self.expect(|world| world.temp_replica().is_some() && world.serving().is_some());
-        self.temp_replica().expect("there is one")
+        self.temp_replica().expect("a temporary replica is listed")
     }
 
-    /// Gives the partition much old data, and the nodes the default of `--repair-after`. Counts the transfers from now on.
+    /// Fills the partition with old data, switches to the default `--repair-after`, and resets the
+    /// transfer counters.
     fn fill_and_delay_repairs(&mut self, owner: usize) {
         self.setup.repair_after_ms = None;
         (100..200).for_each(|id| _ = self.store_at(owner, id));
@@ -167,16 +169,17 @@ impl World {
         self.counts.get(name).copied().unwrap_or(0)
     }
 
-    /// Sends a node SIGTERM, and returns when it has stopped.
+    /// Drains a node as SIGTERM would, and waits for it to exit.
     fn terminate(&mut self, machine: usize) {
         self.drain(machine, true);
         assert!(
             self.run_until(5000, |world| world.cluster.nodes[machine].is_none()),
-            "the drain takes long"
+            "the drain took too long"
         );
     }
 
-    /// Heals everything, and checks the end. Returns the messages that are left, and whether there was a loss.
+    /// Heals all faults and runs the final checks. Returns the surviving messages and whether a
+    /// loss was declared.
     #[track_caller]
     fn finish(mut self) -> (Vec<u64>, bool) {
         self.heal();
@@ -193,20 +196,20 @@ fn sorted<const COUNT: usize>(mut machines: [usize; COUNT]) -> [usize; COUNT] {
 }
 
 #[test]
-fn a_failover_goes_as_the_document_says() {
+fn failover_follows_the_documented_example() {
     let (mut world, [n1, n2, n3]) = cluster(2, Storage::Memory);
     let epoch = world.entry().epoch;
     world.held.chunks = true;
 
-    // 1. The replica has message 2, and only the owner has message 3. Neither has a receipt.
+    // 1. The follower holds message 2, and only the owner holds message 3. Neither has a receipt.
     world.mute(n2, n1, FOREVER);
-    let ticket = world.send_to(n1, 2);
+    let request_id = world.send_to(n1, 2);
     world.expect(|world| world.has(n2, 2));
     world.apply_without(n1, n2, 3);
-    world.stop(n1, Ending::Crash);
-    assert!(!world.answers.contains_key(&ticket));
+    world.stop(n1, StopMode::Crash);
+    assert!(!world.responses.contains_key(&request_id));
 
-    // 2. The election leaves the named copies as they are.
+    // 2. The election does not change the listed replicas.
     world.expect(|world| world.entry().epoch > epoch);
     assert_eq!(
         world.entry().owner.unwrap().process,
@@ -214,7 +217,7 @@ fn a_failover_goes_as_the_document_says() {
     );
     assert_eq!(world.in_sync(), sorted([n1, n2]));
 
-    // 3. and 4. The new owner opens only when a stand-in has replaced the old one.
+    // 3 and 4. The new owner opens only after a temporary replica has replaced the old owner.
     assert_eq!(world.expect_owner(), n2);
     assert_eq!(
         (world.in_sync(), world.temp_replica()),
@@ -222,12 +225,12 @@ fn a_failover_goes_as_the_document_says() {
     );
     assert!(world.has(n2, 2) && !world.has(n2, 3) && !world.has(n3, 1));
 
-    // 5. The senders repeat both messages.
-    let end = world.copy(n2).end();
+    // 5. The senders retry both messages, and message 2 is deduplicated.
+    let end = world.replica(n2).end();
     assert_eq!((world.store_at(n2, 2), world.store_at(n2, 3)), (2, 2));
-    assert_eq!(world.copy(n2).end(), end + 1);
+    assert_eq!(world.replica(n2).end(), end + 1);
 
-    // 6. The stand-in fetches the old data.
+    // 6. The temporary replica is backfilled.
     world.held.chunks = false;
     world.expect(|world| world.in_sync() == sorted([n2, n3]));
     assert!(world.has(n3, 1));
@@ -235,36 +238,40 @@ fn a_failover_goes_as_the_document_says() {
 }
 
 #[test]
-fn a_new_owner_takes_what_another_in_sync_copy_has_more() {
+fn new_owner_adopts_operations_from_an_in_sync_replica() {
     let (mut world, [owner, ..]) = cluster::<3>(3, Storage::Memory);
     let [next, other] = ring((0..3).filter(|machine| *machine != owner))[..] else {
-        panic!("two are left");
+        panic!("two machines should remain");
     };
     world.held.chunks = true;
     world.apply_without(owner, next, 2);
     world.expect(|world| world.has(other, 2));
-    world.stop(owner, Ending::Crash);
+    world.stop(owner, StopMode::Crash);
     assert_eq!(world.expect_owner(), next);
     assert!(world.has(next, 2));
-    assert_eq!(world.in_sync(), sorted([next, other]), "no copy was reset");
+    assert_eq!(
+        world.in_sync(),
+        sorted([next, other]),
+        "no replica should be reset"
+    );
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
 #[test]
-fn an_old_owner_gives_up_what_the_new_one_lacks() {
+fn old_owner_discards_operations_that_the_new_owner_lacks() {
     let (mut world, [owner, replica, _]) = cluster(2, Storage::Timed);
     world.apply_without(owner, replica, 2);
-    world.stop(owner, Ending::Clean);
+    world.stop(owner, StopMode::Clean);
     assert_eq!(world.expect_owner(), replica);
     world.store_at(replica, 3);
     assert_eq!(world.finish(), (vec![1, 3], false));
 }
 
 #[test]
-fn a_partition_waits_for_its_absent_copies() {
+fn partition_waits_for_absent_replicas() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
-    world.stop(owner, Ending::Crash);
-    world.stop(replica, Ending::Crash);
+    world.stop(owner, StopMode::Crash);
+    world.stop(replica, StopMode::Crash);
     world.expect_waiting();
     world.start(replica);
     assert_eq!(world.expect_owner(), replica);
@@ -272,11 +279,11 @@ fn a_partition_waits_for_its_absent_copies() {
 }
 
 #[test]
-fn an_old_copy_and_a_temp_replica_are_the_whole_partition() {
+fn rebuilds_from_a_stale_replica_and_a_temp_replica() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
     world.replace(replica);
     assert_eq!(world.store_at(owner, 2), 2);
-    world.stop(owner, Ending::Wipe);
+    world.stop(owner, StopMode::Wipe);
     world.expect_waiting();
     world.start(replica);
     assert_eq!(world.expect_owner(), replica);
@@ -284,7 +291,7 @@ fn an_old_copy_and_a_temp_replica_are_the_whole_partition() {
 }
 
 #[test]
-fn a_former_copy_and_a_temp_replica_are_the_whole_partition() {
+fn rebuilds_from_a_former_replica_and_a_temp_replica() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
     world.replace(replica);
     world.store_at(owner, 2);
@@ -294,22 +301,22 @@ fn a_former_copy_and_a_temp_replica_are_the_whole_partition() {
             .cluster
             .node(replica)
             .of(PARTITION)
-            .all_copies()
+            .all_replicas()
             .count()
             == 2
     });
     world.store_at(owner, 3);
-    world.stop(owner, Ending::Wipe);
+    world.stop(owner, StopMode::Wipe);
     assert_eq!(world.expect_owner(), replica);
     assert_eq!(world.finish(), (vec![1, 2, 3], false));
 }
 
 #[test]
-fn a_partition_waits_for_an_absent_former_copy_before_it_begins_again() {
+fn unclean_recovery_waits_for_an_absent_former_replica() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
     world.replace(replica);
     world.store_at(owner, 2);
-    world.stop(owner, Ending::Wipe);
+    world.stop(owner, StopMode::Wipe);
     world.start(owner);
     world.expect_waiting();
     world.start(replica);
@@ -317,12 +324,12 @@ fn a_partition_waits_for_an_absent_former_copy_before_it_begins_again() {
 }
 
 #[test]
-fn a_partition_begins_again_when_its_copies_are_gone_and_its_readers_are_told() {
+fn losing_all_replicas_resets_the_partition_and_notifies_readers() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Memory);
     world.read(owner, PARTITION, 0).unwrap();
     assert_eq!(world.read(owner, PARTITION, 0), Some(true));
-    world.stop(owner, Ending::Crash);
-    world.stop(replica, Ending::Crash);
+    world.stop(owner, StopMode::Crash);
+    world.stop(replica, StopMode::Crash);
     world.start(owner);
     world.expect_waiting();
     world.start(replica);
@@ -333,19 +340,19 @@ fn a_partition_begins_again_when_its_copies_are_gone_and_its_readers_are_told() 
 }
 
 #[test]
-fn a_partition_begins_again_from_the_latest_copy() {
+fn unclean_recovery_uses_the_latest_replica() {
     let (mut world, [owner, replica, _]) = cluster(2, Storage::Strict);
     world.disks[owner].back_up();
     world.store_at(owner, 2);
     world.disks[replica].back_up();
     world.store_at(owner, 3);
-    world.stop(owner, Ending::Restore);
-    world.stop(replica, Ending::Restore);
+    world.stop(owner, StopMode::Restore);
+    world.stop(replica, StopMode::Restore);
     assert_eq!(world.finish(), (vec![1, 2], true));
 }
 
 #[test]
-fn a_temp_replica_that_goes_back_to_its_former_copy_marks_a_loss() {
+fn falling_back_to_a_former_replica_is_marked_as_a_loss() {
     let (mut world, [first, second, third]) = cluster(2, Storage::Strict);
     world.store_at(first, 2);
     world.apply_without(first, second, 3);
@@ -356,22 +363,22 @@ fn a_temp_replica_that_goes_back_to_its_former_copy_marks_a_loss() {
     world.mute(second, third, FOREVER);
     world.send_to(second, 5);
     world.expect(|world| world.temp_replica() == Some(first));
-    world.stop(second, Ending::Wipe);
+    world.stop(second, StopMode::Wipe);
     world.start(second);
     assert_eq!(world.expect_owner(), first);
     assert_eq!(world.finish(), (vec![1, 2, 3], true));
 }
 
 #[test]
-fn a_whole_copy_that_returns_after_a_loss_is_reset_although_it_has_the_same_end() {
+fn replica_returning_after_a_loss_is_reset_despite_an_equal_end_offset() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
     let temp_replica = world.replace(replica);
-    world.stop(owner, Ending::Wipe);
+    world.stop(owner, StopMode::Wipe);
     world.run_for(3000);
     world.remove(owner);
     world.remove(replica);
     assert!(!world.run_until(20_000, |world| world.entry().loss.is_some()));
-    // The operator gives up both directories, and later finds a snapshot of the replica's.
+    // The operator abandons both directories, and later finds a snapshot of the follower's.
     world.agreed.mounted.clear();
     assert_eq!(world.expect_owner(), temp_replica);
     world.disks[replica].number += 100;
@@ -381,7 +388,7 @@ fn a_whole_copy_that_returns_after_a_loss_is_reset_although_it_has_the_same_end(
 }
 
 #[test]
-fn a_partition_begins_again_only_after_the_lease_of_its_removed_owner() {
+fn unclean_recovery_waits_for_the_lease_of_a_removed_owner() {
     let (mut world, [owner, ..]) = cluster::<3>(1, Storage::Memory);
     let lease_ms = u64::try_from(LEASE.as_millis()).unwrap();
     world.pause(owner, FOREVER);
@@ -389,20 +396,20 @@ fn a_partition_begins_again_only_after_the_lease_of_its_removed_owner() {
     world.remove(owner);
     assert!(!world.run_until(lease_ms, |world| world.entry().loss.is_some()));
     world.expect(|world| world.entry().loss.is_some());
-    let tickets = [
+    let request_ids = [
         world.send_to(owner, 2),
-        world.ask(owner, PARTITION, Request::Confirm),
+        world.send_request(owner, PARTITION, Request::Confirm),
     ];
     world.run_for(10);
     world.pause(owner, 0);
-    for ticket in tickets {
-        assert_ne!(world.expect_answer(ticket).outcome, Outcome::Done);
+    for request_id in request_ids {
+        assert_ne!(world.expect_response(request_id).outcome, Outcome::Done);
     }
     assert_eq!(world.finish(), (vec![], true));
 }
 
 #[test]
-fn a_hand_over_leaves_no_outcome_unknown() {
+fn handoff_leaves_no_outcome_unknown() {
     let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Memory);
     world.add_senders();
     world.drain(owner, false);
@@ -411,15 +418,15 @@ fn a_hand_over_leaves_no_outcome_unknown() {
     assert_ne!(world.expect_owner(), owner);
     assert!(
         world
-            .answers
+            .responses
             .values()
-            .all(|answer| answer.outcome != Outcome::Unknown)
+            .all(|response| response.outcome != Outcome::Unknown)
     );
     assert!(!world.finish().1);
 }
 
 #[test]
-fn a_cluster_shrinks_to_one_node_by_drains() {
+fn cluster_can_be_drained_down_to_one_node() {
     let (mut world, [first, second, last]) = cluster(2, Storage::Memory);
     for machine in [first, second] {
         world.drain(machine, false);
@@ -431,7 +438,7 @@ fn a_cluster_shrinks_to_one_node_by_drains() {
 }
 
 #[test]
-fn an_owner_that_has_stood_still_commits_and_confirms_nothing() {
+fn deposed_owner_commits_and_confirms_nothing_after_a_pause() {
     let (mut world, [owner, replica, _]) = cluster(2, Storage::Memory);
     world.pause(owner, FOREVER);
     let requests = [
@@ -439,24 +446,24 @@ fn an_owner_that_has_stood_still_commits_and_confirms_nothing() {
         Request::Reject,
         Request::Send { stream: 0, id: 2 },
     ];
-    let tickets = requests.map(|request| world.ask(owner, PARTITION, request));
+    let request_ids = requests.map(|request| world.send_request(owner, PARTITION, request));
     world.expect(|world| world.serving() == Some(replica));
     world.store_at(replica, 3);
     assert!(
         world.cluster.node(owner).has_majority(world.cluster.now),
-        "its lease lasts"
+        "the lease should still be valid"
     );
     world.pause(owner, 0);
-    let outcomes = tickets.map(|ticket| world.expect_answer(ticket).outcome);
+    let outcomes = request_ids.map(|request_id| world.expect_response(request_id).outcome);
     assert_eq!(outcomes, [Outcome::Busy, Outcome::Busy, Outcome::Unknown]);
     assert_eq!(world.finish(), (vec![1, 3], false));
 }
 
 #[test]
-fn an_owner_whose_proposal_is_rejected_makes_another_one() {
+fn owner_proposes_again_after_a_rejection() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Memory);
     world.held.proposals = Some(Vec::new());
-    world.stop(replica, Ending::Crash);
+    world.stop(replica, StopMode::Crash);
     world.expect(|world| {
         world
             .held
@@ -466,17 +473,26 @@ fn an_owner_whose_proposal_is_rejected_makes_another_one() {
             .any(|lost| lost.partition == PARTITION)
     });
 
-    // The copy that the owner has proposed is gone before the map gets the proposal.
-    let has_copy = |machine: &usize| world.cluster.node(*machine).of(PARTITION).copy().is_some();
+    // The proposed replica is gone by the time the proposal reaches the map.
+    let has_replica = |machine: &usize| {
+        world
+            .cluster
+            .node(*machine)
+            .of(PARTITION)
+            .replica()
+            .is_some()
+    };
     let mut others = world
         .cluster
         .running()
         .into_iter()
         .filter(|machine| *machine != owner);
-    let proposed = others.find(has_copy).expect("one follows");
+    let proposed = others
+        .find(has_replica)
+        .expect("another node has a replica");
     let incarnation = |world: &World| world.agreed.map().members[&node_id(proposed)].incarnation;
     let (gone, before) = (incarnation(&world), world.entry().clone());
-    world.stop(proposed, Ending::Crash);
+    world.stop(proposed, StopMode::Crash);
     world.start(proposed);
     world.expect(|world| incarnation(world) != gone);
     world.held.proposals = None;
@@ -488,32 +504,32 @@ fn an_owner_whose_proposal_is_rejected_makes_another_one() {
 }
 
 #[test]
-fn a_write_that_waits_for_disks_survives_a_power_cut() {
+fn flushed_write_survives_a_power_cut() {
     let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Timed);
-    let ticket = world.ask(owner, PARTITION, Request::Set(Value::Number(7)));
-    assert_eq!(world.expect_answer(ticket).outcome, Outcome::Done);
-    let end = world.copy(owner).end();
-    (0..3).for_each(|machine| world.stop(machine, Ending::Crash));
+    let request_id = world.send_request(owner, PARTITION, Request::Set(Value::Number(7)));
+    assert_eq!(world.expect_response(request_id).outcome, Outcome::Done);
+    let end = world.replica(owner).end();
+    (0..3).for_each(|machine| world.stop(machine, StopMode::Crash));
     (0..3).for_each(|machine| world.start(machine));
-    assert_eq!(world.copy(owner).end(), end);
+    assert_eq!(world.replica(owner).end(), end);
     assert_eq!(world.finish(), (vec![1], true));
 }
 
 #[test]
-fn a_power_cut_under_sync_always_loses_nothing() {
+fn power_cut_under_sync_always_loses_nothing() {
     let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Strict);
     world.store_at(owner, 2);
-    (0..3).for_each(|machine| world.stop(machine, Ending::Crash));
+    (0..3).for_each(|machine| world.stop(machine, StopMode::Crash));
     assert_eq!(world.finish(), (vec![1, 2], false));
 }
 
 #[test]
-fn a_node_that_restarts_fetches_only_the_operations_that_it_has_missed() {
+fn restarted_node_fetches_only_missed_operations() {
     for place in 0..2 {
         let (mut world, order) = cluster::<3>(2, Storage::Timed);
-        let (away, other) = (order[place], order[1 - place]);
+        let (restarted, other) = (order[place], order[1 - place]);
         world.fill_and_delay_repairs(order[0]);
-        world.terminate(away);
+        world.terminate(restarted);
         assert_eq!(
             (world.in_sync(), world.temp_replica()),
             (vec![other], Some(order[2]))
@@ -523,21 +539,21 @@ fn a_node_that_restarts_fetches_only_the_operations_that_it_has_missed() {
             (Some(other), 2)
         );
         world.run_for(50_000);
-        world.start(away);
+        world.start(restarted);
         world.settle();
-        assert!(world.has(away, 2) && world.counted(RECALLED_BYTES) > 0);
+        assert!(world.has(restarted, 2) && world.counted(RECALLED_BYTES) > 0);
         assert_eq!(world.counted(CHUNK_BYTES), 0);
         assert!(!world.finish().1);
     }
 }
 
 #[test]
-fn a_node_that_has_lost_its_last_writes_fetches_only_the_messages_that_it_lacks() {
+fn rolled_back_node_fetches_only_missing_messages() {
     let (mut world, [owner, replica, _]) = cluster(2, Storage::Timed);
     world.fill_and_delay_repairs(owner);
     world.disks[replica].back_up();
     (2..5).for_each(|id| _ = world.store_at(owner, id));
-    world.stop(replica, Ending::Restore);
+    world.stop(replica, StopMode::Restore);
     world.expect(|world| world.temp_replica().is_some());
     world.start(replica);
     world.settle();
@@ -550,11 +566,11 @@ fn a_node_that_has_lost_its_last_writes_fetches_only_the_messages_that_it_lacks(
 }
 
 #[test]
-fn the_old_data_of_an_absent_node_is_copied_after_a_time_that_depends_on_its_disk() {
+fn repair_delay_depends_on_whether_the_absent_node_has_a_disk() {
     for (storage, delay) in [(Storage::Strict, 60_000), (Storage::Memory, 10_000)] {
         let (mut world, [owner, replica, third]) = cluster(2, storage);
         world.fill_and_delay_repairs(owner);
-        world.stop(replica, Ending::Crash);
+        world.stop(replica, StopMode::Crash);
         world.expect(|world| world.temp_replica() == Some(third));
         assert!(!world.run_until(delay - 2000, |world| world.has(third, 1)));
         assert!(world.run_until(5000, |world| world.in_sync() == sorted([owner, third])));
@@ -562,24 +578,24 @@ fn the_old_data_of_an_absent_node_is_copied_after_a_time_that_depends_on_its_dis
 }
 
 #[test]
-fn the_old_data_is_copied_at_once_if_its_node_is_removed_or_a_sender_waits_for_it() {
+fn repair_starts_immediately_after_a_removal_or_for_a_waiting_sender() {
     for is_removed in [true, false] {
         let (mut world, [owner, replica, ..]) = cluster::<4>(2, Storage::Strict);
         world.fill_and_delay_repairs(owner);
-        world.stop(replica, Ending::Crash);
+        world.stop(replica, StopMode::Crash);
         world.expect(|world| world.temp_replica().is_some() && world.serving().is_some());
         if is_removed {
             world.remove(replica);
         } else {
-            let repeat = world.send_to(owner, 1);
-            assert_eq!(world.expect_answer(repeat).outcome, Outcome::Unknown);
+            let retry = world.send_to(owner, 1);
+            assert_eq!(world.expect_response(retry).outcome, Outcome::Unknown);
         }
         assert!(world.run_until(3000, |world| world.in_sync().len() == 2));
     }
 }
 
 #[test]
-fn restarts_change_neither_the_voters_nor_the_number_of_copies() {
+fn restarts_change_neither_the_voters_nor_min_copies() {
     let (mut world, [first, second, _]) = cluster(2, Storage::Timed);
     world.fill_and_delay_repairs(first);
     world.terminate(first);

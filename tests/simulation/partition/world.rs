@@ -1,4 +1,5 @@
-//! The queue of events, and the part of a node that drives its partitions as the router does.
+//! The simulation's event loop, and the node-side code that drives partitions in place of the
+//! router.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,46 +13,48 @@ use ringpost_cluster::ring::PartitionId;
 use ringpost_replication::{Output, Partition, ReplicaMessage, Step};
 use ringpost_testkit::agreed::{Agreed, News, applicant};
 
-use super::clients::{Answer, Asker, Reader, Sender, Ticket};
+use super::clients::{Reader, RequestId, Response, Sender, Waiter};
 use super::cluster::Cluster;
-use super::disks::{Disk, Ending, Storage, Waiting};
+use super::disks::{Disk, DiskStep, StopMode, Storage};
 use super::ledger::{Ledger, STREAMS};
 use super::node::{Input, Node, PARTITIONS, Phase, Placement, unix_us};
 use super::random::Rng;
 
 const TICK_MS: Millis = 250;
-/// `--drain-timeout`.
+/// The value of `--drain-timeout`.
 const DRAIN_MS: Millis = 10_000;
-/// A history with more events has nodes that answer each other without end.
+/// A run that schedules more events than this is assumed to be stuck in a message loop.
 const EVENTS_MAX: u64 = 500_000;
 
-/// The names under which the bytes of all transfers are counted.
-pub const CHUNK_BYTES: &str = "bytes of chunks";
-pub const RECALLED_BYTES: &str = "bytes of recalled operations";
+/// Names of the counters for transferred bytes.
+pub const CHUNK_BYTES: &str = "chunk bytes";
+pub const RECALLED_BYTES: &str = "recalled operation bytes";
 
-/// The settings of a cluster, and of its surroundings.
+/// The configuration of the cluster and its simulated environment.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
     pub machines: usize,
     pub replicas: usize,
     pub min_copies: MinCopies,
     pub storage: Storage,
-    /// The longest usual delay of a message.
+    /// Upper bound on a message's normal latency.
     pub latency_ms: Millis,
-    /// The longest pause of a sender.
-    pub pace_ms: Millis,
+    /// Upper bound on the time between a sender's actions.
+    pub send_interval_ms: Millis,
     pub chunk_bytes: usize,
-    /// The longest wait for a chunk, while a node copies other partitions.
-    pub copying_ms: Millis,
+    /// Upper bound on the wait before requesting a chunk, which models a node that is busy
+    /// backfilling other partitions.
+    pub chunk_delay_ms: Millis,
     pub repair_after_ms: Option<Millis>,
-    /// Messages, marks and epochs expire.
-    pub ages: bool,
-    /// If set, one in so many proposals and changes of the map is followed at once by a fault of a node that takes part in it.
-    pub strike_one_in: Option<u64>,
+    /// Whether messages, tombstones and epochs expire.
+    pub has_expiry: bool,
+    /// If set to N, one in N proposals and map changes is immediately followed by a fault on a node
+    /// involved in it.
+    pub targeted_fault_one_in: Option<u64>,
 }
 
 pub enum Event {
-    /// A message reaches the end of a connection.
+    /// A message arrives over a connection.
     Arrive {
         from: usize,
         to: Process,
@@ -60,27 +63,27 @@ pub enum Event {
     },
     Input(Process, Input),
     Tick(Process),
-    /// The end of a pause.
+    /// A process resumes after a pause.
     Wake(Process),
-    /// The drain of a process goes from this phase to the next.
+    /// A draining process finishes the given phase.
     Drain(Process, Phase),
-    Agree,
+    StepConsensus,
     Sender(usize),
-    Use,
+    RandomRequest,
     Fault,
-    /// A fault hits this machine.
-    Strike(usize),
+    /// A fault is injected on this machine.
+    FailNode(usize),
     Start(usize),
-    /// The operator mounts a machine's volume, and restarts its node.
+    /// The operator remounts a machine's volume and restarts its node.
     Remount(usize),
     Reconnect(usize, usize),
 }
 
-/// What a scenario holds up.
+/// Work that a scenario is holding back.
 #[derive(Debug, Default)]
 pub struct Held {
     pub chunks: bool,
-    /// The proposals that were lost, while all of them are.
+    /// If set, proposals are collected here instead of being submitted.
     pub proposals: Option<Vec<EntryChange>>,
 }
 
@@ -95,9 +98,9 @@ pub struct World {
     pub ledgers: Vec<Ledger>,
     pub senders: Vec<Sender>,
     pub readers: Vec<[Reader; STREAMS]>,
-    pub tickets: Ticket,
-    pub answers: BTreeMap<Ticket, Answer>,
-    /// Random faults happen.
+    pub last_request_id: RequestId,
+    pub responses: BTreeMap<RequestId, Response>,
+    /// Whether random faults are being injected.
     pub has_faults: bool,
     pub held: Held,
     pub counts: BTreeMap<&'static str, u64>,
@@ -105,7 +108,7 @@ pub struct World {
 }
 
 impl World {
-    /// Returns a world in which the first `nodes` machines have just started.
+    /// Creates a world in which the first `nodes` machines have just started.
     pub fn new(setup: Setup, nodes: usize, mut rng: Rng, is_traced: bool) -> Self {
         let mut world = Self {
             setup,
@@ -118,8 +121,8 @@ impl World {
             ledgers: PARTITIONS.all().map(|_| Ledger::default()).collect(),
             senders: Vec::new(),
             readers: PARTITIONS.all().map(|_| Default::default()).collect(),
-            tickets: 0,
-            answers: BTreeMap::new(),
+            last_request_id: 0,
+            responses: BTreeMap::new(),
             has_faults: false,
             held: Held::default(),
             counts: BTreeMap::new(),
@@ -127,13 +130,13 @@ impl World {
         };
         world.log(|| format!("{setup:?}"));
         (0..nodes).for_each(|machine| world.start(machine));
-        world.after(0, Event::Agree);
+        world.after(0, Event::StepConsensus);
         world
     }
 
     pub fn after(&mut self, delay: Millis, event: Event) {
         self.events += 1;
-        assert!(self.events < EVENTS_MAX, "an endless exchange of messages");
+        assert!(self.events < EVENTS_MAX, "too many events: message loop?");
         self.queue
             .insert((self.cluster.now + delay, self.events), event);
     }
@@ -148,9 +151,9 @@ impl World {
         *self.counts.entry(name).or_default() += 1;
     }
 
-    // ---- time ------------------------------------------------------------------------------------
+    // ---- time -----------------------------------------------------------------------------------
 
-    /// Handles events until a condition holds, for at most this time. Returns whether it holds.
+    /// Handles events until `is_done` returns true or `time` has elapsed. Returns false on timeout.
     pub fn run_until(&mut self, time: Millis, is_done: impl Fn(&Self) -> bool) -> bool {
         let deadline = self.cluster.now + time;
         while !is_done(self) {
@@ -170,7 +173,7 @@ impl World {
         self.run_until(time, |_| false);
     }
 
-    /// Runs until everything is at rest.
+    /// Runs until the cluster has converged. Panics if that takes more than 90 simulated seconds.
     #[track_caller]
     pub fn settle(&mut self) {
         let deadline = self.cluster.now + 90_000;
@@ -212,25 +215,25 @@ impl World {
                     self.end_phase(machine, phase);
                 }
             }
-            Event::Agree => self.agree(),
+            Event::StepConsensus => self.step_consensus(),
             Event::Sender(index) => self.send_next(index),
-            Event::Use if self.has_faults => {
-                self.use_somehow();
-                let delay = self.rng.below(self.setup.pace_ms / 2);
-                self.after(delay, Event::Use);
+            Event::RandomRequest if self.has_faults => {
+                self.random_request();
+                let delay = self.rng.below(self.setup.send_interval_ms / 2);
+                self.after(delay, Event::RandomRequest);
             }
-            Event::Fault if self.has_faults => self.fault(),
-            Event::Strike(machine) if self.has_faults => self.strike(machine),
-            Event::Use | Event::Fault | Event::Strike(_) => {}
+            Event::Fault if self.has_faults => self.inject_fault(),
+            Event::FailNode(machine) if self.has_faults => self.fail_node(machine),
+            Event::RandomRequest | Event::Fault | Event::FailNode(_) => {}
             Event::Start(machine) => self.start(machine),
             Event::Remount(machine) => self.remount(machine),
             Event::Reconnect(one, other) => self.reconnect(one, other),
         }
     }
 
-    // ---- processes -------------------------------------------------------------------------------
+    // ---- processes ------------------------------------------------------------------------------
 
-    /// Starts a process on a machine, unless it has one.
+    /// Starts a process on a machine, unless one is already running.
     pub fn start(&mut self, machine: usize) {
         let (now, disk) = (self.cluster.now, &mut self.disks[machine]);
         if self.cluster.nodes[machine].is_some() {
@@ -245,9 +248,9 @@ impl World {
         let directory = has_disk.then_some(disk.number.wrapping_add(machine as u64));
         let mut applicant = applicant(&node.id, Generation(now), directory);
         applicant.inherited = std::mem::take(&mut disk.tokens);
-        applicant.had_copies = node.slots.iter().any(|slot| slot.state.copy().is_some());
+        applicant.had_copies = node.slots.iter().any(|slot| slot.state.replica().is_some());
         if self.has_faults && self.rng.one_in(6) {
-            // At another address it cannot prove that the last process has stopped.
+            // With a new address, the node cannot prove that its previous process has stopped.
             applicant.resources.peer = now.to_string().into();
         }
         disk.tokens = applicant.tokens();
@@ -258,18 +261,18 @@ impl World {
         self.cluster.nodes[machine] = Some(node);
         PARTITIONS
             .all()
-            .for_each(|partition| self.check_named(partition));
+            .for_each(|partition| self.check_listed(partition));
     }
 
-    /// Ends the process of a machine, if it has one that has not just started.
-    pub fn stop(&mut self, machine: usize, ending: Ending) {
+    /// Stops the process on a machine, unless it started in this same millisecond.
+    pub fn stop(&mut self, machine: usize, stop_mode: StopMode) {
         let now = self.cluster.now;
-        // Two processes of one node differ in the time of their start.
+        // Processes are identified by their start time, so a successor must start later.
         let node = self.cluster.nodes[machine].take_if(|node| node.process.started_ms < now);
         if let Some(node) = node {
-            self.log(|| format!("n{machine} STOPS: {ending:?}"));
+            self.log(|| format!("n{machine} STOPS: {stop_mode:?}"));
             self.agreed.stop(&node.id);
-            self.leave_disk(machine, &node, ending);
+            self.stop_disk(machine, &node, stop_mode);
         }
     }
 
@@ -283,7 +286,8 @@ impl World {
         }
     }
 
-    /// Lets a process drain. It `restarts` as after SIGTERM if it has a disk, and else leaves for good.
+    /// Starts draining a process. If `restarts` is set and the node has a disk, it is expected
+    /// back, as after SIGTERM. Otherwise it leaves the cluster permanently.
     pub fn drain(&mut self, machine: usize, restarts: bool) {
         let node = self.cluster.nodes[machine].as_mut();
         if let Some(node) = node.filter(|node| node.phase == Phase::Running) {
@@ -301,12 +305,12 @@ impl World {
             node.phase = Phase::Leaving;
             self.agreed
                 .applicant_mut(&node.id)
-                .expect("it runs")
+                .expect("the node is running")
                 .is_leaving = !node.restarts;
             return;
         }
         let is_member = self.agreed.map().members.contains_key(&node.id);
-        self.stop(machine, Ending::Clean);
+        self.stop(machine, StopMode::Clean);
         self.count(if is_member {
             "drains of nodes that stay members"
         } else {
@@ -314,7 +318,7 @@ impl World {
         });
     }
 
-    // ---- links -----------------------------------------------------------------------------------
+    // ---- links ----------------------------------------------------------------------------------
 
     pub fn transmit(
         &mut self,
@@ -349,27 +353,28 @@ impl World {
         );
     }
 
-    /// Replaces the connection from one machine to another, and perhaps the one back. Both nodes are told.
+    /// Replaces the connection from `one` to `other`, and sometimes the reverse connection as well.
+    /// Both nodes are notified.
     pub fn reconnect(&mut self, one: usize, other: usize) {
-        let ways = [(one, other), (other, one)];
-        for (from, to) in ways.into_iter().take(1 + self.rng.index(2)) {
+        let directions = [(one, other), (other, one)];
+        for (from, to) in directions.into_iter().take(1 + self.rng.index(2)) {
             let link = &mut self.cluster.links[from][to];
             let straggles = self.has_faults && self.rng.one_in(2);
             link.straggle_ms = straggles.then(|| 1 + self.rng.below(4000));
             (link.connection, link.last_arrival) = (link.connection + 1, 0);
         }
-        for (from, to) in ways {
+        for (from, to) in directions {
             if let (Some(from), Some(to)) = (&self.cluster.nodes[from], &self.cluster.nodes[to]) {
                 self.after(0, Event::Input(to.process, Input::Connected(from.process)));
             }
         }
     }
 
-    // ---- the map ---------------------------------------------------------------------------------
+    // ---- the partition map ----------------------------------------------------------------------
 
-    fn agree(&mut self) {
+    fn step_consensus(&mut self) {
         let (now, delay) = (self.cluster.now, 10 + self.rng.below(100));
-        self.after(delay, Event::Agree);
+        self.after(delay, Event::StepConsensus);
         let time = Duration::from_millis(now);
         for news in self.agreed.step(time, unix_us(now), &self.cluster) {
             match &news {
@@ -388,31 +393,32 @@ impl World {
                         let old = before.entries.of(partition);
                         if old.version != after.entries.of(partition).version {
                             self.check_entry(partition, old, after);
-                            self.check_named(partition);
+                            self.check_listed(partition);
                         }
                     }
                 }
                 News::Founded { map, is_exact } => {
-                    self.log(|| format!("FOUNDED {:?}, exact: {is_exact}", map.stamp));
+                    self.log(|| format!("BOOTSTRAPPED {:?}, exact: {is_exact}", map.stamp));
                     if map.stamp.map.generation == 1 {
-                        // No node remembers an earlier cluster, so nothing is left to decide on.
+                        // No node remembers an earlier cluster, so the map cannot declare the loss
+                        // itself.
                         self.ledgers
                             .iter_mut()
-                            .for_each(|ledger| ledger.lose(map.stamp));
+                            .for_each(|ledger| ledger.record_loss(map.stamp));
                     } else {
                         self.count(if *is_exact {
                             "exact maps"
                         } else {
-                            "maps in doubt"
+                            "in-doubt maps"
                         });
                     }
                 }
             }
-            self.strike_after(&news);
+            self.maybe_fail_after(&news);
         }
         for machine in self.cluster.running() {
             let node = self.cluster.node_mut(machine);
-            let standing = self.agreed.standing(&node.id).expect("it runs");
+            let standing = self.agreed.standing(&node.id).expect("the node is running");
             let is_same = Arc::ptr_eq(&standing.map, &node.standing.map)
                 && standing.voters == node.standing.voters;
             node.standing.lease_until = standing.lease_until;
@@ -423,18 +429,18 @@ impl World {
         }
     }
 
-    /// Tells the partitions of a node what is new in its map, in its view, and about its majority.
-    fn update(&mut self, machine: usize, has_news: bool) {
+    /// Notifies a node's partitions of changes to its map, its view or its quorum status.
+    fn update(&mut self, machine: usize, has_changed: bool) {
         let now = self.cluster.now;
         let node = self.cluster.node_mut(machine);
-        let mut has_other_members = false;
+        let mut members_changed = false;
         let settings = (node.placement.replicas, node.placement.repair_after_ms);
-        if has_news || settings != (self.setup.replicas, self.setup.repair_after_ms) {
+        if has_changed || settings != (self.setup.replicas, self.setup.repair_after_ms) {
             let placement = Placement::new(node, &self.setup);
-            has_other_members = placement != node.placement;
+            members_changed = placement != node.placement;
             node.placement = placement;
         }
-        has_other_members |= node.had_majority != node.has_majority(now);
+        members_changed |= node.had_majority != node.has_majority(now);
         node.had_majority = node.has_majority(now);
         let map = Arc::clone(&node.standing.map);
         for partition in PARTITIONS.all() {
@@ -442,8 +448,8 @@ impl World {
                 self.cluster.node(machine).of(partition).entry(),
                 map.entries.of(partition),
             );
-            if has_other_members || !Arc::ptr_eq(old, entry) {
-                self.change(machine, partition, |state, step| state.update(step, entry));
+            if members_changed || !Arc::ptr_eq(old, entry) {
+                self.step(machine, partition, |state, step| state.update(step, entry));
             }
         }
     }
@@ -456,10 +462,10 @@ impl World {
         self.agreed.submit(now, &node.id, record, &self.cluster);
     }
 
-    // ---- the work of a node ----------------------------------------------------------------------
+    // ---- driving a node -------------------------------------------------------------------------
 
     fn tick(&mut self, machine: usize) {
-        if !self.cluster.works(machine) {
+        if !self.cluster.is_responsive(machine) {
             return;
         }
         let old = Arc::clone(&self.cluster.node(machine).view);
@@ -467,24 +473,24 @@ impl World {
             self.reconnect(machine, other);
         }
         let node = self.cluster.node(machine);
-        let has_news = !Arc::ptr_eq(&old, &node.view);
-        if has_news {
-            let live = node.rumours.iter().filter(|rumour| !rumour.is_down);
-            let live = live.map(|rumour| rumour.machine);
+        let has_changed = !Arc::ptr_eq(&old, &node.view);
+        if has_changed {
+            let live = node.rumors.iter().filter(|rumor| !rumor.is_down);
+            let live = live.map(|rumor| rumor.machine);
             self.log(|| format!("n{machine} sees {:?}", live.collect::<Vec<_>>()));
         }
-        self.update(machine, has_news);
+        self.update(machine, has_changed);
         for partition in PARTITIONS.all() {
             if self.cluster.node(machine).slots[partition.get()].is_active {
-                self.change(machine, partition, Partition::tick);
+                self.step(machine, partition, Partition::tick);
             }
-            if self.setup.ages {
+            if self.setup.has_expiry {
                 self.sweep(machine, partition);
             }
         }
         let now = self.cluster.now;
         for (from, partition) in self.cluster.node_mut(machine).transfers.take_stalled(now) {
-            self.change(machine, partition, |state, _| state.give_up_transfer(from));
+            self.step(machine, partition, |state, _| state.abort_transfer(from));
         }
         self.request_chunks(machine);
         let node = self.cluster.node(machine);
@@ -492,7 +498,7 @@ impl World {
         if node.phase == Phase::Leaving && !PARTITIONS.all().any(is_needed) {
             self.agreed
                 .applicant_mut(&node.id)
-                .expect("it runs")
+                .expect("the node is running")
                 .has_drained = !node.restarts;
             if self.agreed.has_left(&node.id) || node.restarts {
                 self.end_phase(machine, Phase::Leaving);
@@ -500,23 +506,23 @@ impl World {
         }
     }
 
-    /// Adds an input to the inbox of a process, which handles all of them unless it stands still.
+    /// Queues an input for a process, then handles everything queued unless the process is paused.
     fn deliver(&mut self, to: Process, input: Option<Input>) {
         let Some(machine) = self.cluster.find(to) else {
             return;
         };
         self.cluster.node_mut(machine).inbox.extend(input);
-        while self.cluster.works(machine)
+        while self.cluster.is_responsive(machine)
             && let Some(input) = self.cluster.node_mut(machine).inbox.pop_front()
         {
-            self.take_input(machine, input);
+            self.handle_input(machine, input);
             self.request_chunks(machine);
         }
     }
 
-    fn take_input(&mut self, machine: usize, input: Input) {
+    fn handle_input(&mut self, machine: usize, input: Input) {
         if !matches!(input, Input::Written) {
-            self.log(|| format!("n{machine} gets {input:?}"));
+            self.log(|| format!("n{machine} receives {input:?}"));
         }
         let now = self.cluster.now;
         let node = self.cluster.node_mut(machine);
@@ -526,32 +532,33 @@ impl World {
                 for partition in PARTITIONS.all() {
                     let slot = &self.cluster.node(machine).slots[partition.get()];
                     if slot.is_active || slot.state.is_owner() {
-                        self.change(machine, partition, |state, step| {
+                        self.step(machine, partition, |state, step| {
                             state.connected(step, peer);
                         });
                     }
                 }
             }
             Input::Message(partition, from, message) => {
-                if message.answers_fetch() {
-                    node.transfers.answered(now, from, partition, &message);
+                if message.is_fetch_response() {
+                    node.transfers
+                        .handle_response(now, from, partition, &message);
                     let kind = match message {
                         ReplicaMessage::Recalled(_) => RECALLED_BYTES,
                         _ => CHUNK_BYTES,
                     };
                     *self.counts.entry(kind).or_default() += message.size() as u64;
                 }
-                self.change(machine, partition, |state, step| {
+                self.step(machine, partition, |state, step| {
                     state.receive(step, from, message);
                 });
             }
-            Input::Request(ticket, partition, request) => {
-                self.serve(machine, partition, ticket, request);
+            Input::Request(request_id, partition, request) => {
+                self.serve(machine, partition, request_id, request);
             }
             Input::WantsChunk(partition, from, priority) => {
                 node.transfers.want(from, partition, priority);
             }
-            Input::Written => self.end_write(machine),
+            Input::Written => self.finish_write(machine),
         }
     }
 
@@ -560,7 +567,7 @@ impl World {
         while !self.held.chunks
             && let Some(request) = self.cluster.node_mut(machine).transfers.next_request(now)
         {
-            if !self.change(machine, request.partition, |state, step| {
+            if !self.step(machine, request.partition, |state, step| {
                 state.next_chunk(step, request.from)
             }) {
                 self.cluster.node_mut(machine).transfers.withdraw(request);
@@ -568,22 +575,23 @@ impl World {
         }
     }
 
-    /// Makes one step of a partition on a node, checks the invariants, and carries out the outputs.
-    pub fn change<R>(
+    /// Runs one step of a partition's state machine, checks the invariants, and handles the
+    /// outputs.
+    pub fn step<R>(
         &mut self,
         machine: usize,
         partition: PartitionId,
-        change: impl FnOnce(&mut Partition<Asker>, &mut Step<'_, Asker>) -> R,
+        change: impl FnOnce(&mut Partition<Waiter>, &mut Step<'_, Waiter>) -> R,
     ) -> R {
         let now = self.cluster.now;
         let node = self.cluster.node_mut(machine);
         let moment = node.moment(now, self.setup.chunk_bytes);
         let mut step = Step::new(node.placement.members(partition, moment));
         let slot = &mut node.slots[partition.get()];
-        let served = |state: &Partition<Asker>| {
+        let served = |state: &Partition<Waiter>| {
             state
                 .served()
-                .map(|(copy, committed)| copy.history().position(committed))
+                .map(|(replica, committed)| replica.history().position(committed))
         };
         let before = served(&slot.state);
         let result = change(&mut slot.state, &mut step);
@@ -591,51 +599,51 @@ impl World {
         let outputs = step.out;
         if !slot
             .state
-            .copy()
-            .is_some_and(|copy| copy.is_complete() && Some(copy.end()) == slot.compared)
+            .replica()
+            .is_some_and(|replica| replica.is_complete() && Some(replica.end()) == slot.compared)
         {
             slot.compared = None;
         }
-        if let Some((copy, committed)) = slot
+        if let Some((replica, committed)) = slot
             .state
             .served()
             .filter(|_| served(&slot.state) != before)
         {
-            self.ledgers[partition.get()].commit(node.standing.map.stamp, copy, committed);
+            self.ledgers[partition.get()].commit(node.standing.map.stamp, replica, committed);
         }
-        self.check_named(partition);
+        self.check_listed(partition);
         for output in outputs {
-            self.carry_out(machine, partition, output);
+            self.handle_output(machine, partition, output);
         }
-        self.begin_write(machine);
+        self.start_write(machine);
         result
     }
 
-    fn carry_out(&mut self, machine: usize, partition: PartitionId, output: Output<Asker>) {
+    fn handle_output(&mut self, machine: usize, partition: PartitionId, output: Output<Waiter>) {
         let me = self.cluster.node(machine).process;
         match output {
             Output::Send { to, message } => self.transmit(machine, to, partition, message),
             Output::Acknowledge {
                 to,
                 message,
-                is_just_filled,
+                completes_backfill,
             } => {
-                let must_wait = is_just_filled || self.setup.storage == Storage::Strict;
-                self.await_disk(machine, partition, Waiting::Ack(to, message), must_wait);
+                let must_wait = completes_backfill || self.setup.storage == Storage::Strict;
+                self.await_disk(machine, partition, DiskStep::Ack(to, message), must_wait);
             }
             Output::AwaitDisk(position) => {
-                self.await_disk(machine, partition, Waiting::Own(position), true);
+                self.await_disk(machine, partition, DiskStep::Own(position), true);
             }
             Output::Flush {
                 to,
                 attempt,
                 offset,
             } => {
-                let answer = ReplicaMessage::Flushed { attempt, offset };
+                let response = ReplicaMessage::Flushed { attempt, offset };
                 self.await_disk(
                     machine,
                     partition,
-                    Waiting::Flushed(to.unwrap_or(me), answer),
+                    DiskStep::Flushed(to.unwrap_or(me), response),
                     true,
                 );
             }
@@ -646,10 +654,10 @@ impl World {
                 }
                 let (unix_us, all) = (unix_us(self.cluster.now), vec![change]);
                 self.submit(machine, Record::Entries(EntryChanges { unix_us, all }));
-                self.strike_perhaps(machine);
+                self.maybe_fail_node(machine);
             }
             Output::WantsChunk(from, priority) => {
-                let delay = self.rng.below(self.setup.copying_ms);
+                let delay = self.rng.below(self.setup.chunk_delay_ms);
                 self.after(
                     delay,
                     Event::Input(me, Input::WantsChunk(partition, from, priority)),
@@ -662,10 +670,10 @@ impl World {
                 ..
             } => {
                 let outcome = outcomes[0];
-                self.answer(machine, partition, to, Answer { outcome, copies });
+                self.respond(machine, partition, to, Response { outcome, copies });
             }
             Output::Serving => self.log(|| format!("{partition:?} n{machine} OPENS")),
-            Output::Committed(_) | Output::Silent(_) => {}
+            Output::Committed(_) | Output::Unresponsive(_) => {}
         }
     }
 }
