@@ -1,4 +1,5 @@
-//! The partition map of the simulated cluster: gives each node its standing, and records the losses that are decided.
+//! Drives the model of the Raft log, delivers the resulting partition map to each node, and records
+//! the losses that the map declares.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::node::{Machine, Process};
 use super::scenario::{MS, Scenario};
 use super::world::{Event, Pid, World};
 
-/// The decision that a partition begins again from what is left of it.
+/// An unclean recovery: the map's decision to resume a partition from whatever data survived.
 #[derive(Debug, Clone, Copy)]
 pub struct Loss {
     /// The first epoch after the loss.
@@ -27,22 +28,26 @@ pub struct Loss {
     pub decided_at: u64,
 }
 
-/// The agreed log, and what the checks need of its past. The log has the time of the wall clock, because the clock of a node shows
-/// zero before the simulation begins.
-pub struct Agreement {
+/// The modeled Raft log, plus the parts of its history that the checks need.
+///
+/// The log runs on wall-clock time, because the zero point of a node's clock precedes the start of
+/// the simulation.
+pub struct Consensus {
     pub log: Agreed,
     losses: BTreeMap<PartitionId, Vec<Loss>>,
-    /// A generation was founded from a map that may lack records. That marks all partitions as lost.
+    /// Whether a generation was bootstrapped from an in-doubt map, which marks every partition as
+    /// lost.
     was_in_doubt: bool,
-    /// The copies that owners have proposed, by the partition and the version of its entry.
+    /// The replica sets that owners have proposed, by partition and entry version.
     proposed: BTreeMap<(PartitionId, u64), Vec<ProposedCopy>>,
-    /// Until this time the map of some node had fewer than three members that stay. `u64::MAX` while that lasts.
+    /// The last time that any node's map had fewer than three members that were not leaving, or
+    /// `u64::MAX` while that is still the case.
     pub small_until: u64,
-    /// The coordinator crashes at its next decision, and starts again after this time.
+    /// If set, the coordinator crashes at its next decision and restarts after this delay.
     pub crash_at_decision: Option<u64>,
 }
 
-impl Agreement {
+impl Consensus {
     pub fn new(scenario: &Scenario, seed: u64) -> Self {
         let mut log = Agreed::new(seed);
         log.min_members = scenario.nodes;
@@ -59,7 +64,7 @@ impl Agreement {
     }
 }
 
-/// The world as the agreed log sees it.
+/// The view of the world that the log model needs.
 struct Cluster<'a> {
     machines: &'a [Machine],
     blocked: &'a BTreeSet<(usize, usize)>,
@@ -68,7 +73,7 @@ struct Cluster<'a> {
 impl Cluster<'_> {
     fn process(&self, node: &NodeId) -> &Process {
         let process = self.machines[machine_of(node)].process.as_ref();
-        process.expect("the log asks only about running nodes")
+        process.expect("the log only queries running nodes")
     }
 }
 
@@ -87,15 +92,15 @@ impl Surroundings for Cluster<'_> {
 }
 
 impl World {
-    /// Lets the agreed log do what is due, and gives the nodes what they have learnt from it.
-    pub fn agree(&mut self) {
+    /// Advances the log model, delivers its results to the nodes, and schedules the next step.
+    pub fn step_consensus(&mut self) {
         let cluster = Cluster {
             machines: &self.machines,
             blocked: &self.blocked,
         };
         let now = Duration::from_micros(self.clock.unix_us());
-        for news in self.agreement.log.step(now, self.clock.unix_us(), &cluster) {
-            self.note_news(news);
+        for event in self.consensus.log.step(now, self.clock.unix_us(), &cluster) {
+            self.handle_consensus_event(event);
         }
         for pid in self.pids() {
             self.apply_standing(pid);
@@ -105,18 +110,18 @@ impl World {
             process.standing.incarnation.is_some()
                 && members.filter(|member| !member.is_leaving).count() < 3
         });
-        let small_until = &mut self.agreement.small_until;
+        let small_until = &mut self.consensus.small_until;
         *small_until = if is_small {
             u64::MAX
         } else {
             (*small_until).min(self.now)
         };
         let after = self.rng.random_range(10 * MS..50 * MS);
-        self.after(after, Event::Agree);
+        self.after(after, Event::StepConsensus);
     }
 
     fn apply_standing(&mut self, pid: Pid) {
-        let standing = self.agreement.log.standing(&node_id(pid.machine));
+        let standing = self.consensus.log.standing(&node_id(pid.machine));
         let (Some(standing), Some(process)) = (standing, &mut self.machines[pid.machine].process)
         else {
             return;
@@ -126,27 +131,27 @@ impl World {
         }
         if process.standing.map.stamp != standing.map.stamp {
             let index = standing.map.stamp.index;
-            self.trace.say(format_args!("{pid:?} has the map {index}"));
+            self.trace.log(format_args!("{pid:?} applies map {index}"));
         }
         process.standing = standing.clone();
         process.router.apply_standing(standing.clone());
         self.touch(pid);
     }
 
-    fn note_news(&mut self, news: News) {
-        match news {
-            News::Elected(node) => self.trace.say(format_args!("== {node} is the coordinator")),
+    fn handle_consensus_event(&mut self, event: News) {
+        match event {
+            News::Elected(node) => self.trace.log(format_args!("== {node} is the coordinator")),
             News::Decided(_) => {
-                if let Some(restart) = self.agreement.crash_at_decision.take() {
+                if let Some(restart) = self.consensus.crash_at_decision.take() {
                     self.crash_coordinator(restart);
                 }
             }
             News::Founded { map, is_exact } => {
-                self.trace.say(format_args!(
-                    "== {:?} is founded, exact: {is_exact}",
+                self.trace.log(format_args!(
+                    "== {:?} is bootstrapped, exact: {is_exact}",
                     map.stamp
                 ));
-                self.agreement.was_in_doubt |= !is_exact && map.stamp.map.generation > 1;
+                self.consensus.was_in_doubt |= !is_exact && map.stamp.map.generation > 1;
             }
             News::Applied {
                 record,
@@ -157,30 +162,30 @@ impl World {
                 if let Some(change) = change {
                     let index = after.stamp.index;
                     self.trace
-                        .say(format_args!("== map {index}: {change}: {record:?}"));
-                    self.note_losses(&before, &after);
+                        .log(format_args!("== map {index}: {change}: {record:?}"));
+                    self.record_losses(&before, &after);
                 }
             }
         }
     }
 
-    fn note_losses(&mut self, before: &PartitionMap, after: &PartitionMap) {
+    fn record_losses(&mut self, before: &PartitionMap, after: &PartitionMap) {
         for id in self.rings.partitions.all() {
             let (old, new) = (before.entries.of(id), after.entries.of(id));
             let Some(epoch) = new.loss.filter(|_| new.loss != old.loss) else {
                 continue;
             };
             let decided_at = self.now;
-            let losses = self.agreement.losses.entry(id).or_default();
+            let losses = self.consensus.losses.entry(id).or_default();
             losses.push(Loss { epoch, decided_at });
-            if self.scenario.careful && !self.agreement.was_in_doubt {
+            if self.scenario.lossless && !self.consensus.was_in_doubt {
                 self.ledger
-                    .fail(format!("a needless loss of {id:?}: {old:?}"));
+                    .fail(format!("unnecessary loss of {id:?}: {old:?}"));
             }
         }
     }
 
-    /// Submits what the partitions of a node have proposed.
+    /// Submits the pending proposals of a node's partitions.
     pub fn submit_proposals(&mut self, pid: Pid) {
         let process = self.process(pid);
         let Some(record) = process.and_then(|process| process.router.cluster.take_proposals())
@@ -191,7 +196,7 @@ impl World {
             for change in &changes.all {
                 if let EntryChangeKind::Name(copies) = &change.kind {
                     let key = (change.partition, change.version);
-                    self.agreement.proposed.insert(key, copies.clone());
+                    self.consensus.proposed.insert(key, copies.clone());
                 }
             }
         }
@@ -200,69 +205,75 @@ impl World {
             blocked: &self.blocked,
         };
         let now = Duration::from_micros(self.clock.unix_us());
-        self.agreement
+        self.consensus
             .log
             .submit(now, &node_id(pid.machine), record, &cluster);
     }
 
-    /// Returns the losses of a stream's partition, the oldest first.
+    /// Returns the losses of a stream's partition, oldest first.
     pub fn losses(&self, stream: Target) -> &[Loss] {
         let losses = self
-            .agreement
+            .consensus
             .losses
             .get(&self.rings.partition(&stream.key()));
         losses.map_or(&[], Vec::as_slice)
     }
 
-    /// Returns true if a loss of a stream's partition was decided at some time from `since` on.
+    /// Returns whether a loss of the stream's partition was declared at or after `since`.
     pub fn is_lost_since(&self, stream: Target, since: u64) -> bool {
         let last = self.losses(stream).last();
         last.is_some_and(|loss| loss.decided_at >= since)
     }
 
-    /// Returns the number of losses that a stream had up to an epoch. All epochs with the same number have one history.
+    /// Returns the number of losses that a stream had suffered by `epoch`. Epochs with the same
+    /// count share one history.
     pub fn losses_until(&self, stream: Target, epoch: EpochId) -> usize {
         self.losses(stream)
             .partition_point(|loss| loss.epoch <= epoch)
     }
 
-    /// Passes the copy of a stream's partition and its last committed offset to `look`, if the map's owner has opened it.
+    /// Calls `inspect` with the owner of a stream's partition, its replica and its committed
+    /// offset.
+    ///
+    /// Returns `None` if the owner listed in the map has not opened the partition.
     pub fn served<R>(
         &self,
         stream: &StreamKey,
-        look: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
+        inspect: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
     ) -> Option<R> {
-        self.served_partition(self.rings.partition(stream), look)
+        self.served_partition(self.rings.partition(stream), inspect)
     }
 
     fn served_partition<R>(
         &self,
         id: PartitionId,
-        look: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
+        inspect: impl FnOnce(&Process, &PartitionLog, Offset) -> R,
     ) -> Option<R> {
-        let entry = self.agreement.log.map().entries.of(id);
+        let entry = self.consensus.log.map().entries.of(id);
         let incarnation = entry.owner?.incarnation;
         let owner = self
             .processes()
             .find(|process| process.standing.incarnation == Some(incarnation))?;
         owner.router.look_at(id, |partition| {
-            let (copy, committed) = partition.served()?;
-            (partition.entry().epoch == entry.epoch).then(|| look(owner, copy, committed))
+            let (replica, committed) = partition.served()?;
+            (partition.entry().epoch == entry.epoch).then(|| inspect(owner, replica, committed))
         })
     }
 
-    /// Returns true if there is a coordinator, each partition is open, and no node drains.
+    /// Returns whether there is a coordinator, every partition is open, and no node is draining.
     pub fn has_recovered(&self) -> bool {
         let mut partitions = self.rings.partitions.all();
-        self.agreement.log.coordinator().is_some()
+        self.consensus.log.coordinator().is_some()
             && partitions.all(|id| self.served_partition(id, |_, _, _| ()).is_some())
             && self.processes().all(|process| !process.me().draining)
     }
 
-    /// Returns true if the other nodes have a majority of the voters and, if the copies of these nodes `are_gone`, an in-sync copy
-    /// of each partition. That must also hold after the proposals that are on their way.
-    pub fn does_without(&self, hit: &[Pid], are_gone: bool) -> bool {
-        let log = &self.agreement.log;
+    /// Returns whether the cluster would survive a crash of the nodes in `hit`.
+    ///
+    /// The remaining nodes must form a quorum. If the crash `loses_data`, they must also hold an
+    /// in-sync replica of every partition, both now and after any pending proposal is applied.
+    pub fn survives_without(&self, hit: &[Pid], loses_data: bool) -> bool {
+        let log = &self.consensus.log;
         let others = self
             .processes()
             .filter(|process| !hit.contains(&process.pid));
@@ -273,14 +284,15 @@ impl World {
             .voters()
             .filter(|voter| others.contains_key(&machine_of(voter)));
         let stays = |incarnation: Incarnation| others.values().any(|other| *other == incarnation);
-        let keeps_copy = |id: PartitionId| {
+        let keeps_replica = |id: PartitionId| {
             let entry = log.map().entries.of(id);
-            let proposed = self.agreement.proposed.get(&(id, entry.version));
-            let is_heir = |copy: &ProposedCopy| copy.first == 0 && stays(copy.incarnation);
-            entry.in_sync().any(|copy| stays(copy.incarnation))
-                && proposed.is_none_or(|copies| copies.iter().any(is_heir))
+            let proposed = self.consensus.proposed.get(&(id, entry.version));
+            let survives =
+                |replica: &ProposedCopy| replica.first == 0 && stays(replica.incarnation);
+            entry.in_sync().any(|replica| stays(replica.incarnation))
+                && proposed.is_none_or(|copies| copies.iter().any(survives))
         };
         2 * votes.count() > log.voters().count()
-            && (!are_gone || self.rings.partitions.all().all(keeps_copy))
+            && (!loses_data || self.rings.partitions.all().all(keeps_replica))
     }
 }

@@ -1,4 +1,5 @@
-//! Reads what the archive has got from the feed: for changes of dropped messages, and for pages.
+//! Serves reads from the simulated archive, which is built from the event feed: lookups of messages
+//! that a stream has dropped, and history pages.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -26,10 +27,12 @@ fn latest(stream: &StreamKey, count: usize) -> PageQuery {
     }
 }
 
-/// Reads the page of five messages around one, as a node does. Returns their ids, the newest first, as `rows` are.
+/// Reads the five-message page around `target` the way a node would. Returns the message IDs newest
+/// first, in the same order as `rows`.
 fn read_around(
     stream: &StreamKey,
-    (served, sent): (&Served<'_>, &SentMarks),
+    served: &Served<'_>,
+    sent: &SentMarks,
     rows: &[MessageRecord],
     target: &MessageRecord,
 ) -> Vec<String> {
@@ -57,27 +60,31 @@ fn read_around(
         .collect()
 }
 
-/// Compares the pages around some messages with the whole history. Describes the first one that differs.
-fn wrong_page_around(
+/// Compares the pages around a sample of messages with the full history, and describes the first
+/// mismatch.
+fn page_around_mismatch(
     stream: &StreamKey,
-    owner: (&Served<'_>, &SentMarks),
+    served: &Served<'_>,
+    sent: &SentMarks,
     rows: &[MessageRecord],
 ) -> Option<String> {
-    let all = read_pages(stream, owner, rows, 100_000);
+    let all = read_pages(stream, served, sent, rows, 100_000);
     rows.iter().step_by(rows.len() / 8 + 1).find_map(|target| {
         let id = target.message.id();
         let first = all.iter().position(|other| other == id)?.saturating_sub(2);
-        let right = &all[first..all.len().min(first + 5)];
-        let found = read_around(stream, owner, rows, target);
-        (found != right)
-            .then(|| format!("the page of {stream:?} around {id} is {found:?}, not {right:?}"))
+        let expected = &all[first..all.len().min(first + 5)];
+        let found = read_around(stream, served, sent, rows, target);
+        (found != expected)
+            .then(|| format!("the page of {stream:?} around {id} is {found:?}, not {expected:?}"))
     })
 }
 
-/// Reads all pages of this size. Returns the ids of their messages, the newest first, as `rows` are.
+/// Pages through a stream, `count` messages at a time. Returns the message IDs newest first, in the
+/// same order as `rows`.
 fn read_pages(
     stream: &StreamKey,
-    (served, sent): (&Served<'_>, &SentMarks),
+    served: &Served<'_>,
+    sent: &SentMarks,
     rows: &[MessageRecord],
     count: usize,
 ) -> Vec<String> {
@@ -107,20 +114,20 @@ fn read_pages(
 }
 
 impl World {
-    /// Finds the targets of changes for a node.
-    pub fn answer_lookups(&mut self, pid: Pid) {
+    /// Serves a node's pending lookups for messages that a client wants to change.
+    pub fn serve_lookups(&mut self, pid: Pid) {
         let archive = &self.backends[Consumer::Archive as usize];
         let Some(process) = &mut self.machines[pid.machine].process else {
             return;
         };
         while let Ok(request) = process.archive_requests.try_recv() {
             let ArchiveRequest::Lookup(lookup) = request else {
-                panic!("no client asks for the latest messages");
+                panic!("no simulated client requests the latest messages");
             };
             let (stream, id) = (&lookup.stream, lookup.target.id());
             let unarchived = process.router.read_served(stream, |served, _| {
-                // As in a node, what is not committed counts, too.
-                let mut records = served.copy.unarchived(stream, u64::MAX);
+                // Include uncommitted messages, as a real node does.
+                let mut records = served.replica.unarchived(stream, u64::MAX);
                 records.find(|record| record.message.id() == id).cloned()
             });
             let row = archive
@@ -130,22 +137,23 @@ impl World {
             let target = match unarchived {
                 Err(_) => Err(Outcome::Busy),
                 Ok(Some(record)) => Ok(record),
-                Ok(None) if !self.calm && self.now < archive.away_until => {
+                Ok(None) if !self.calm && self.now < archive.down_until => {
                     Err(Outcome::Unreachable)
                 }
                 Ok(None) => row.cloned().ok_or(Outcome::NotFound),
             };
             if target.is_ok() {
-                self.chat.note_amendment(stream, id);
+                self.chat.record_amendment(stream, id);
             }
             process.router.take_target(stream, lookup.change, target);
         }
     }
 
-    /// Checks that small pages, and those around a message, have the same messages as one large page, each once.
+    /// Checks that small pages and pages around a message agree with a single large page, and that
+    /// no message appears twice.
     pub fn check_archive_pages(&mut self) {
-        for (stream, told) in &self.backends[Consumer::Archive as usize].streams {
-            let mut rows: Vec<_> = told.messages.values().cloned().collect();
+        for (stream, consumed) in &self.backends[Consumer::Archive as usize].streams {
+            let mut rows: Vec<_> = consumed.messages.values().cloned().collect();
             rows.sort_unstable_by_key(|row| Reverse(row.sort_key()));
             for process in self
                 .machines
@@ -153,13 +161,13 @@ impl World {
                 .filter_map(|machine| machine.process.as_ref())
             {
                 let around = process.router.read_served(stream, |served, sent| {
-                    wrong_page_around(stream, (served, sent), &rows)
+                    page_around_mismatch(stream, served, sent, &rows)
                 });
-                if let Ok(Some(wrong)) = around {
-                    return self.ledger.fail(wrong);
+                if let Ok(Some(violation)) = around {
+                    return self.ledger.fail(violation);
                 }
                 let read = process.router.read_served(stream, |served, sent| {
-                    [3, 100_000].map(|count| read_pages(stream, (served, sent), &rows, count))
+                    [3, 100_000].map(|count| read_pages(stream, served, sent, &rows, count))
                 });
                 if let Ok([small, large]) = read
                     && (small != large || BTreeSet::from_iter(&large).len() < large.len())
@@ -169,18 +177,19 @@ impl World {
                         .zip(&large)
                         .take_while(|(one, other)| one == other)
                         .count();
-                    let [last, found, right] = [
+                    let [last, found, expected] = [
                         large.get(same.wrapping_sub(1)),
                         small.get(same),
                         large.get(same),
                     ]
                     .map(|id| {
-                        told.messages
+                        consumed
+                            .messages
                             .get(id?)
                             .map(|record| (id, record.position, record.version))
                     });
                     return self.ledger.fail(format!(
-                        "pages of {stream:?} have {found:?} for {right:?}, after {last:?}"
+                        "pages of {stream:?} contain {found:?} instead of {expected:?} after {last:?}"
                     ));
                 }
             }

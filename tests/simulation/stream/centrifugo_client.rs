@@ -1,7 +1,11 @@
-//! A client of Centrifugo's protocol, in JSON. It does what Centrifugo's libraries do, which are not written in Rust: it keeps a
-//! position for each channel, recovers from there after a break, and subscribes again when it is told to.
+//! A client for Centrifugo's JSON protocol.
 //!
-//! It only reads. These clients give their messages no ids, so the ledger could not tell a repeat from a new message.
+//! The Centrifugo SDKs are not written in Rust, so this module imitates them: it tracks a position
+//! for each channel, recovers from that position after a disconnect, and resubscribes when the
+//! server asks it to.
+//!
+//! The client only reads. The SDKs do not assign IDs to their messages, so the ledger could not
+//! distinguish a retry from a new message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,34 +24,35 @@ use super::scenario::{MS, SECOND};
 use super::socket::{Received, handshake};
 use super::world::{Event, World};
 
-/// A client without an answer to `connect` tries again after this time.
+/// How long a client waits for the reply to `connect` before it reconnects.
 const CONNECT_TIMEOUT: u64 = 8 * SECOND;
-/// The wait before the next connection.
+/// The delay before reconnecting.
 const RECONNECT_AFTER: Range<u64> = 100 * MS..500 * MS;
-/// The id of the command `connect`.
+/// The ID of the `connect` command, which is always the first on a connection.
 const CONNECT: u64 = 1;
-/// The code of an `unsubscribe` after which the subscription begins again.
+/// The `unsubscribe` code that asks the client to resubscribe.
 const RESUBSCRIBE: u64 = 2500;
 
-/// The library in one run of a program.
+/// The SDK's state, which lasts until the app stops.
 #[derive(Default)]
 pub struct CentrifugoClient {
-    /// The positions in the channels that the node subscribes the client to: its inbox and its conversations.
+    /// Positions in the server-side subscriptions: the user's inbox and conversations.
     server_side: BTreeMap<Target, Position>,
-    /// The rooms that the program has subscribed to, with their positions once they have one.
-    own: BTreeMap<usize, Option<Position>>,
+    /// The rooms that the app has subscribed to, each with its position once that is known.
+    client_side: BTreeMap<usize, Option<Position>>,
     session: Session,
 }
 
-/// What ends with a connection.
+/// Per-connection state.
 #[derive(Default)]
 struct Session {
     commands: u64,
-    /// The rooms of the commands `subscribe` that have no reply yet.
+    /// The room of each pending `subscribe` command, by command ID.
     subscribing: BTreeMap<u64, usize>,
-    /// The rooms of the commands `unsubscribe` that have no reply yet.
+    /// The room of each pending `unsubscribe` command, by command ID.
     unsubscribing: BTreeMap<u64, usize>,
-    /// Server-side subscriptions that have ended only to begin again at another position.
+    /// Server-side subscriptions that the node has ended in order to restart them at a new
+    /// position.
     moving: BTreeSet<Target>,
 }
 
@@ -66,7 +71,7 @@ fn stream_of(channel: &str) -> Target {
     }
 }
 
-/// Returns where a subscription begins. The protocol leaves out an offset of 0.
+/// Returns the start position of a subscription. The protocol omits an offset of 0.
 fn start_of(subscription: &Value) -> Option<Position> {
     Some(Position {
         epoch: EpochId::parse(subscription["epoch"].as_str()?)?,
@@ -82,15 +87,18 @@ impl World {
     fn centrifugo_client(&mut self, client: usize) -> &mut CentrifugoClient {
         match &mut self.clients[client].library {
             Some(Library::Centrifugo(library)) => library,
-            Some(Library::Rust(_)) | None => panic!("client {client} has no such library"),
+            Some(Library::Rust(_)) | None => {
+                panic!("client {client} is not running a Centrifugo SDK")
+            }
         }
     }
 
-    /// Connects if there is no connection, and repeats the subscriptions that have failed.
+    /// Connects if necessary, and retries failed subscriptions.
     pub fn run_centrifugo_client(&mut self, client: usize) {
         let Some(&id) = self.clients[client].connections.first() else {
             self.centrifugo_client(client).session = Session::default();
-            // These clients follow no redirects, so they stay at the node that a load balancer chooses.
+            // The SDKs do not follow redirects, so they stay on whichever node the load balancer
+            // picks.
             let machine = self
                 .pids()
                 .choose(&mut self.rng)
@@ -104,24 +112,29 @@ impl World {
         };
         if self.connections[id].observed.session.is_some() {
             self.subscribe_all(id);
-        } else if self.now > self.connections[id].made_at + CONNECT_TIMEOUT {
+        } else if self.now > self.connections[id].created_at + CONNECT_TIMEOUT {
             self.close(id);
         }
     }
 
-    /// Subscribes to a room, from a position or from now on. [`Self::take_join_outcome`] tells the program of the first outcome.
+    /// Subscribes to a room, either from `since` or for new messages only. The app receives the
+    /// result through [`Self::handle_join_outcome`].
     pub fn subscribe(&mut self, client: usize, room: usize, since: Option<Position>) {
-        self.centrifugo_client(client).own.insert(room, since);
+        self.centrifugo_client(client)
+            .client_side
+            .insert(room, since);
     }
 
-    /// Ends the subscription to a room.
+    /// Unsubscribes from a room.
     pub fn unsubscribe(&mut self, client: usize, room: usize) {
-        self.centrifugo_client(client).own.remove(&room);
+        self.centrifugo_client(client).client_side.remove(&room);
         if let Some(id) = self.welcomed_connection(client) {
             let channel = channel_of(Target::Room(room));
             let command = self.command(id, "unsubscribe", json!({"channel": channel}));
             let session = &mut self.centrifugo_client(client).session;
-            session.subscribing.retain(|_, asked| *asked != room);
+            session
+                .subscribing
+                .retain(|_, pending_room| *pending_room != room);
             session.unsubscribing.insert(command, room);
             self.connections[id]
                 .observed
@@ -141,9 +154,11 @@ impl World {
 
     fn subscribe_all(&mut self, id: usize) {
         let client = self.connections[id].client;
-        for (room, since) in self.centrifugo_client(client).own.clone() {
+        for (room, since) in self.centrifugo_client(client).client_side.clone() {
             let subscribing = &self.centrifugo_client(client).session.subscribing;
-            if subscribing.values().any(|asked| *asked == room)
+            if subscribing
+                .values()
+                .any(|pending_room| *pending_room == room)
                 || self.connections[id].observed.rooms.contains_key(&room)
             {
                 continue;
@@ -158,22 +173,27 @@ impl World {
         }
     }
 
-    /// Handles what has arrived on a connection.
+    /// Handles input from a connection.
     pub fn centrifugo_client_receives(&mut self, id: usize, received: &Received) {
         match received {
             Received::Upgrade => self.send_connect(id),
             Received::Text(text) => {
                 for line in text.lines() {
                     if !self.connections[id].has_ended {
-                        self.take_reply(id, &serde_json::from_str(line).expect("a reply is JSON"));
+                        self.handle_reply(
+                            id,
+                            &serde_json::from_str(line).expect("a reply is JSON"),
+                        );
                     }
                 }
             }
-            // After the other codes a library gives up.
+            // The SDKs reconnect only after these close codes.
             Received::Close(1012 | 1013 | 3005 | 3010)
             | Received::Rejection { status: 503, .. }
             | Received::End => {}
-            other => self.wrong(id, "an unexpected end", &format!("{other:?}").into()),
+            other => {
+                self.fail_connection(id, "an unexpected disconnect", &format!("{other:?}").into())
+            }
         }
         if self.connections[id].has_ended {
             let backoff = self.rng.random_range(RECONNECT_AFTER);
@@ -190,7 +210,8 @@ impl World {
         let subs: Map<_, _> = subs
             .map(|(stream, position)| (channel_of(stream), recovery_from(position)))
             .collect();
-        // The node gives the library for JavaScript a new position by pushes, and tells that for Swift to connect again.
+        // The node moves the JavaScript SDK to a new position with pushes, but makes the Swift SDK
+        // reconnect. Exercise both paths.
         let name = if client.is_multiple_of(2) {
             "js"
         } else {
@@ -200,12 +221,12 @@ impl World {
         self.command(id, "connect", connect);
     }
 
-    fn take_reply(&mut self, id: usize, reply: &Value) {
+    fn handle_reply(&mut self, id: usize, reply: &Value) {
         let client = self.connections[id].client;
         let session = &mut self.centrifugo_client(client).session;
         match reply["id"].as_u64() {
             Some(CONNECT) if reply["error"].is_null() => self.connected(id, &reply["connect"]),
-            // The node closes the connection.
+            // The connect failed, and the node will close the connection.
             Some(CONNECT) => {}
             Some(command) => {
                 if let Some(room) = session.subscribing.remove(&command) {
@@ -215,27 +236,29 @@ impl World {
                 }
             }
             None if reply["push"].is_null() => {
-                // A ping. Its answer acknowledges the inbox.
-                self.note_ack(client);
+                // This is a ping. The pong also acknowledges the inbox.
+                self.record_ack(client);
                 self.write_texts(id, &["{}"]);
             }
-            None => self.take_push(id, &reply["push"]),
+            None => self.handle_push(id, &reply["push"]),
         }
     }
 
     fn connected(&mut self, id: usize, result: &Value) {
         let client = self.connections[id].client;
         let inbox = Target::User(self.clients[client].user);
-        let of_inbox = &result["subs"][channel_of(inbox)];
-        let recovered = (of_inbox["was_recovering"] == true).then(|| of_inbox["recovered"] == true);
-        // An inbox that is unavailable is listed at the client's own position.
-        let is_served = recovered.is_some() || self.connections[id].observed.came_with.is_none();
-        let start = start_of(of_inbox).filter(|_| is_served);
+        let inbox_sub = &result["subs"][channel_of(inbox)];
+        let recovered =
+            (inbox_sub["was_recovering"] == true).then(|| inbox_sub["recovered"] == true);
+        // If the inbox is unavailable, the node echoes the client's own position.
+        let is_served =
+            recovered.is_some() || self.connections[id].observed.resume_position.is_none();
+        let start = start_of(inbox_sub).filter(|_| is_served);
         self.observe_welcome(id, &result["client"], start, recovered, result);
         if recovered == Some(false) {
-            self.take_gap(client, inbox);
+            self.handle_gap(client, inbox);
         }
-        // A library forgets the channels that the answer lacks.
+        // The SDKs drop server-side subscriptions that the reply does not list.
         let before = std::mem::take(&mut self.centrifugo_client(client).server_side);
         for (channel, subscription) in result["subs"].as_object().into_iter().flatten() {
             let (stream, Some(start)) = (stream_of(channel), start_of(subscription)) else {
@@ -245,18 +268,19 @@ impl World {
                 .server_side
                 .insert(stream, start);
             if let Target::Room(room) = stream {
-                // A user who is added again while it connects gets a new subscription, which recovers nothing.
+                // A user who is re-added while connecting receives a new subscription, which
+                // recovers nothing.
                 let is_added = subscription["was_recovering"] != true
-                    && !self.is_known_member(client, room, self.connections[id].made_at);
+                    && !self.is_known_member(client, room, self.connections[id].created_at);
                 if let Some(&since) = before.get(&stream).filter(|_| !is_added) {
                     let recovered = subscription["recovered"] == true;
-                    self.check_recovered(id, stream, (since, start), recovered, subscription);
+                    self.check_recovered(id, stream, since, start, recovered, subscription);
                 }
                 if subscription["recovered"] != true {
                     self.begin_view(client, room, true);
                 }
             }
-            self.take_recovered(id, stream, subscription);
+            self.handle_recovered(id, stream, subscription);
         }
         self.subscribe_all(id);
     }
@@ -265,40 +289,43 @@ impl World {
         let (client, result) = (self.connections[id].client, &reply["subscribe"]);
         let Some(start) = start_of(result) else {
             if reply["error"]["temporary"] != true {
-                self.centrifugo_client(client).own.remove(&room);
+                self.centrifugo_client(client).client_side.remove(&room);
                 let code = if reply["error"]["code"] == 103 {
                     "not_allowed"
                 } else {
                     "other"
                 };
-                self.take_join_outcome(client, room, Err(code));
+                self.handle_join_outcome(client, room, Err(code));
             }
             return;
         };
-        let since = self.centrifugo_client(client).own.insert(room, Some(start));
+        let since = self
+            .centrifugo_client(client)
+            .client_side
+            .insert(room, Some(start));
         let since = since.flatten();
         let recovered = since.map(|_| result["recovered"] == true);
-        self.observe_join(id, room, (since, start), recovered, reply);
-        // Unlike our own protocol, this one replays nothing after a gap.
+        self.observe_join(id, room, since, start, recovered, reply);
+        // Unlike the native protocol, this one replays nothing after a gap.
         let joined = Joined {
             has_position: start != Position::START,
             starts_now: recovered != Some(true),
         };
-        self.take_join_outcome(client, room, Ok(joined));
-        self.take_recovered(id, Target::Room(room), result);
+        self.handle_join_outcome(client, room, Ok(joined));
+        self.handle_recovered(id, Target::Room(room), result);
     }
 
-    fn take_recovered(&mut self, id: usize, stream: Target, subscription: &Value) {
+    fn handle_recovered(&mut self, id: usize, stream: Target, subscription: &Value) {
         for publication in subscription["publications"]
             .as_array()
             .into_iter()
             .flatten()
         {
-            self.take_publication(id, stream, publication);
+            self.handle_publication(id, stream, publication);
         }
     }
 
-    fn take_push(&mut self, id: usize, push: &Value) {
+    fn handle_push(&mut self, id: usize, push: &Value) {
         let client = self.connections[id].client;
         let Some(stream) = push["channel"].as_str().map(stream_of) else {
             if push.get("disconnect").is_some() {
@@ -307,19 +334,19 @@ impl World {
             return;
         };
         if let Some(publication) = push.get("pub") {
-            self.take_publication(id, stream, publication);
+            self.handle_publication(id, stream, publication);
         } else if let Some(start) = start_of(&push["subscribe"]) {
             let library = self.centrifugo_client(client);
             library.server_side.insert(stream, start);
             if let (Target::Room(room), false) = (stream, library.session.moving.remove(&stream)) {
                 let may_be_added =
-                    !self.is_known_member(client, room, self.connections[id].made_at);
+                    !self.is_known_member(client, room, self.connections[id].created_at);
                 self.begin_view(client, room, may_be_added);
             }
         } else if let Some(code) = push["unsubscribe"]["code"].as_u64() {
             self.unsubscribed(id, stream, code, push);
         } else {
-            self.wrong(id, "an unexpected push", push);
+            self.fail_connection(id, "an unexpected push", push);
         }
     }
 
@@ -327,12 +354,16 @@ impl World {
         let client = self.connections[id].client;
         let library = self.centrifugo_client(client);
         match stream {
-            Target::Room(room) if library.own.contains_key(&room) => {
+            Target::Room(room) if library.client_side.contains_key(&room) => {
                 if code != RESUBSCRIBE {
-                    return self.wrong(id, "the end of a subscription that has its right", push);
+                    return self.fail_connection(
+                        id,
+                        "unsubscribed despite having permission",
+                        push,
+                    );
                 }
-                // Others see the user leave and come back.
-                self.clients[client].has_left.insert(room, self.now);
+                // Other subscribers see the user leave and rejoin.
+                self.clients[client].left_at.insert(room, self.now);
                 let rooms = &mut self.connections[id].observed.rooms;
                 if matches!(rooms.get(&room), Some(Subscription::In { .. })) {
                     rooms.remove(&room);
@@ -340,21 +371,22 @@ impl World {
                 self.subscribe_all(id);
             }
             _ if code == RESUBSCRIBE => {
-                let had_one = library.server_side.remove(&stream).is_some();
-                library.session.moving.extend(had_one.then_some(stream));
+                if library.server_side.remove(&stream).is_some() {
+                    library.session.moving.insert(stream);
+                }
             }
             _ => {
                 library.server_side.remove(&stream);
-                let since = self.connections[id].made_at;
+                let since = self.connections[id].created_at;
                 if !matches!(stream, Target::Room(room) if !self.is_known_member(client, room, since))
                 {
-                    self.wrong(id, "the end of a subscription without a removal", push);
+                    self.fail_connection(id, "unsubscribed without having been removed", push);
                 }
             }
         }
     }
 
-    fn take_publication(&mut self, id: usize, stream: Target, publication: &Value) {
+    fn handle_publication(&mut self, id: usize, stream: Target, publication: &Value) {
         let client = self.connections[id].client;
         let is_leaving = matches!(stream, Target::Room(room)
             if matches!(self.connections[id].observed.rooms.get(&room), Some(Subscription::Leaving)));
@@ -363,18 +395,19 @@ impl World {
         }
         let library = self.centrifugo_client(client);
         let kept = match stream {
-            Target::Room(room) if library.own.contains_key(&room) => {
-                library.own.get_mut(&room).and_then(Option::as_mut)
+            Target::Room(room) if library.client_side.contains_key(&room) => {
+                library.client_side.get_mut(&room).and_then(Option::as_mut)
             }
             _ => library.server_side.get_mut(&stream),
         };
-        // A publication has the epoch of its subscription, and only a stored one has an offset.
+        // Publications inherit the epoch of their subscription, and only stored messages carry an
+        // offset.
         let position = match (kept, publication["offset"].as_u64()) {
             (Some(kept), Some(offset)) => {
                 kept.offset = offset;
                 Some(*kept)
             }
-            (None, Some(_)) => return self.wrong(id, "no subscription for", publication),
+            (None, Some(_)) => return self.fail_connection(id, "no subscription for", publication),
             (_, None) => None,
         };
         let tag = |name: &str| publication["tags"][name].as_str().unwrap_or_default();
@@ -389,16 +422,16 @@ impl World {
         };
         self.observe_delivery(id, &delivery, publication);
         match stream {
-            _ if position.is_none() => self.take_transient(client, delivery.id),
+            _ if position.is_none() => self.handle_transient(client, delivery.id),
             Target::Room(room) if self.scenario.conversations > 0 => {
-                self.take_entry(client, room, delivery.id, entry_of(publication));
+                self.handle_entry(client, room, delivery.id, entry_of(publication));
             }
-            _ => self.take_message(client, delivery.id),
+            _ => self.handle_message(client, delivery.id),
         }
     }
 }
 
-/// Reads a publication in a conversation.
+/// Parses a publication in a conversation.
 fn entry_of(publication: &Value) -> Entry {
     let data = &publication["data"];
     let tag = |name: &str| {
@@ -406,7 +439,7 @@ fn entry_of(publication: &Value) -> Entry {
             .as_str()
             .unwrap_or_default()
     };
-    // A tag that is missing is `null`.
+    // A missing tag parses as `null`.
     let parsed = |name: &str| serde_json::from_str::<Value>(tag(name)).unwrap_or_default();
     match tag("type") {
         "appended" => Entry::Appended(
@@ -416,11 +449,11 @@ fn entry_of(publication: &Value) -> Entry {
         ),
         "reacted" => Entry::Reacted {
             name: tag("name").to_owned(),
-            user: number_in(tag("from"), "u").expect("the id of a user"),
+            user: number_in(tag("from"), "u").expect("a user ID"),
             is_on: parsed("on") == true,
             count: tag("count").parse().expect("a number"),
         },
-        _ => Entry::Whole(Text::of(&json!({
+        _ => Entry::Full(Text::from_json(&json!({
             "state": tag("state"),
             "body": data,
             "silent": parsed("silent"),

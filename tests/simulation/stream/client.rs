@@ -1,7 +1,8 @@
-//! The programs on the users' devices: what they ask of their library, and the checks of what it gives them.
+//! The apps on users' devices: the requests they make through their client library, and the checks
+//! on what the library delivers to them.
 //!
-//! A program has the Rust client, or a library of Centrifugo. It loses its network now and then, and is started again, with
-//! its positions or without.
+//! Each app uses either the Rust client or a Centrifugo SDK. From time to time it loses its network
+//! connection or restarts, with or without its saved positions.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,78 +14,77 @@ use ringpost_server::runtime::clock::Clock as _;
 use serde_json::{Value, json};
 
 use super::centrifugo_client::CentrifugoClient;
-use super::conversations::{Ask, PADDING};
-use super::excuses::Excuse;
+use super::conversations::{ChatRequest, PADDING};
+use super::excuses::Exemption;
 use super::ledger::{Sent, Target, number_in};
 use super::overload;
-use super::permissions::Right;
+use super::permissions::Permission;
 use super::rooms::{Joined, WantedRoom};
 use super::rust_client::RustClient;
 use super::scenario::{MS, SECOND};
 use super::socket::Received;
 use super::world::{self, World};
 
-/// Time in which a client that connects without a position gets all waiting messages. Messages that another client acks
-/// during this time may not be sent.
+/// The time that a client connecting without a position needs to receive all waiting messages. It
+/// may miss messages that another device acks during this window.
 const CAUGHT_UP: u64 = 10 * SECOND;
 
-/// How a program behaves.
+/// An app's randomly chosen behavior.
 #[derive(Debug, Clone, Copy)]
-#[expect(clippy::struct_excessive_bools, reason = "the habits are independent")]
-pub struct Habits {
-    pub speaks_centrifugo: bool,
-    /// It keeps its position in the inbox over a restart.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct Behavior {
+    pub uses_centrifugo: bool,
+    /// Keeps its inbox position across restarts.
     pub resumes: bool,
-    /// It keeps its positions in rooms over a restart.
-    pub catches_up: bool,
-    /// It acknowledges its inbox from time to time.
+    /// Keeps its room positions across restarts.
+    pub resumes_rooms: bool,
+    /// Acknowledges its inbox periodically.
     pub acks: bool,
-    /// Its library acknowledges each message.
-    pub acks_at_once: bool,
-    /// It follows redirects.
-    pub moves: bool,
-    /// How long its tokens last, if they expire.
+    /// Has the library acknowledge every message automatically.
+    pub auto_ack: bool,
+    pub follows_redirects: bool,
+    /// The lifetime of its tokens, or `None` if they never expire.
     pub token_seconds: Option<u64>,
-    /// Maximum number of sends without a receipt.
+    /// Maximum number of sends in flight.
     pub window: usize,
-    /// Time between two reads.
-    pub reads_every: u64,
-    /// Typical time between two actions.
-    pub rhythm: u64,
+    /// Time between socket reads. Nonzero for slow clients.
+    pub read_interval: u64,
+    /// Typical time between actions.
+    pub action_interval: u64,
 }
 
-impl Habits {
+impl Behavior {
     fn random(rng: &mut StdRng) -> Self {
         let is_slow = rng.random_bool(0.1);
         Self {
-            speaks_centrifugo: rng.random_bool(0.25),
+            uses_centrifugo: rng.random_bool(0.25),
             resumes: rng.random_bool(0.6),
-            catches_up: rng.random_bool(0.7),
+            resumes_rooms: rng.random_bool(0.7),
             acks: rng.random_bool(0.6),
-            acks_at_once: rng.random_bool(0.2),
-            moves: rng.random_bool(0.6),
+            auto_ack: rng.random_bool(0.2),
+            follows_redirects: rng.random_bool(0.6),
             token_seconds: rng.random_bool(0.15).then(|| rng.random_range(4..=9)),
             window: rng.random_range(1..=8),
-            reads_every: if is_slow {
+            read_interval: if is_slow {
                 rng.random_range(50 * MS..600 * MS)
             } else {
                 0
             },
-            rhythm: rng.random_range(200 * MS..2 * SECOND),
+            action_interval: rng.random_range(200 * MS..2 * SECOND),
         }
     }
 }
 
-/// What speaks to the nodes for a program.
+/// The client library that an app uses.
 pub enum Library {
     Rust(Box<RustClient>),
     Centrifugo(CentrifugoClient),
 }
 
-/// A request of a program to the Rust client.
+/// A request from an app to the Rust client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// With the message's number in the ledger.
+    /// Holds the message's index in the ledger.
     Send(usize),
     SendTransient(usize),
     Join {
@@ -93,62 +93,65 @@ pub enum Call {
     },
     Leave,
     RenewToken,
-    Chat(Ask),
+    Chat(ChatRequest),
 }
 
-/// One device of a user.
+/// One of a user's devices.
 pub struct Client {
     pub user: usize,
-    pub habits: Habits,
-    /// What its tokens allow in each room.
-    pub permissions: Vec<Right>,
-    /// When the last of its tokens expires.
-    pub tokens_end_at: u64,
-    /// `None` while the program does not run.
+    pub behavior: Behavior,
+    /// The permission that its tokens grant in each room.
+    pub permissions: Vec<Permission>,
+    /// When its most recent token expires.
+    pub token_expires_at: u64,
+    /// `None` while the app is not running.
     pub library: Option<Library>,
-    /// The connections that it has not ended, the oldest first.
+    /// Its open connections, oldest first.
     pub connections: Vec<usize>,
-    /// Before this time it reaches no node.
+    /// The client cannot reach any node until this time.
     pub offline_until: u64,
-    /// Number of requests so far, for their ids.
+    /// Counter for request IDs.
     requests: u64,
-    /// The position in the inbox for its next start.
+    /// The inbox position to resume from after a restart.
     resume: Option<client::Position>,
-    /// The messages that it has got from its inbox since its last ack, by their numbers in the ledger.
+    /// Ledger indexes of the inbox messages received since the last ack.
     pub unacked: Vec<usize>,
-    /// Last received message from each client to this user and to each room.
-    pub last_of: BTreeMap<(usize, Target), usize>,
-    /// Rooms in which the client wants to be.
+    /// The latest message received from each sending client on each stream.
+    pub last_received: BTreeMap<(usize, Target), usize>,
+    /// The rooms that the app wants to be in.
     pub rooms: BTreeMap<usize, WantedRoom>,
-    /// Rooms that the client has left, with the last time.
-    pub has_left: BTreeMap<usize, u64>,
-    /// Messages without an outcome, in order.
+    /// When the client last left each room.
+    pub left_at: BTreeMap<usize, u64>,
+    /// Sent messages that have no outcome yet, in order.
     pub pending: VecDeque<usize>,
-    /// The last time when the client began anew in a stream: it was told of a gap, or came without a position.
-    pub began_anew: BTreeMap<Target, u64>,
-    /// Number of messages when the client was last told of a gap in its inbox.
+    /// When the client last lost continuity in each stream, either because it was notified of a gap
+    /// or because it connected without a position.
+    pub reset_at: BTreeMap<Target, u64>,
+    /// The length of the ledger when the client was last notified of a gap in its inbox.
     gap_before: usize,
-    /// Time of the last connection without a position, and the number of messages at that time. The client may miss
-    /// those of them that other clients of its user have acked.
+    /// The time of the last connection without a position, and the length of the ledger at that
+    /// time. The client may miss earlier messages if another of the user's devices acked them.
     fresh: (u64, usize),
 }
 
 impl Client {
-    /// Returns whether the client may miss this message to its user, because another device has acked it.
+    /// Returns whether the client is allowed to miss this inbox message because another device
+    /// acked it.
     pub fn may_miss(&self, number: usize, message: &Sent) -> bool {
         let (at, before) = self.fresh;
         let acked = message.acked_at.is_some_and(|acked| acked < at + CAUGHT_UP);
         number < self.gap_before && message.acked_at.is_some() || number < before && acked
     }
 
-    /// Returns an id that no request of this client has had.
+    /// Returns a request ID that is unique for this client.
     pub fn next_id(&mut self) -> String {
         self.requests += 1;
         format!("q{}", self.requests)
     }
 }
 
-/// Returns the code of a failure, or `unknown` if the library does not know what has become of the request.
+/// Returns the error code of a failed request: the node's code, `unknown` if the library could not
+/// determine the outcome, or `not sent`.
 pub fn code_of(error: &SendError) -> &str {
     match error {
         SendError::Failed(failure) => &failure.code,
@@ -157,39 +160,40 @@ pub fn code_of(error: &SendError) -> &str {
     }
 }
 
-// What programs do.
+// App actions.
 impl World {
     pub fn make_clients(&mut self) {
         for user in 0..self.scenario.users {
             for _ in 0..[1, 1, 2, 3][self.rng.random_range(0..4)] {
-                let mut habits = Habits::random(&mut self.rng);
+                let mut behavior = Behavior::random(&mut self.rng);
                 if self.scenario.is_dense {
-                    habits.rhythm /= 4;
+                    behavior.action_interval /= 4;
                 }
-                // The first client sends the last message to each room.
+                // The first client sends the final message to every room, so it must be able to
+                // write.
                 let is_first = self.clients.is_empty();
-                habits.speaks_centrifugo &= !is_first;
-                let permissions = self.random_permissions(habits, is_first);
+                behavior.uses_centrifugo &= !is_first;
+                let permissions = self.random_permissions(behavior, is_first);
                 self.clients.push(Client {
                     user,
-                    habits,
+                    behavior,
                     permissions,
-                    tokens_end_at: 0,
+                    token_expires_at: 0,
                     library: None,
                     connections: Vec::new(),
                     offline_until: 0,
                     requests: 0,
                     resume: None,
                     unacked: Vec::new(),
-                    last_of: BTreeMap::new(),
+                    last_received: BTreeMap::new(),
                     rooms: BTreeMap::new(),
-                    has_left: BTreeMap::new(),
+                    left_at: BTreeMap::new(),
                     pending: VecDeque::new(),
-                    began_anew: BTreeMap::new(),
+                    reset_at: BTreeMap::new(),
                     gap_before: 0,
                     fresh: (0, 0),
                 });
-                // The first nodes have started by then.
+                // Wait until the initial nodes have started.
                 let latest = if self.scenario.is_dense {
                     SECOND
                 } else {
@@ -201,32 +205,35 @@ impl World {
         }
     }
 
-    fn random_permissions(&mut self, habits: Habits, must_write: bool) -> Vec<Right> {
-        use Right::{None, Read, ReadWrite, Write};
-        let choices: &[Right] = match (self.scenario.conversations > 0, habits.speaks_centrifugo) {
-            _ if must_write => &[ReadWrite],
-            (false, _) => &[None, Read, ReadWrite, ReadWrite, ReadWrite, ReadWrite],
-            (true, false) => &[None, None, None, Write, ReadWrite],
-            (true, true) => &[None],
-        };
+    fn random_permissions(&mut self, behavior: Behavior, must_write: bool) -> Vec<Permission> {
+        use Permission::{None, Read, ReadWrite, Write};
+        let choices: &[Permission] =
+            match (self.scenario.conversations > 0, behavior.uses_centrifugo) {
+                _ if must_write => &[ReadWrite],
+                (false, _) => &[None, Read, ReadWrite, ReadWrite, ReadWrite, ReadWrite],
+                (true, false) => &[None, None, None, Write, ReadWrite],
+                (true, true) => &[None],
+            };
         let rooms = 0..self.scenario.rooms.max(self.scenario.conversations);
         rooms
             .map(|_| choices[self.rng.random_range(0..choices.len())])
             .collect()
     }
 
-    /// Lets a program do its next action.
+    /// Runs an app's next action and schedules the one after it.
     pub fn wake(&mut self, client: usize) {
         let floods = self.floods(client);
-        let rhythm = if floods {
-            overload::RHYTHM
+        let action_interval = if floods {
+            overload::BURST_INTERVAL
         } else {
-            self.clients[client].habits.rhythm
+            self.clients[client].behavior.action_interval
         };
-        let next = self.rng.random_range(rhythm / 4..rhythm * 2);
+        let next = self
+            .rng
+            .random_range(action_interval / 4..action_interval * 2);
         self.after(next, world::Event::Wake(client));
         if self.clients[client].library.is_none() {
-            self.start_program(client);
+            self.start_app(client);
         } else if floods {
             self.send_burst(client);
         } else if !self.calm && self.rng.random_bool(0.025) {
@@ -237,7 +244,7 @@ impl World {
         self.run_library(client);
     }
 
-    /// Lets the library of a client do what is due.
+    /// Lets a client's library do any pending work.
     pub fn run_library(&mut self, client: usize) {
         match self.clients[client].library {
             Some(Library::Rust(_)) => self.run_rust_client(client),
@@ -246,7 +253,7 @@ impl World {
         }
     }
 
-    /// Passes what has arrived on a connection to the client's library.
+    /// Passes input from a connection to the client's library.
     pub fn library_receives(&mut self, id: usize, received: Received) {
         match self.clients[self.connections[id].client].library {
             Some(Library::Rust(_)) => self.rust_client_receives(id, received),
@@ -255,15 +262,15 @@ impl World {
         }
     }
 
-    /// Returns the newest connection of a client that has had its `welcome`.
+    /// Returns the client's newest connection that has received a `welcome`.
     pub fn welcomed_connection(&self, client: usize) -> Option<usize> {
         let mut newest_first = self.clients[client].connections.iter().rev().copied();
         newest_first.find(|id| self.connections[*id].observed.session.is_some())
     }
 
-    fn start_program(&mut self, client: usize) {
-        self.trace.say(format_args!("client {client} starts"));
-        let library = if self.clients[client].habits.speaks_centrifugo {
+    fn start_app(&mut self, client: usize) {
+        self.trace.log(format_args!("client {client} starts"));
+        let library = if self.clients[client].behavior.uses_centrifugo {
             Library::Centrifugo(CentrifugoClient::default())
         } else {
             let resume = self.clients[client].resume.take();
@@ -275,9 +282,9 @@ impl World {
         }
     }
 
-    /// Ends a program without any notice to its node. It starts again at its next action.
-    fn end_program(&mut self, client: usize) {
-        self.trace.say(format_args!("client {client} ends"));
+    /// Kills an app without notifying its node. The app restarts at its next action.
+    fn stop_app(&mut self, client: usize) {
+        self.trace.log(format_args!("client {client} stops"));
         let Some(library) = self.clients[client].library.take() else {
             return;
         };
@@ -285,11 +292,11 @@ impl World {
             Library::Rust(library) => Some(&library.machine),
             Library::Centrifugo(_) => None,
         };
-        let program = &mut self.clients[client];
+        let app = &mut self.clients[client];
         let position = machine.and_then(|machine| machine.position().cloned());
-        program.resume = position.filter(|_| program.habits.resumes);
-        for (room, wanted) in &mut program.rooms {
-            wanted.end_program(machine, *room, program.habits.catches_up);
+        app.resume = position.filter(|_| app.behavior.resumes);
+        for (room, wanted) in &mut app.rooms {
+            wanted.stop_app(machine, *room, app.behavior.resumes_rooms);
         }
         self.transients.forget_received(client);
         self.end_views(client);
@@ -298,7 +305,8 @@ impl World {
         }
     }
 
-    /// Breaks the connections of a client, and keeps it offline for a while. Its program may end meanwhile.
+    /// Breaks a client's connections and keeps it offline for a while. Sometimes kills the app as
+    /// well.
     fn lose_network(&mut self, client: usize) {
         let longest = if self.rng.random_bool(0.15) {
             9 * SECOND
@@ -307,7 +315,7 @@ impl World {
         };
         self.clients[client].offline_until = self.now + self.rng.random_range(0..longest);
         if self.rng.random_bool(0.3) {
-            return self.end_program(client);
+            return self.stop_app(client);
         }
         for id in self.clients[client].connections.clone() {
             if !self.connections[id].has_ended {
@@ -318,33 +326,33 @@ impl World {
     }
 
     fn act(&mut self, client: usize) {
-        let (habits, now) = (self.clients[client].habits, self.clock.now());
+        let (behavior, now) = (self.clients[client].behavior, self.clock.now());
         if self.scenario.conversations > 0 {
             self.act_in_conversations(client);
         } else {
             self.visit_rooms(client);
         }
-        if self.quiet || habits.speaks_centrifugo {
+        if self.quiet || behavior.uses_centrifugo {
             return;
         }
-        // A dense run is short because it leaves these to the others.
+        // Dense runs stay short by leaving transient messages to the other workloads.
         if !self.scenario.is_dense && self.rng.random_bool(0.25) {
             let to = self.random_recipient();
             self.send_transient(client, to);
         }
         if self.scenario.conversations == 0 {
             for _ in 0..self.rng.random_range(0..=3) {
-                if self.clients[client].pending.len() < habits.window {
+                if self.clients[client].pending.len() < behavior.window {
                     let to = self.random_recipient();
                     self.send_new(client, to);
                 }
             }
             if self.rng.random_bool(0.2) {
                 self.run_rust_client(client);
-                self.repeat_impatiently(client);
+                self.send_early_duplicate(client);
             }
         }
-        if habits.acks
+        if behavior.acks
             && self.rng.random_bool(0.3)
             && let Some(library) = self.rust_client(client)
             && let Some(position) = library.machine.position().cloned()
@@ -364,7 +372,7 @@ impl World {
         if rooms > 0 && self.rng.random_bool(to_room) {
             return Target::Room(self.rng.random_range(0..rooms));
         }
-        // Some users get more messages than others.
+        // Taking the minimum of two draws skews traffic toward the low-numbered users.
         Target::User(
             self.rng
                 .random_range(0..users)
@@ -376,7 +384,7 @@ impl World {
     pub fn send_new(&mut self, client: usize, to: Target) {
         let notify = matches!(to, Target::User(_)) && self.rng.random_bool(0.2);
         let from = self.clients[client].user;
-        let number = self.ledger.make(client, from, to, notify, self.now);
+        let number = self.ledger.create(client, from, to, notify, self.now);
         if matches!(to, Target::Room(_)) {
             self.ledger.messages[number].echo = self.rng.random_bool(0.8);
         }
@@ -401,21 +409,22 @@ impl World {
         );
     }
 
-    /// Writes the last message again while its receipt is outstanding. Our library never does that, but the protocol allows it.
-    fn repeat_impatiently(&mut self, client: usize) {
+    /// Resends the last message while its receipt is still outstanding. The Rust client never does
+    /// this, but the protocol allows it.
+    fn send_early_duplicate(&mut self, client: usize) {
         let last = self.clients[client].pending.back().copied();
         let Some((id, number)) = self.welcomed_connection(client).zip(last) else {
             return;
         };
-        let unanswered = &self.connections[id].observed.unanswered;
-        if unanswered.contains_key(&self.ledger.messages[number].id) {
+        let pending_requests = &self.connections[id].observed.pending_requests;
+        if pending_requests.contains_key(&self.ledger.messages[number].id) {
             let text = self.next_attempt(number).to_string();
             self.observe_request(id, text.as_bytes());
             self.write_texts(id, &[text]);
         }
     }
 
-    /// Counts an attempt to send a message, and returns its request.
+    /// Counts another attempt to send a message, and returns the request.
     fn next_attempt(&mut self, number: usize) -> Value {
         let is_large = number.is_multiple_of(self.scenario.large_one_in);
         let padding = if is_large {
@@ -438,57 +447,57 @@ impl World {
     fn renew_token(&mut self, client: usize) {
         let (id, token) = (self.clients[client].next_id(), self.issue_token(client));
         let request = json!({"type": "auth", "id": id, "token": token});
-        // A new connection has a newer token, so this one is not repeated there.
+        // A new connection is opened with a newer token, so this request must not be retried there.
         self.request(client, Call::RenewToken, RequestKind::AtMostOnce, &request);
     }
 }
 
-// What programs get.
+// Handling of what the library delivers to an app.
 impl World {
-    pub fn wrong_at(&mut self, client: usize, what: &str) {
-        self.ledger
-            .fail(format!("the program of client {client}: {what}"));
+    pub fn fail_client(&mut self, client: usize, what: &str) {
+        self.ledger.fail(format!("app on client {client}: {what}"));
     }
 
-    /// Handles the outcome of a request to the Rust client.
-    pub fn take_outcome(&mut self, client: usize, call: Call, outcome: RequestResult) {
+    /// Handles the outcome of a request made through the Rust client.
+    pub fn handle_outcome(&mut self, client: usize, call: Call, outcome: RequestResult) {
         let error = outcome.as_ref().err();
         match (call, error.map(code_of)) {
-            (Call::Send(number), _) => self.take_send_outcome(client, number, error),
-            (Call::SendTransient(number), _) => self.take_transient_outcome(number, error),
-            (Call::Chat(ask), _) => self.take_chat_outcome(client, ask, error),
+            (Call::Send(number), _) => self.handle_send_outcome(client, number, error),
+            (Call::SendTransient(number), _) => self.handle_transient_outcome(number, error),
+            (Call::Chat(chat_request), _) => self.handle_chat_outcome(client, chat_request, error),
             (Call::Join { room, .. }, Some(code)) => {
-                self.take_join_outcome(client, room, Err(code));
+                self.handle_join_outcome(client, room, Err(code));
             }
             (Call::Join { room, resumes }, None) => {
                 let reply = outcome.ok().and_then(|reply| reply.joined);
-                let reply = reply.expect("the receipt of a join has a position");
+                let reply = reply.expect("a join receipt has a position");
                 let joined = Joined {
                     has_position: reply.beginning().is_some(),
                     starts_now: !resumes,
                 };
-                self.take_join_outcome(client, room, Ok(joined));
+                self.handle_join_outcome(client, room, Ok(joined));
                 if reply.recovered == Some(false) {
-                    self.take_gap(client, Target::Room(room));
+                    self.handle_gap(client, Target::Room(room));
                 }
             }
-            // The token may expire on its way to a node that stands still.
+            // The new token can expire in transit if the node is paused.
             (Call::Leave | Call::RenewToken, None | Some("unknown" | "not sent"))
             | (Call::RenewToken, Some("not_allowed")) => {}
             (Call::Leave | Call::RenewToken, Some(code)) => {
-                self.wrong_at(client, &format!("{call:?} fails with {code}"));
+                self.fail_client(client, &format!("{call:?} failed with {code}"));
             }
         }
     }
 
-    fn take_send_outcome(&mut self, client: usize, number: usize, error: Option<&SendError>) {
+    fn handle_send_outcome(&mut self, client: usize, number: usize, error: Option<&SendError>) {
         let Sent { to, .. } = self.ledger.messages[number];
         let code = error.map(code_of);
         if error.is_some_and(SendError::is_definite) {
-            self.ledger.is_rejected(number, code.unwrap_or_default());
+            self.ledger
+                .record_rejection(number, code.unwrap_or_default());
         }
         match (code, self.may_send(client, to)) {
-            // The program has ended, and its next start sends the message again.
+            // The app has stopped, and will resend the message when it restarts.
             (Some("unknown" | "not sent"), _) if self.has_library_ended(client) => return,
             (Some("unknown"), _) => return self.send(client, number),
             (None | Some("inbox_full"), true)
@@ -496,56 +505,56 @@ impl World {
             | (Some("unreachable" | "rate_limited"), _) => {}
             (_, may_send) => {
                 let id = &self.ledger.messages[number].id;
-                let text = format!("{id} ends with {error:?}, and has the right: {may_send}");
-                self.wrong_at(client, &text);
+                let text = format!("{id} completed with {error:?} (has permission: {may_send})");
+                self.fail_client(client, &text);
             }
         }
         self.clients[client].pending.retain(|sent| *sent != number);
     }
 
-    /// Returns whether the Rust client has given up, and takes no more requests.
+    /// Returns whether the Rust client has shut down and no longer accepts requests.
     pub fn has_library_ended(&mut self, client: usize) -> bool {
         self.rust_client(client)
             .is_none_or(|library| library.machine.end.is_some())
     }
 
-    /// Handles an event of the Rust client.
-    pub fn take_event(&mut self, client: usize, event: Event) {
-        let room_in = |name: &str| number_in(name, "r").expect("the name of a room");
+    /// Handles an event from the Rust client.
+    pub fn handle_client_event(&mut self, client: usize, event: Event) {
+        let room_in = |name: &str| number_in(name, "r").expect("a room name");
         let inbox = Target::User(self.clients[client].user);
         match event {
             Event::Message(message) if message.position.is_none() => {
-                self.take_transient(client, &message.id);
+                self.handle_transient(client, &message.id);
             }
             Event::Message(message) if self.scenario.conversations == 0 => {
-                self.take_message(client, &message.id);
+                self.handle_message(client, &message.id);
             }
             Event::Message(_)
             | Event::Changed(_)
             | Event::Appended(_)
             | Event::Reacted(_)
             | Event::Member { .. } => {
-                self.take_conversation_event(client, &event);
+                self.handle_conversation_event(client, &event);
             }
             Event::Connected {
                 recovered: Some(false),
                 ..
-            } => self.take_gap(client, inbox),
-            Event::RoomGap { room } => self.take_gap(client, Target::Room(room_in(&room))),
-            Event::Delivered { id, user } => self.ledger.is_delivered(&id, &user),
+            } => self.handle_gap(client, inbox),
+            Event::RoomGap { room } => self.handle_gap(client, Target::Room(room_in(&room))),
+            Event::Delivered { id, user } => self.ledger.record_delivery_notice(&id, &user),
             Event::Other(text) if text.contains("token_expiring") => {
                 if self.rng.random_bool(0.7) && !self.has_library_ended(client) {
                     self.renew_token(client);
                 }
             }
-            // The token has expired, and the Rust client cannot get another one by itself.
+            // The token expired, and the Rust client cannot obtain a new one on its own.
             Event::Ended(
                 Error::Closed { code: 4501, .. } | Error::Rejected { status: 401, .. },
-            ) if self.clients[client].habits.token_seconds.is_some() => {
-                self.end_program(client);
+            ) if self.clients[client].behavior.token_seconds.is_some() => {
+                self.stop_app(client);
             }
             Event::NotRejoined { failure, .. } if failure.retry => {}
-            // The observer has checked what of these comes from the node.
+            // The observer has already checked the parts of these events that come from the node.
             Event::Connected { .. }
             | Event::Redirected { .. }
             | Event::Disconnected { .. }
@@ -555,31 +564,30 @@ impl World {
             | Event::RoomData { .. }
             | Event::Prefs { .. }
             | Event::Read { .. } => {}
-            other => self.wrong_at(client, &format!("the unexpected event {other:?}")),
+            other => self.fail_client(client, &format!("unexpected event {other:?}")),
         }
     }
 
-    /// Notes that a client begins without a position. It does not get the messages that other clients of its user have acked.
+    /// Records that a client started without a position, and so will not receive messages that the
+    /// user's other devices have acked.
     pub fn begin_fresh(&mut self, client: usize) {
         let client = &mut self.clients[client];
         client.fresh = (self.now, self.ledger.messages.len());
-        client
-            .began_anew
-            .insert(Target::User(client.user), self.now);
+        client.reset_at.insert(Target::User(client.user), self.now);
     }
 
-    /// Handles the news that messages of a stream may be missing.
-    pub fn take_gap(&mut self, client: usize, stream: Target) {
-        self.clients[client].began_anew.insert(stream, self.now);
+    /// Handles a notification that messages may be missing from a stream.
+    pub fn handle_gap(&mut self, client: usize, stream: Target) {
+        self.clients[client].reset_at.insert(stream, self.now);
         match stream {
             Target::User(_) => self.clients[client].gap_before = self.ledger.messages.len(),
-            Target::Room(room) if self.scenario.conversations > 0 => self.note_gap(client, room),
-            Target::Room(room) => self.take_room_gap(client, room),
+            Target::Room(room) if self.scenario.conversations > 0 => self.record_gap(client, room),
+            Target::Room(room) => self.handle_room_gap(client, room),
         }
     }
 
-    /// Notes that a client acknowledges all that it has got from its inbox.
-    pub fn note_ack(&mut self, client: usize) {
+    /// Records that a client acknowledged everything it has received from its inbox.
+    pub fn record_ack(&mut self, client: usize) {
         for number in self.clients[client].unacked.drain(..) {
             self.ledger.messages[number]
                 .acked_at
@@ -587,49 +595,49 @@ impl World {
         }
     }
 
-    /// Handles a stored message. It must come once, and in the order of its sender.
-    pub fn take_message(&mut self, client: usize, id: &str) {
+    /// Handles a stored message, which must arrive exactly once and in the order it was sent.
+    pub fn handle_message(&mut self, client: usize, id: &str) {
         let Some(number) = self.ledger.find(id) else {
-            return self.wrong_at(client, &format!("gets {id}, which no client has sent"));
+            return self.fail_client(client, &format!("received {id}, which no client sent"));
         };
-        let Sent { to, made_at, .. } = self.ledger.messages[number];
+        let Sent { to, created_at, .. } = self.ledger.messages[number];
         match to {
             Target::User(_) => self.clients[client].unacked.push(number),
-            Target::Room(room) => self.take_room_message(client, room, id),
+            Target::Room(room) => self.handle_room_message(client, room, id),
         }
         let received = &mut self.ledger.messages[number].received;
         let Some(before) = received.insert(client, self.now) else {
             return self.check_order(client, number);
         };
-        let began_anew = self.clients[client].began_anew.get(&to) >= Some(&before);
-        if !self.excuse(Excuse::RepeatAfterGap, began_anew)
-            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
+        let was_reset = self.clients[client].reset_at.get(&to) >= Some(&before);
+        if !self.exempt(Exemption::DuplicateAfterGap, was_reset)
+            && !self.exempt_if_lost(Exemption::StoredAgainAfterLoss, to, created_at)
         {
-            self.wrong_at(client, &format!("gets {id} again"));
+            self.fail_client(client, &format!("received {id} twice"));
         }
     }
 
-    /// Checks that the messages of one client to one user or room arrive in order.
+    /// Checks that messages from one client to one stream arrive in order.
     fn check_order(&mut self, client: usize, number: usize) {
         let Sent {
             client: sender,
             to,
-            made_at,
+            created_at,
             has_failed,
             ..
         } = self.ledger.messages[number];
         let last = self.clients[client]
-            .last_of
+            .last_received
             .entry((sender, to))
             .or_insert(number);
         *last = number.max(*last);
         let last = *last;
         if last > number
-            && !self.excuse(Excuse::OrderAfterFailure, has_failed)
-            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
+            && !self.exempt(Exemption::OrderAfterFailure, has_failed)
+            && !self.exempt_if_lost(Exemption::StoredAgainAfterLoss, to, created_at)
         {
             let [id, later] = [number, last].map(|number| &self.ledger.messages[number].id);
-            self.wrong_at(client, &format!("gets {id} after {later}"));
+            self.fail_client(client, &format!("received {id} after {later}"));
         }
     }
 }

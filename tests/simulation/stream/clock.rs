@@ -1,4 +1,4 @@
-//! A clock that the simulation sets.
+//! A clock controlled by the simulation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use ringpost_server::runtime::clock::Clock;
 
-/// Start time of all simulated clusters, in milliseconds since the Unix epoch.
+/// The wall-clock time at which every run starts, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_790_000_000_000;
 
-/// The time of a world. All its clocks run together, and agree on the wall-clock time.
+/// A simulated clock. All clocks in a world advance together and agree on the wall-clock time.
 #[derive(Debug)]
 pub struct VirtualClock {
-    /// Microseconds since the start of the world.
+    /// Microseconds since the start of the run, shared by all clocks in the world.
     now_us: Arc<AtomicU64>,
-    /// The monotonic time that this clock showed at `made_at_us`.
+    /// This clock's monotonic reading at `created_at_us`.
     origin: Instant,
-    made_at_us: u64,
+    created_at_us: u64,
 }
 
 impl VirtualClock {
@@ -24,20 +24,20 @@ impl VirtualClock {
         Self {
             now_us: Arc::default(),
             origin: Instant::now(),
-            made_at_us: 0,
+            created_at_us: 0,
         }
     }
 
-    /// Returns another clock of this world, whose monotonic time is `now` at present.
+    /// Returns another clock in the same world whose current monotonic reading is `now`.
     pub fn showing(&self, now: Instant) -> Self {
         Self {
             now_us: Arc::clone(&self.now_us),
             origin: now,
-            made_at_us: self.now_us(),
+            created_at_us: self.now_us(),
         }
     }
 
-    /// Sets all clocks of this world.
+    /// Sets the time on every clock in the world.
     pub fn set(&self, now_us: u64) {
         self.now_us.store(now_us, Ordering::Relaxed);
     }
@@ -49,7 +49,7 @@ impl VirtualClock {
 
 impl Clock for VirtualClock {
     fn now(&self) -> Instant {
-        self.origin + Duration::from_micros(self.now_us() - self.made_at_us)
+        self.origin + Duration::from_micros(self.now_us() - self.created_at_us)
     }
 
     fn unix_ms(&self) -> u64 {

@@ -1,4 +1,5 @@
-//! Connections between clients and nodes. Each direction keeps its order, and takes some milliseconds.
+//! Simulated connections between clients and nodes. Each direction delivers in order, with a random
+//! delay of a few milliseconds.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,36 +12,37 @@ use super::scenario::{MS, SECOND};
 use super::socket::{Received, Socket};
 use super::world::{Event, Pid, World};
 
-/// A connection of a client to a node.
+/// A connection from a client to a node.
 pub struct Connection {
     pub client: usize,
-    /// The start number is 0 if the machine had no node.
+    /// The node at the other end. Its start number is 0 if no node could be reached.
     pub pid: Pid,
-    pub made_at: u64,
-    /// `None` before the node has accepted the connection, and after either side has ended it there.
+    pub created_at: u64,
+    /// `None` until the node accepts the connection, and again once it is closed on the node's
+    /// side.
     socket: Option<Socket>,
     to_node: Direction<ToNode>,
     to_client: Direction<Vec<Received>>,
-    /// A slow client reads nothing before this time.
+    /// A slow client does not read again until this time.
     next_read: u64,
-    /// The client has ended the connection, or has noticed its end.
+    /// Whether the client has closed the connection or noticed that it was closed.
     pub has_ended: bool,
     pub observed: Observed,
 }
 
-/// What is on its way to a node.
+/// Data in flight to a node.
 #[derive(Debug)]
 enum ToNode {
-    /// The first bytes, which open the connection.
+    /// The HTTP upgrade request.
     Handshake(Vec<u8>),
     Frames(Vec<u8>),
     End,
 }
 
-/// What is on its way in one direction.
+/// The data in flight in one direction.
 struct Direction<T> {
     queue: VecDeque<T>,
-    /// When the last of it arrives.
+    /// The arrival time of the last item in the queue.
     last_at: u64,
 }
 
@@ -52,7 +54,8 @@ impl<T> Direction<T> {
         }
     }
 
-    /// Queues something that arrives at `at`, or right behind what is before it. Returns that time.
+    /// Queues an item to arrive at `at`, or later if it would otherwise overtake the previous item.
+    /// Returns the actual arrival time.
     fn push(&mut self, item: T, at: u64) -> u64 {
         self.queue.push_back(item);
         self.last_at = self.last_at.max(at);
@@ -60,9 +63,9 @@ impl<T> Direction<T> {
     }
 }
 
-// The client's side.
+// The client side.
 impl World {
-    /// Begins a connection to a machine with these bytes, and returns its number.
+    /// Opens a connection to a machine and sends `handshake`. Returns the connection's ID.
     pub fn connect(&mut self, client: usize, machine: usize, handshake: Vec<u8>) -> usize {
         let is_online = self.clients[client].offline_until <= self.now;
         let process = self.machines[machine]
@@ -74,7 +77,7 @@ impl World {
         self.connections.push(Connection {
             client,
             pid,
-            made_at: self.now,
+            created_at: self.now,
             socket: None,
             to_node: Direction::new(),
             to_client: Direction::new(),
@@ -83,18 +86,18 @@ impl World {
             observed: Observed::default(),
         });
         self.clients[client].connections.push(id);
-        self.trace.say(format_args!(
+        self.trace.log(format_args!(
             "client {client} connects to {pid:?} as connection {id}"
         ));
         self.send_to_node(id, ToNode::Handshake(handshake), 15 * MS);
         id
     }
 
-    /// Writes text messages. Most that are written together arrive in one read.
+    /// Writes text frames. Frames written together usually arrive in a single read.
     pub fn write_texts(&mut self, id: usize, texts: &[impl AsRef<[u8]>]) {
         let mut bytes = Vec::new();
         for (index, text) in texts.iter().enumerate() {
-            self.show_text(id, "says", text.as_ref());
+            self.trace_text(id, "sends", text.as_ref());
             bytes.extend(frames::encode(true, frames::TEXT, text.as_ref()));
             if index + 1 == texts.len() || self.rng.random_bool(0.3) {
                 self.send_to_node(id, ToNode::Frames(std::mem::take(&mut bytes)), 15 * MS);
@@ -102,7 +105,7 @@ impl World {
         }
     }
 
-    /// Ends a connection in order, with a Close frame.
+    /// Closes a connection cleanly with a Close frame.
     pub fn close(&mut self, id: usize) {
         if !self.connections[id].has_ended {
             let close = frames::encode(true, frames::CLOSE, &1000_u16.to_be_bytes());
@@ -111,12 +114,13 @@ impl World {
         }
     }
 
-    /// Breaks a connection. What is on its way may be lost, and the node may notice it only after seconds.
+    /// Breaks a connection. Data in flight may be lost, and the node may take seconds to notice.
     pub fn break_connection(&mut self, id: usize) {
-        self.trace.say(format_args!("connection {id} breaks"));
+        self.trace.log(format_args!("connection {id} breaks"));
         if self.rng.random_bool(0.5) {
-            let on_its_way = self.connections[id].to_node.queue.iter_mut();
-            on_its_way.for_each(|sent| *sent = ToNode::End);
+            for in_flight in &mut self.connections[id].to_node.queue {
+                *in_flight = ToNode::End;
+            }
         }
         let is_silent = self.rng.random_bool(0.3);
         self.hang_up(id, if is_silent { 3 * SECOND } else { 15 * MS });
@@ -137,7 +141,7 @@ impl World {
         self.after(at - self.now, Event::ReachesNode(id));
     }
 
-    /// Gives a client the next things that its node has sent.
+    /// Delivers the next batch from the node to the client.
     pub fn reaches_client(&mut self, id: usize) {
         let batch = self.connections[id].to_client.queue.pop_front();
         for received in batch.into_iter().flatten() {
@@ -145,10 +149,10 @@ impl World {
                 return;
             }
             match &received {
-                Received::Text(text) => self.show_text(id, "hears", text.as_bytes()),
+                Received::Text(text) => self.trace_text(id, "receives", text.as_bytes()),
                 other => self
                     .trace
-                    .say(format_args!("connection {id} hears {other:?}")),
+                    .log(format_args!("connection {id} receives {other:?}")),
             }
             match received {
                 Received::Upgrade | Received::Text(_) => {}
@@ -165,24 +169,26 @@ impl World {
         }
     }
 
-    fn show_text(&mut self, id: usize, verb: &str, text: &[u8]) {
-        // No seed fixes the order of the keys in an object, or the length of a ticket.
+    fn trace_text(&mut self, id: usize, verb: &str, text: &[u8]) {
+        // The seed determines neither the order of JSON keys nor the length of a ticket, so hash
+        // only the length and skip redirects.
         if !text.starts_with(br#"{"type":"redirect""#) {
             self.trace.bytes(&text.len().to_le_bytes());
         }
-        if self.trace.is_shown() {
+        if self.trace.is_verbose() {
             let (client, text) = (self.connections[id].client, String::from_utf8_lossy(text));
             let text: String = text.replace("____", "").chars().take(1500).collect();
-            self.trace.say(format_args!(
+            self.trace.log(format_args!(
                 "client {client}, connection {id} {verb} {text}"
             ));
         }
     }
 }
 
-// The node's side.
+// The node side.
 impl World {
-    /// Returns whether a node still serves the session of a connection. Its client may learn late that it does not.
+    /// Returns whether the node is still serving a connection's session. The client may not have
+    /// noticed yet if it is not.
     pub fn is_served(&self, connection: &Connection) -> bool {
         let process = self.process(connection.pid);
         let mut sessions = process.into_iter().flat_map(|process| {
@@ -198,7 +204,7 @@ impl World {
         })
     }
 
-    /// Gives a node the next bytes of a client, or the end of their connection.
+    /// Delivers the client's next bytes, or the end of the connection, to the node.
     pub fn reaches_node(&mut self, id: usize) {
         let connection = &mut self.connections[id];
         let pid = connection.pid;
@@ -219,26 +225,26 @@ impl World {
         let Some(process) = self.process_mut(pid) else {
             return self.send_to_client(id, vec![Received::End], 10 * MS);
         };
-        let (mut socket, of_node) = Socket::pair();
+        let (mut socket, node_end) = Socket::pair();
         socket.write(handshake);
-        // Each client has an address of its own, because nodes limit the handshakes of each.
+        // Nodes limit handshakes per address, so give each client its own.
         let address = Ipv4Addr::new(10, 0, 0, u8::try_from(client).expect("few clients"));
         let remote = SocketAddr::from((address, 1));
         process
             .tasks
-            .run(|| process.client_side.accept(of_node, remote));
+            .run(|| process.client_side.accept(node_end, remote));
         process.connections.push(id);
         self.connections[id].socket = Some(socket);
     }
 
-    /// Lets the tasks of a node run, and sends what they have written to its clients.
+    /// Runs a node's tasks and forwards what they wrote to the clients.
     pub fn serve_clients(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else {
             return;
         };
         process.tasks.run(|| ());
         if process.client_side.has_panicked() {
-            return self.ledger.fail(format!("a task of {pid:?} has panicked"));
+            return self.ledger.fail(format!("a task on {pid:?} panicked"));
         }
         for id in process.connections.clone() {
             if self.connections[id].next_read <= self.now {
@@ -254,15 +260,16 @@ impl World {
         match received.last() {
             None => return,
             Some(Received::End) => self.drop_socket(id),
-            // A slow client could not read all that waits in the time that is left at the end, so it hurries then.
+            // Slow clients read at full speed once sending has stopped, or they could not catch up
+            // before the run ends.
             Some(_) if self.quiet => {}
             Some(_) => {
-                let pause = self.clients[connection.client].habits.reads_every;
+                let pause = self.clients[connection.client].behavior.read_interval;
                 connection.next_read = self.now + pause;
             }
         }
         self.send_to_client(id, received, 10 * MS);
-        // The node may have more to write now.
+        // Reading freed buffer space, so the node may have more to write.
         self.touch(pid);
     }
 
@@ -271,13 +278,14 @@ impl World {
         let received = socket.map(Socket::read).unwrap_or_default();
         for received in &received {
             if let Received::Text(text) = received {
-                self.ledger.note_failure(text);
+                self.ledger.record_failure(text);
             }
         }
         received
     }
 
-    /// Ends a connection at its node. The client gets nothing more, but the ledger learns what the node had left to say.
+    /// Closes a connection on the node's side. The node's remaining output never reaches the
+    /// client, but the ledger still records any failures in it.
     fn drop_socket(&mut self, id: usize) {
         let pid = self.connections[id].pid;
         while self.connections[id].socket.is_some() {
@@ -293,7 +301,8 @@ impl World {
         }
     }
 
-    /// Ends the connections of a node that is about to end. Its clients notice that within `notice_max`.
+    /// Closes the connections of a node that is about to stop. Its clients notice within
+    /// `notice_max`.
     pub fn end_connections(&mut self, pid: Pid, notice_max: u64) {
         let connections = self.process(pid).map(|process| process.connections.clone());
         for id in connections.into_iter().flatten() {

@@ -1,4 +1,4 @@
-//! The data directories of nodes, with `--sync always`, and power cuts of the whole cluster.
+//! Simulated data directories, which always run with `--sync always`, and cluster-wide power cuts.
 
 use std::sync::Arc;
 
@@ -10,40 +10,42 @@ use ringpost_server::router::{JournalHandle, Router};
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};
 
-/// All machines start again within this time after a power cut.
-const DARK: u64 = 2 * SECOND;
+/// Maximum time for a machine to restart after a power cut.
+const POWER_CUT_MAX: u64 = 2 * SECOND;
 
-/// What a machine keeps without power.
+/// A machine's persistent state.
 #[derive(Default)]
 pub struct Disk {
     records: Vec<JournalRecord>,
-    /// The tokens of the last process. Empty unless the directory is intact.
+    /// The directory tokens of the last process. Empty unless the directory is intact.
     pub tokens: Vec<DirectoryToken>,
-    /// Counts how often the directory was lost or put back.
+    /// Number of times that the directory was lost or restored.
     pub number: u64,
 }
 
 impl Disk {
-    /// Gives a new node its copies, and a journal for their changes. Also returns whether there are any copies.
+    /// Replays the disk into a new router and attaches a journal. Also returns whether the disk
+    /// held any replicas.
     pub fn open(&self, router: Router) -> (Router, Arc<Journal>, bool) {
         let journal = Arc::new(Journal::new(true));
         let mut replay = router.replay(&journal);
         for record in &self.records {
-            replay.repeat(record.clone());
+            replay.apply(record.clone());
         }
         let handle = JournalHandle::new(Arc::clone(&journal));
-        let copies = replay.end();
-        let has_copies = !copies.is_empty();
-        (router.with_journal(handle, copies), journal, has_copies)
+        let copies = replay.finish();
+        let has_replicas = !copies.is_empty();
+        (router.with_journal(handle, copies), journal, has_replicas)
     }
 }
 
 impl World {
-    /// Schedules a write if changes wait for one. They are lost if the node ends before it.
+    /// Schedules a write if the journal has unwritten changes. They are lost if the node stops
+    /// before the write.
     pub fn begin_sync(&mut self, pid: Pid) {
-        let waits = |journal: &Arc<Journal>| journal.count() > journal.written();
+        let has_unwritten = |journal: &Arc<Journal>| journal.count() > journal.written();
         if let Some(process) = self.process_mut(pid)
-            && process.journal.as_ref().is_some_and(waits)
+            && process.journal.as_ref().is_some_and(has_unwritten)
             && !std::mem::replace(&mut process.is_syncing, true)
         {
             let after = self.rng.random_range(100..8 * MS);
@@ -51,7 +53,7 @@ impl World {
         }
     }
 
-    /// Writes all changes of a node to its disk.
+    /// Writes all of a node's pending changes to its disk.
     pub fn sync(&mut self, pid: Pid) {
         let machine = &mut self.machines[pid.machine];
         let Some(process) = &mut machine.process else {
@@ -67,7 +69,7 @@ impl World {
         }
     }
 
-    /// Changes the disk of a machine whose node has crashed. The operator declares a directory that is put back.
+    /// Applies `fate` to the disk of a crashed node. A restore is always declared by the operator.
     pub fn change_disk(&mut self, machine: usize, fate: DiskFate) {
         let disk = &mut self.machines[machine].disk;
         let left = match fate {
@@ -80,12 +82,11 @@ impl World {
         disk.number += 1;
     }
 
-    /// Ends all nodes at once, whatever they are doing. That must lose nothing.
+    /// Kills all nodes simultaneously, whatever they are doing. This must not lose any data.
     pub fn cut_power(&mut self) {
-        self.trace
-            .say(format_args!("== all machines lose their power"));
+        self.trace.log(format_args!("== all machines lose power"));
         for pid in self.pids() {
-            let restart = self.rng.random_range(0..DARK);
+            let restart = self.rng.random_range(0..POWER_CUT_MAX);
             self.kill(pid, true, Some(restart));
         }
     }

@@ -1,7 +1,11 @@
-//! The reasons for which a check accepts something that it otherwise rejects.
+//! Exemptions: the documented situations in which a check accepts behavior that it would otherwise
+//! report as a violation.
 //!
-//! No pause, split or failover excuses anything about stored data. Only a loss that the map has decided does, for that partition
-//! and for what began before the decision. Each use is counted, so an excuse that grows is seen.
+//! Pauses, network partitions and failovers never exempt anything about stored data. Only a loss
+//! declared by the map does, and only for that partition and for requests that started before the
+//! loss. Every use is counted and printed, so it is noticeable when an exemption becomes common.
+//!
+//! A node is *cut off* while it cannot communicate with at least one other running node.
 
 use std::collections::BTreeMap;
 
@@ -12,141 +16,162 @@ use super::ledger::Target;
 use super::scenario::SECOND;
 use super::world::{Pid, World};
 
-/// After nodes have found each other again, they know the sessions and members that concern them within this time.
+/// How long nodes need after reconnecting to learn about the sessions and members relevant to them.
 pub const CATCH_UP: u64 = 8 * SECOND;
 
-/// A reason to accept what a check would reject.
+/// A reason to accept behavior that would otherwise fail a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Excuse {
-    /// `recovered:false`: the position is from before a loss.
+pub enum Exemption {
+    /// A client receives `recovered:false` because its position predates a loss.
     GapAfterLoss,
-    /// A client lacks a message or a change from before a loss, and was told of a gap since.
+    /// A client is missing a message or change from before a loss, and has since been notified of a
+    /// gap.
     MissedLost,
-    /// A message from before a loss is stored again, perhaps behind later ones: the partition has lost its id.
+    /// A message from before a loss is stored again, possibly out of order, because the partition
+    /// lost its deduplication ID.
     StoredAgainAfterLoss,
-    /// A text, a count, a list or a removal lacks something from before a loss.
+    /// A text, count, list or removal does not reflect something that happened before a loss.
     StateLost,
-    /// A consumer lacks an event from before a loss, or has one that no copy has any more.
+    /// A feed consumer is missing an event from before a loss, or has one that no replica still
+    /// holds.
     EventLost,
 
-    /// `recovered:false`: the stream has dropped messages behind the position: for its limits, for lack of memory, or by a removal.
+    /// A client receives `recovered:false` because the stream dropped messages after its position,
+    /// due to limits, memory pressure or a removal.
     GapAfterDrop,
-    /// News of a gap: the client has joined a room without a position while that waited, and begins where it is served again.
-    JoinedWhileWaiting,
-    /// A repeat: the client was told `recovered:false`, or came without a position, since it got the message.
-    RepeatAfterGap,
-    /// Another order: the sender has repeated a message that had failed, whether it has heard of the failure or not.
+    /// A client is notified of a gap because it joined an unavailable room without a position, and
+    /// starts wherever the room resumes.
+    JoinedWhileUnavailable,
+    /// A client receives a duplicate after it was sent `recovered:false` or reconnected without a
+    /// position.
+    DuplicateAfterGap,
+    /// A message arrives out of order because it was retried after a failure, whether or not the
+    /// sender saw that failure.
     OrderAfterFailure,
-    /// A message is missed: another device had acked it, and the client was told `recovered:false` or had no position.
+    /// A client misses a message that another device acked, after it was sent `recovered:false` or
+    /// connected without a position.
     MissedAcked,
-    /// A message is missed: a backend has asked for its removal since it was first sent.
+    /// A client misses a message that a backend asked to remove after it was first sent.
     MissedRemoved,
-    /// A member has missed a message: the room has dropped it, and the client was told of the gap.
+    /// A member misses a message that the room dropped, and was notified of the gap.
     MissedDropped,
-    /// A patch has won over a later one of its client: its user may have been no member at first, and its connection ended before
-    /// the refusal came. The repeat then follows the later patch, as docs/reference/client-protocol.md says.
-    RejectionUnheard,
-    /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
+    /// A patch overwrites a later patch from the same client. The user may not have been a member
+    /// at the first attempt, and the connection closed before the rejection arrived. The retry then
+    /// follows the later patch, as `docs/reference/client-protocol.md` describes.
+    RejectionNotReceived,
+    /// A client still counts an erased user's reaction, because the message exists only in the
+    /// archive and readers are not notified of erasures there.
     ErasedInArchive,
-    /// The count of a reaction includes users of whom a client has not heard: it was behind, and the text has changed since. The
-    /// earlier reactions then come with that change, so the whole message must be the next thing that it gets of the text.
+    /// A reaction count includes users that the client has not seen, because it was behind and the
+    /// text has since changed. The earlier reactions arrive with that change, so the next update to
+    /// the text must be the full message.
     ReactionsFollow,
-    /// One copy with `--min-copies auto`: the map had fewer than three members while the message was on its way.
-    AloneInSmallCluster,
-    /// A message has no outcome yet: an owner may have stored it, and it has found its stream full since. So it waits for its
-    /// deadline.
-    WaitsWhileFull,
-    /// A consumer of the feed lacks an event: memory was short, and it has got a gap for that stream and time.
+    /// A message has only one replica under `--min-copies auto`, because the map had fewer than
+    /// three members while the message was in flight.
+    SingleReplicaInSmallCluster,
+    /// A message has no outcome yet, because an owner may have stored it and retries have since
+    /// found the stream full. It waits until its deadline.
+    PendingWhileFull,
+    /// A feed consumer is missing an event because of memory pressure, and received a gap event
+    /// that covers that stream and time.
     EventInGap,
-    /// A present user is reported as gone: the node of that user or of the listener had lost touch with another one. Presence
-    /// is not stored, and follows gossip.
-    GoneWhileApart,
-    /// A transient message to a present user fails with `offline`: the node of that user had lost touch with another one.
-    OfflineWhileApart,
-    /// A session gets a message after the end of its token: its node has stood still since.
-    ExpiredWhileApart,
+    /// A user who is present is reported as having left, because the user's or the listener's node
+    /// was cut off. Presence is not stored, and follows gossip.
+    LeftWhileCutOff,
+    /// A transient message to a connected user fails with `offline`, because that user's node was
+    /// cut off.
+    OfflineWhileCutOff,
+    /// A session receives a message after its token expired, because its node has since been paused
+    /// or otherwise cut off.
+    ExpiredWhileCutOff,
 }
 
-/// How often each excuse was used.
-pub type Excuses = BTreeMap<Excuse, u64>;
+/// How often each exemption was used.
+pub type ExemptionCounts = BTreeMap<Exemption, u64>;
 
 impl World {
-    /// Counts an excuse if it `holds`, and returns whether it does.
-    pub fn excuse(&mut self, excuse: Excuse, holds: bool) -> bool {
-        if holds {
-            *self.excuses.entry(excuse).or_default() += 1;
+    /// Counts a use of `exemption` if it `applies`, and returns `applies`.
+    pub fn exempt(&mut self, exemption: Exemption, applies: bool) -> bool {
+        if applies {
+            *self.exemptions.entry(exemption).or_default() += 1;
         }
-        holds
+        applies
     }
 
-    /// Like [`Self::excuse`], for one that holds if a loss of the stream's partition was decided from `since` on.
-    pub fn excuse_loss(&mut self, excuse: Excuse, stream: Target, since: u64) -> bool {
-        self.excuse(excuse, self.is_lost_since(stream, since))
+    /// Like [`Self::exempt`], for an exemption that applies if a loss of the stream's partition was
+    /// declared at or after `since`.
+    pub fn exempt_if_lost(&mut self, exemption: Exemption, stream: Target, since: u64) -> bool {
+        self.exempt(exemption, self.is_lost_since(stream, since))
     }
 
-    /// Notes the nodes that cannot talk to some other running one.
-    pub fn note_who_is_apart(&mut self) {
+    /// Records which nodes are currently cut off.
+    pub fn record_cut_off_nodes(&mut self) {
         let pids = self.pids();
         for &one in &pids {
             if pids
                 .iter()
                 .any(|&other| one != other && !self.can_talk(one, other))
             {
-                self.apart_at.insert(one, self.now);
+                self.cut_off_at.insert(one, self.now);
             }
         }
     }
 
-    /// Returns whether a node could not talk to another running one at some time from `since` on.
-    pub fn was_apart(&self, pid: Pid, since: u64) -> bool {
-        self.apart_at.get(&pid) >= Some(&since)
+    /// Returns whether a node was cut off at any time since `since`.
+    pub fn was_cut_off(&self, pid: Pid, since: u64) -> bool {
+        self.cut_off_at.get(&pid) >= Some(&since)
     }
 
-    /// Returns whether a client may be told that it has missed messages of a stream after a position.
+    /// Returns whether a node is allowed to report a gap in a stream after the given position.
     pub fn may_have_gap(&mut self, stream: Target, after: Position) -> bool {
         let is_lost = self.losses_until(stream, after.epoch) < self.losses(stream).len();
-        let may_drop =
-            self.may_forget(stream) || self.has_removal(stream) || self.chat.has_erasure(stream);
+        let may_drop = self.may_drop_history(stream)
+            || self.has_removal(stream)
+            || self.chat.has_erasure(stream);
         let has_dropped = may_drop && self.low_watermark(stream) > after.offset;
-        self.excuse(Excuse::GapAfterDrop, has_dropped) || self.excuse(Excuse::GapAfterLoss, is_lost)
+        self.exempt(Exemption::GapAfterDrop, has_dropped)
+            || self.exempt(Exemption::GapAfterLoss, is_lost)
     }
 
-    /// Returns whether a stream may drop history, for its limits or for lack of memory.
-    pub fn may_forget(&self, stream: Target) -> bool {
+    /// Returns whether a stream may drop history because of its limits or memory pressure.
+    pub fn may_drop_history(&self, stream: Target) -> bool {
         match stream {
             Target::User(_) => self.scenario.may_fill(),
-            Target::Room(_) => self.scenario.rooms_forget(),
+            Target::Room(_) => self.scenario.rooms_may_drop(),
         }
     }
 
-    /// Returns the offset up to which some copy of a stream has dropped messages, or 0.
+    /// Returns the highest offset up to which any replica has dropped a stream's messages, or 0.
     pub fn low_watermark(&self, stream: Target) -> Offset {
         let key = stream.key();
         let id = self.rings.partition(&key);
-        let floors = self.processes().filter_map(|process| {
-            process
-                .router
-                .look_at(id, |partition| Some(partition.copy()?.low_watermark(&key)))
+        let low_watermarks = self.processes().filter_map(|process| {
+            process.router.look_at(id, |partition| {
+                Some(partition.replica()?.low_watermark(&key))
+            })
         });
-        floors
-            .chain(self.floors.get(&stream).copied())
+        low_watermarks
+            .chain(self.low_watermarks.get(&stream).copied())
             .max()
             .unwrap_or(0)
     }
 
-    /// Remembers the floors of all streams before a node ends. What it has told its clients may still be on its way.
-    pub fn note_floors(&mut self) {
+    /// Saves every stream's low watermark before a node stops, because a gap that the node reported
+    /// may still be in flight to a client.
+    pub fn save_low_watermarks(&mut self) {
         for stream in self.scenario.streams() {
-            self.floors.insert(stream, self.low_watermark(stream));
+            self.low_watermarks
+                .insert(stream, self.low_watermark(stream));
         }
     }
 
-    /// Returns whether the owner of a stream has no space for a message, in the stream or in its memory.
+    /// Returns whether a stream's owner has no capacity for another message, either in the stream
+    /// or in memory.
     pub fn is_full(&self, stream: Target) -> bool {
         let key = stream.key();
-        let waiting = self.served(&key, |owner, copy, _| {
-            let stream = copy.stream(&key);
-            let waiting = stream.map_or(0, |stream| stream.waiting().messages);
+        let waiting = self.served(&key, |owner, replica, _| {
+            let stream = replica.stream(&key);
+            let waiting = stream.map_or(0, |stream| stream.unread().messages);
             (waiting, owner.pid)
         });
         waiting.is_some_and(|(waiting, owner)| {

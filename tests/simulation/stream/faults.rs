@@ -1,4 +1,4 @@
-//! Applies faults to the simulated cluster.
+//! Injects faults into the simulated cluster.
 
 use rand::RngExt as _;
 
@@ -7,16 +7,16 @@ use super::node::Process;
 use super::scenario::{DiskFate, Fault, MS, SECOND};
 use super::world::{Event, Pid, World};
 
-/// Minimum number of nodes that must stay on the ring.
-const LEFT_MIN: usize = 2;
+/// Minimum number of nodes that must remain on the ring.
+const REMAINING_NODES_MIN: usize = 2;
 
-/// Returns true if a node has joined gossip and the map, and does not drain.
-fn stays(process: &Process) -> bool {
+/// Returns whether a node has joined both gossip and the map, and is not draining.
+fn is_active_member(process: &Process) -> bool {
     process.joined && process.standing.incarnation.is_some() && !process.me().draining
 }
 
 impl World {
-    pub fn strike(&mut self, fault: Fault) {
+    pub fn inject(&mut self, fault: Fault) {
         if self.calm {
             return;
         }
@@ -28,28 +28,28 @@ impl World {
                 restart,
             } => {
                 let hit = Vec::from_iter(self.pid_of(machine));
-                self.crash(fault, &hit, (silent, disk), restart);
+                self.crash(fault, &hit, silent, disk, restart);
             }
             Fault::CoordinatorCrash {
                 is_deciding,
                 restart,
             } => {
                 if is_deciding {
-                    self.agreement.crash_at_decision = Some(restart);
+                    self.consensus.crash_at_decision = Some(restart);
                 } else {
                     self.crash_coordinator(restart);
                 }
             }
             Fault::Pause { machine, time } => {
                 if let Some(pid) = self.pid_of(machine) {
-                    self.trace.say(format_args!("== {fault}"));
+                    self.trace.log(format_args!("== {fault}"));
                     self.pause_for(pid, time);
                 }
             }
             Fault::Break { from, to } => {
                 let broken: Vec<usize> = self.streams_between(|a, b| (a, b) == (from, to));
                 for stream in broken {
-                    self.trace.say(format_args!("== {fault}"));
+                    self.trace.log(format_args!("== {fault}"));
                     self.end_stream(stream);
                 }
             }
@@ -59,47 +59,47 @@ impl World {
                 latency,
                 time,
             } => {
-                self.trace.say(format_args!("== {fault}"));
+                self.trace.log(format_args!("== {fault}"));
                 self.slow.push(((from, to), latency));
-                self.after(time, Event::Quicken(from, to));
+                self.after(time, Event::EndSlow(from, to));
             }
-            Fault::Block { ways, time } => {
-                self.trace.say(format_args!("== {fault}"));
-                self.block(ways, time);
+            Fault::Block { routes, time } => {
+                self.trace.log(format_args!("== {fault}"));
+                self.block(routes, time);
             }
             Fault::ZoneFails { zone, restart } => {
                 let mut hit = self.pids();
                 hit.retain(|pid| pid.machine % self.scenario.zones == zone);
-                self.crash(fault, &hit, (true, DiskFate::Intact), Some(restart));
+                self.crash(fault, &hit, true, DiskFate::Intact, Some(restart));
             }
             Fault::PowerCut => self.cut_power(),
             Fault::Removal => self.begin_removal(),
-            Fault::FalseDown { machine } => self.slander(machine),
+            Fault::FalseDown { machine } => self.report_false_down(machine),
             Fault::Start { machine } => self.start(machine),
             Fault::Drain { machine, restart } => {
                 if let Some(pid) = self.pid_of(machine)
-                    && self.process(pid).is_some_and(stays)
+                    && self.process(pid).is_some_and(is_active_member)
                     && self.may_lose(&[pid])
                 {
-                    self.trace.say(format_args!("== {fault}"));
+                    self.trace.log(format_args!("== {fault}"));
                     self.drain(pid, restart);
                 }
             }
             Fault::Unstable { machine, time } => {
                 if let Some(pid) = self.pid_of(machine).filter(|pid| !self.is_paused(*pid)) {
-                    self.trace.say(format_args!("== {fault}"));
+                    self.trace.log(format_args!("== {fault}"));
                     self.announce_unstable(pid, true);
-                    self.after(time, Event::Steady(pid));
+                    self.after(time, Event::EndUnstable(pid));
                 }
             }
             Fault::Flood { time } => {
-                self.trace.say(format_args!("== {fault}"));
+                self.trace.log(format_args!("== {fault}"));
                 self.flood_until = self.now + time;
             }
             Fault::Late { machine, by, time } => {
-                self.trace.say(format_args!("== {fault}"));
+                self.trace.log(format_args!("== {fault}"));
                 self.late.push((machine, by));
-                self.after(time, Event::Punctual(machine));
+                self.after(time, Event::EndLate(machine));
             }
         }
     }
@@ -108,30 +108,32 @@ impl World {
         self.machines[machine].process.as_ref().map(|p| p.pid)
     }
 
-    /// Returns whether enough nodes stay without these.
+    /// Returns whether enough nodes would remain without those in `hit`.
     fn may_lose(&self, hit: &[Pid]) -> bool {
         let others = self
             .processes()
             .filter(|process| !hit.contains(&process.pid));
-        others.filter(|process| stays(process)).count() >= LEFT_MIN
+        others.filter(|process| is_active_member(process)).count() >= REMAINING_NODES_MIN
     }
 
-    /// Ends some nodes at once. In a careful scenario that waits until the others can do without them.
+    /// Crashes several nodes simultaneously. In a lossless scenario, the crash is postponed until
+    /// the cluster can survive it.
     fn crash(
         &mut self,
         fault: Fault,
         hit: &[Pid],
-        (silent, disk): (bool, DiskFate),
+        silent: bool,
+        disk: DiskFate,
         restart: Option<u64>,
     ) {
         if hit.is_empty() || !self.may_lose(hit) {
             return;
         }
-        let are_gone = !self.scenario.has_disks || disk != DiskFate::Intact;
-        if self.scenario.careful && !self.does_without(hit, are_gone) {
+        let loses_data = !self.scenario.has_disks || disk != DiskFate::Intact;
+        if self.scenario.lossless && !self.survives_without(hit, loses_data) {
             return self.after(250 * MS, Event::Fault(fault));
         }
-        self.trace.say(format_args!("== {fault}"));
+        self.trace.log(format_args!("== {fault}"));
         for &pid in hit {
             self.kill(pid, silent, restart);
             self.change_disk(pid.machine, disk);
@@ -139,8 +141,8 @@ impl World {
     }
 
     pub fn crash_coordinator(&mut self, restart: u64) {
-        if let Some(machine) = self.agreement.log.coordinator().map(machine_of) {
-            self.strike(Fault::Crash {
+        if let Some(machine) = self.consensus.log.coordinator().map(machine_of) {
+            self.inject(Fault::Crash {
                 machine,
                 silent: false,
                 disk: DiskFate::Intact,
@@ -159,10 +161,10 @@ impl World {
         }
     }
 
-    fn streams_between(&self, mut wanted: impl FnMut(usize, usize) -> bool) -> Vec<usize> {
+    fn streams_between(&self, mut is_selected: impl FnMut(usize, usize) -> bool) -> Vec<usize> {
         let streams = self.streams.iter().enumerate();
         streams
-            .filter(|(_, s)| !s.dead && wanted(s.from.machine, s.to.machine))
+            .filter(|(_, s)| !s.dead && is_selected(s.from.machine, s.to.machine))
             .map(|(id, _)| id)
             .collect()
     }
@@ -177,16 +179,16 @@ impl World {
         self.watch_streams(|a, b| a == pid.machine || b == pid.machine);
     }
 
-    fn watch_streams(&mut self, wanted: impl FnMut(usize, usize) -> bool) {
-        for stream in self.streams_between(wanted) {
+    fn watch_streams(&mut self, is_selected: impl FnMut(usize, usize) -> bool) {
+        for stream in self.streams_between(is_selected) {
             let after = self.rng.random_range(2 * SECOND..5 * SECOND);
-            self.after(after, Event::Silent(stream));
+            self.after(after, Event::PingTimeout(stream));
         }
     }
 
-    fn block(&mut self, ways: Vec<(usize, usize)>, time: u64) {
-        self.blocked.extend(ways.iter().copied());
-        let touched = ways.clone();
+    fn block(&mut self, routes: Vec<(usize, usize)>, time: u64) {
+        self.blocked.extend(routes.iter().copied());
+        let touched = routes.clone();
         self.watch_streams(|a, b| touched.contains(&(a, b)) || touched.contains(&(b, a)));
         if time >= 2 * SECOND {
             for machine in 0..self.machines.len() {
@@ -196,15 +198,15 @@ impl World {
                 }
             }
         }
-        self.after(time, Event::Unblock(ways));
+        self.after(time, Event::Unblock(routes));
     }
 
-    pub fn unblock(&mut self, ways: &[(usize, usize)]) {
-        self.note_who_is_apart();
-        self.blocked.retain(|way| !ways.contains(way));
+    pub fn unblock(&mut self, routes: &[(usize, usize)]) {
+        self.record_cut_off_nodes();
+        self.blocked.retain(|route| !routes.contains(route));
     }
 
-    fn slander(&mut self, machine: usize) {
+    fn report_false_down(&mut self, machine: usize) {
         let others: Vec<Pid> = self
             .pids()
             .into_iter()
@@ -221,24 +223,25 @@ impl World {
             && !self.is_paused(by)
         {
             self.trace
-                .say(format_args!("== {by:?} reports m{machine} as down"));
+                .log(format_args!("== {by:?} reports m{machine} as down"));
             self.declare_down(by, machine, known);
         }
     }
 
-    /// Starts the members of the map that do not run, as an operator would when the cluster waits for them.
+    /// Starts every stopped member of the map, as an operator would if the cluster were waiting for
+    /// them.
     pub fn start_absent_members(&mut self) {
-        let log = &self.agreement.log;
+        let log = &self.consensus.log;
         let members = log.map().members.keys().chain(log.voters());
         for machine in members.map(machine_of).collect::<Vec<_>>() {
             self.start(machine);
         }
     }
 
-    /// Ends all faults: unblocks all ways and resumes paused nodes.
-    pub fn calm_down(&mut self) {
+    /// Ends all faults: restores the network and resumes paused nodes.
+    pub fn heal(&mut self) {
         self.calm = true;
-        self.agreement.log.is_unreliable = false;
+        self.consensus.log.is_unreliable = false;
         self.blocked.clear();
         self.slow.clear();
         self.late.clear();

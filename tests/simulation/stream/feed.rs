@@ -1,4 +1,5 @@
-//! The consumers of the feed, which are often away or lose their answers, and the checks of what they get.
+//! Simulated consumers of the event feed, and the checks on what they receive. The consumers are
+//! often unavailable, and their responses are sometimes lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,21 +17,21 @@ use ringpost_replication::FeedConfig;
 use ringpost_server::router::{FeedReader, Router};
 
 use super::conversations::Text;
-use super::excuses::Excuse;
+use super::excuses::Exemption;
 use super::ledger::Target;
 use super::scenario::{MEMORY_AMPLE, SECOND, Scenario};
 use super::world::{Pid, World};
 
 pub const CONSUMERS: [Consumer; 2] = [Consumer::Webhook, Consumer::Archive];
 
-/// Small batches, so that a stream takes several.
+/// Batches are kept small so that a single stream needs several.
 const QUEUE: QueueConfig = QueueConfig {
     batch_events_max: 20,
     pause_max: Duration::from_secs(1),
     ..QueueConfig::DEFAULT
 };
 
-/// Returns the settings of all nodes.
+/// Returns the feed configuration that all nodes use.
 pub fn config(scenario: &Scenario) -> FeedConfig {
     let all = FeedConfig {
         filter: FeedFilter::new(
@@ -47,51 +48,53 @@ pub fn config(scenario: &Scenario) -> FeedConfig {
     }
 }
 
-/// A node's way to one consumer.
+/// A node's delivery state for one consumer.
 pub struct Sender {
     reader: FeedReader,
     health: Health,
-    /// The answer that the node gets on its next tick, if it lives that long.
-    answer: Option<Response>,
+    /// The response that the node will process on its next tick, unless it stops first.
+    pending_response: Option<Response>,
 }
 
 impl Sender {
     pub fn new(router: &Arc<Router>, consumer: Consumer) -> Self {
         Self {
-            reader: FeedReader::new(Arc::clone(router), consumer, (0, 1), QUEUE),
+            reader: FeedReader::new(Arc::clone(router), consumer, 0, 1, QUEUE),
             health: Health::default(),
-            answer: None,
+            pending_response: None,
         }
     }
 }
 
-/// What a consumer has got about one stream.
+/// A consumer's state for one stream, built from the events it received.
 #[derive(Default)]
-pub struct Told {
-    /// The last state of each message, by its id.
+pub struct ConsumedStream {
+    /// The latest state of each message, by ID.
     pub messages: BTreeMap<String, MessageRecord>,
-    /// The time of the message that came last for the first time.
+    /// The timestamp of the most recent message that was not a duplicate.
     last: Version,
-    /// The highest version of each membership, and whether that has ended it.
+    /// The highest version of each membership, and whether that version ended it.
     members: BTreeMap<UserId, (Version, bool)>,
     notified: BTreeSet<UserId>,
-    /// The last `reacted` for each message, name and user: its version, and whether the reaction is on.
+    /// The latest `reacted` event for each message, name and user: its version and whether the
+    /// reaction is set.
     reactions: BTreeMap<(String, String, UserId), (Version, bool)>,
-    /// The versions of the marks.
+    /// The version of each tombstone.
     removals: BTreeMap<Key, Version>,
 }
 
-/// A consumer.
+/// A feed consumer: the webhook or the archive.
 #[derive(Default)]
 pub struct Backend {
-    pub streams: BTreeMap<StreamKey, Told>,
+    pub streams: BTreeMap<StreamKey, ConsumedStream>,
     gaps: Vec<Arc<FeedEvent>>,
-    pub away_until: u64,
+    pub down_until: u64,
 }
 
-impl Told {
-    /// Takes an event. Returns the time of a message that a new one should have preceded, if there is one.
-    fn take(&mut self, event: &FeedEvent) -> Option<Version> {
+impl ConsumedStream {
+    /// Applies an event. If it is a new message that arrived out of order, returns the timestamp of
+    /// the later message that preceded it.
+    fn apply(&mut self, event: &FeedEvent) -> Option<Version> {
         match &event.kind {
             EventKind::Message(record) | EventKind::Changed(record) => {
                 if let Some(known) = self.messages.get_mut(record.message.id()) {
@@ -122,7 +125,8 @@ impl Told {
             EventKind::Reacted(MessageRecord {
                 message, version, ..
             }) => {
-                // The reaction of an erased user has lost its name, as its messages have lost their text.
+                // Erasing a user strips the name from their reactions, just as it strips the text
+                // from their messages.
                 let (name, is_on) = message.reaction()?;
                 let target = message.change().expect("a reaction is a change").target;
                 let known = self
@@ -136,10 +140,15 @@ impl Told {
         None
     }
 
-    /// Compares this with what the owner has in the end. Describes the first difference.
-    fn differs(&self, consumer: Consumer, key: &StreamKey, copy: &PartitionLog) -> Option<String> {
-        for entry in copy.messages(key) {
-            let (stored, told) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
+    /// Compares this state with the owner's final replica, and describes the first difference.
+    fn first_difference(
+        &self,
+        consumer: Consumer,
+        key: &StreamKey,
+        replica: &PartitionLog,
+    ) -> Option<String> {
+        for entry in replica.messages(key) {
+            let (stored, consumed) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
             let reactions = entry.reactions_as_of(u64::MAX);
             let is_same = |record: &MessageRecord| {
                 (record.message.state(), record.message.body()) == (stored.state(), stored.body())
@@ -147,10 +156,11 @@ impl Told {
                     && record.message.is_silent() == stored.is_silent()
                     && (consumer == Consumer::Webhook || record.reactions == reactions)
             };
-            if !told.is_some_and(|told| entry.is_open() || is_same(told)) {
-                return Some(format!("has {told:?} for {entry:?}"));
+            if !consumed.is_some_and(|consumed| entry.is_open() || is_same(consumed)) {
+                return Some(format!("has {consumed:?} for {entry:?}"));
             }
-            // The event of a removal stands for those of the reactions that it takes off.
+            // A removal event implies the removal of the user's reactions, which have no events of
+            // their own.
             let reacted = self
                 .reactions
                 .iter()
@@ -171,25 +181,27 @@ impl Told {
         if consumer != Consumer::Webhook {
             return None;
         }
-        for (name, state, _) in copy.keyed_of(key, None) {
+        for (name, state, _) in replica.keyed_of(key, None) {
             let Key::Member(user) = name else { continue };
             let is_member = self
                 .members
                 .get(user)
                 .is_some_and(|(_, has_ended)| !has_ended);
-            if is_member != copy.member(key, user).is_some() {
+            if is_member != replica.member(key, user).is_some() {
                 return Some(format!(
                     "has {:?} for {user}: {state:?}",
                     self.members.get(user)
                 ));
             }
             if let Value::Member(member) = &state.value {
-                let newest = copy.messages(key).filter_map(|entry| {
+                let newest = replica.messages(key).filter_map(|entry| {
                     let message = entry.as_of(u64::MAX);
                     let arrival = entry.ending().map(|ending| ending.offset);
                     let arrival = arrival.or((entry.number > member.count).then_some(entry.offset));
-                    let is_news = entry.version >= member.since && message.from() != user.as_str();
-                    // Earlier settings may have kept an earlier message from causing an event, and an edit causes none.
+                    let is_notifiable =
+                        entry.version >= member.since && message.from() != user.as_str();
+                    // Earlier preferences may have suppressed the event for an earlier message, and
+                    // edits never cause one.
                     let is_wanted = entry.version > member.details.prefs_version
                         && match member.details.prefs.alerts {
                             Alerts::All => true,
@@ -201,63 +213,63 @@ impl Told {
                             }
                             Alerts::None => false,
                         };
-                    let is_news = is_news && is_wanted && !message.is_silent();
-                    arrival.filter(|_| is_news && !entry.is_open() && !message.is_deleted())
+                    let is_notifiable = is_notifiable && is_wanted && !message.is_silent();
+                    arrival.filter(|_| is_notifiable && !entry.is_open() && !message.is_deleted())
                 });
                 let newest = newest.max().filter(|arrival| *arrival > member.read);
                 if newest
                     .is_some_and(|newest| newest > member.notice || !self.notified.contains(user))
                 {
-                    return Some(format!("lacks `unread` for {user}: {state:?}"));
+                    return Some(format!("is missing `unread` for {user}: {state:?}"));
                 }
             }
         }
         None
     }
 
-    /// Describes a mark that the consumer lacks. No gap excuses that.
-    fn lacks_removal(&self, key: &StreamKey, copy: &PartitionLog) -> Option<String> {
-        let mut entries = copy.keyed_of(key, None);
-        let lacking = entries.find(|(name, mark, _)| {
+    /// Describes a tombstone that the consumer never received. Gaps do not exempt this.
+    fn missing_removal(&self, key: &StreamKey, replica: &PartitionLog) -> Option<String> {
+        let mut entries = replica.keyed_of(key, None);
+        let missing = entries.find(|(name, mark, _)| {
             matches!(name, Key::Messages | Key::MessagesFrom(_) | Key::Sent)
                 && self.removals.get(name) < Some(&mark.version)
         });
-        lacking.map(|removal| format!("lacks the removal {removal:?}"))
+        missing.map(|removal| format!("is missing the removal {removal:?}"))
     }
 }
 
 impl World {
-    /// Gives a node the answers of the consumers, and these its next batches.
+    /// Passes the consumers' responses to a node, and the node's next batches to the consumers.
     pub fn send_feed(&mut self, pid: Pid) {
         for consumer in CONSUMERS.map(|consumer| consumer as usize) {
-            let is_stormy = self.scenario.has_feed && !self.calm;
-            if is_stormy && self.rng.random_ratio(1, 800) {
-                self.backends[consumer].away_until =
+            let has_faults = self.scenario.has_feed && !self.calm;
+            if has_faults && self.rng.random_ratio(1, 800) {
+                self.backends[consumer].down_until =
                     self.now + self.rng.random_range(0..20 * SECOND);
             }
-            let response = match is_stormy {
-                true if self.now < self.backends[consumer].away_until => Response::Unreachable,
+            let response = match has_faults {
+                true if self.now < self.backends[consumer].down_until => Response::Unreachable,
                 true if self.rng.random_ratio(1, 30) => Response::Again(Duration::ZERO),
                 _ => Response::Taken,
             };
-            // An undisturbed consumer answers within the tick.
-            for _ in 0..if is_stormy { 1 } else { 10 } {
+            // Without faults, a consumer responds quickly enough for several batches per tick.
+            for _ in 0..if has_faults { 1 } else { 10 } {
                 let Some(process) = self.process_mut(pid) else {
                     return;
                 };
                 let sender = &mut process.senders[consumer];
-                if let Some(answer) = sender.answer.take() {
+                if let Some(pending_response) = sender.pending_response.take() {
                     sender
                         .reader
-                        .settle(answer, &mut sender.health, u32::MAX / 2);
+                        .settle(pending_response, &mut sender.health, u32::MAX / 2);
                 }
                 let Some(events) = sender.reader.try_batch() else {
                     break;
                 };
-                sender.answer = Some(response);
+                sender.pending_response = Some(response);
                 for event in events.iter().filter(|_| response != Response::Unreachable) {
                     self.trace
-                        .say(format_args!("{pid:?} tells {consumer} of {event:?}"));
+                        .log(format_args!("{pid:?} sends consumer {consumer} {event:?}"));
                     self.consume(consumer, event);
                 }
             }
@@ -268,51 +280,52 @@ impl World {
         if let (EventKind::Unread { users, record }, Target::Room(room)) =
             (&event.kind, target(&event.stream))
         {
-            let (made_at, text) = (
+            let (created_at, text) = (
                 self.time_of(event.at),
-                Text::of_stored(&record.message, &record.reactions),
+                Text::from_stored(&record.message, &record.reactions),
             );
-            if let Err(wrong) = self.check_alerted(room, &users[0], made_at, &text) {
-                self.ledger.fail(format!("{wrong}, and gets {event:?}"));
+            if let Err(violation) = self.check_alerted(room, &users[0], created_at, &text) {
+                self.ledger
+                    .fail(format!("{violation}, but received {event:?}"));
             }
         }
         let backend = &mut self.backends[consumer];
         if let EventKind::Gap(_) = event.kind {
             backend.gaps.push(Arc::clone(event));
             if self.scenario.memory >= MEMORY_AMPLE {
-                self.ledger.fail(format!("a gap without need: {event:?}"));
+                self.ledger.fail(format!("unnecessary gap: {event:?}"));
             }
         }
-        let told = backend.streams.entry(event.stream.clone()).or_default();
-        if let Some((later, record)) = told.take(event).zip(event.record()) {
+        let consumed = backend.streams.entry(event.stream.clone()).or_default();
+        if let Some((later, record)) = consumed.apply(event).zip(event.record()) {
             let (stream, since) = (target(&event.stream), self.time_of(record.version));
-            if !self.excuse_loss(Excuse::EventLost, stream, since)
+            if !self.exempt_if_lost(Exemption::EventLost, stream, since)
                 && !self.is_in_gap(consumer, stream, since)
             {
                 self.ledger.fail(format!(
-                    "consumer {consumer} gets {event:?} after {later:?}"
+                    "consumer {consumer} received {event:?} after {later:?}"
                 ));
             }
         }
     }
 
-    /// Returns the time of the simulation at which an owner has given this version.
+    /// Returns the simulated time at which an owner assigned this version.
     fn time_of(&self, version: Version) -> u64 {
         use ringpost_server::runtime::clock::Clock as _;
         (self.now + version.0).saturating_sub(self.clock.unix_us() + 1000)
     }
 
-    /// Returns whether a consumer was told that it lacks events of a stream from some time after `since`.
+    /// Returns whether a consumer was notified of a gap in a stream that extends past `since`.
     pub fn is_in_gap(&mut self, consumer: usize, stream: Target, since: u64) -> bool {
         let key = stream.key();
         let covers = self.backends[consumer].gaps.iter().any(|event| {
             matches!(&event.kind, EventKind::Gap(gap) if self.time_of(gap.until) + 2000 >= since)
                 && event.only_stream().is_none_or(|only| *only == key)
         });
-        self.excuse(Excuse::EventInGap, covers)
+        self.exempt(Exemption::EventInGap, covers)
     }
 
-    /// Checks that both consumers have each accepted message, and agree with the owners.
+    /// Checks that both consumers received every accepted message and agree with the owners.
     pub fn check_feed(&mut self) {
         if !self.scenario.has_feed {
             return;
@@ -332,55 +345,59 @@ impl World {
             }
         }
         for consumer in CONSUMERS {
-            if let Some(wrong) = self.untold(consumer).or_else(|| self.mistold(consumer)) {
-                return self.ledger.fail(format!("{consumer:?} {wrong}"));
+            if let Some(violation) = self
+                .missing_message(consumer)
+                .or_else(|| self.state_mismatch(consumer))
+            {
+                return self.ledger.fail(format!("{consumer:?} {violation}"));
             }
         }
     }
 
-    /// Describes an accepted message that a consumer lacks. The stream may have dropped it long ago.
-    fn untold(&mut self, consumer: Consumer) -> Option<String> {
+    /// Describes an accepted message that a consumer never received, even if the stream has long
+    /// since dropped it.
+    fn missing_message(&mut self, consumer: Consumer) -> Option<String> {
         let accepted = self
             .ledger
             .messages
             .iter()
             .filter(|message| message.accepted);
-        let accepted = accepted.map(|message| (message.to, message.id.clone(), message.made_at));
+        let accepted = accepted.map(|message| (message.to, message.id.clone(), message.created_at));
         for (stream, id, since) in accepted.chain(self.chat.accepted()).collect::<Vec<_>>() {
-            let told = self.backends[consumer as usize].streams.get(&stream.key());
-            if told.is_some_and(|told| told.messages.contains_key(&id)) {
+            let consumed = self.backends[consumer as usize].streams.get(&stream.key());
+            if consumed.is_some_and(|consumed| consumed.messages.contains_key(&id)) {
                 self.chat.checks.events += 1;
                 continue;
             }
-            if !self.excuse_loss(Excuse::EventLost, stream, since)
+            if !self.exempt_if_lost(Exemption::EventLost, stream, since)
                 && !self.is_in_gap(consumer as usize, stream, since)
             {
-                return Some(format!("lacks {id} of {stream:?}"));
+                return Some(format!("is missing {id} of {stream:?}"));
             }
         }
         None
     }
 
-    /// Describes a difference between what an owner has and what a consumer was told.
-    fn mistold(&mut self, consumer: Consumer) -> Option<String> {
-        let untold = Told::default();
+    /// Describes a difference between an owner's state and a consumer's.
+    fn state_mismatch(&mut self, consumer: Consumer) -> Option<String> {
+        let empty = ConsumedStream::default();
         for stream in self.scenario.streams() {
             let key = stream.key();
-            let told = self.backends[consumer as usize].streams.get(&key);
-            let told = told.unwrap_or(&untold);
-            let compared = self.served(&key, |_, copy, _| {
+            let consumed = self.backends[consumer as usize].streams.get(&key);
+            let consumed = consumed.unwrap_or(&empty);
+            let compared = self.served(&key, |_, replica, _| {
                 (
-                    told.lacks_removal(&key, copy),
-                    told.differs(consumer, &key, copy),
+                    consumed.missing_removal(&key, replica),
+                    consumed.first_difference(consumer, &key, replica),
                 )
             });
             let (removal, other) = compared.unwrap_or_default();
             let other = other.filter(|_| {
-                !self.excuse_loss(Excuse::EventLost, stream, 0)
+                !self.exempt_if_lost(Exemption::EventLost, stream, 0)
                     && !self.is_in_gap(consumer as usize, stream, 0)
             });
-            if let Some(wrong) = removal.or(other) {
-                return Some(format!("in {stream:?} {wrong}"));
+            if let Some(violation) = removal.or(other) {
+                return Some(format!("in {stream:?} {violation}"));
             }
         }
         None

@@ -1,5 +1,5 @@
-//! Simulated membership. Every node learns of every change after a random time. A live node that is reported as down
-//! denies that as soon as it hears of the report.
+//! A model of gossip membership. Every change reaches every node after a random delay, and a live
+//! node refutes a report of its death as soon as it receives one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,17 +15,21 @@ use super::world::{Event, Pid, World};
 
 const SEED: Seed = Seed(7);
 
-/// No simulated disk fails while its node runs.
+/// Simulated disks never fail while their node is running.
 const DISK: Disk = Disk {
     state: DiskState::Working,
 };
 
-/// Difference between the generations of two starts on a machine. More than the milliseconds of a run.
-const STARTS_APART: u64 = 1_000_000;
+/// The spacing between the generations of consecutive starts on a machine. It exceeds the length of
+/// any run in milliseconds.
+const GENERATION_STRIDE: u64 = 1_000_000;
 
-/// State of one machine's node. The greater of two records is the newer one.
+/// The gossiped state of one machine's node. Newer records compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(clippy::struct_excessive_bools, reason = "gossip has them, too")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "mirrors the real gossip record"
+)]
 pub struct Record {
     pub generation: u64,
     pub revision: u32,
@@ -45,10 +49,10 @@ impl fmt::Debug for Record {
 }
 
 impl Record {
-    /// Creates the record of a node that starts.
+    /// Creates the record for a node that is starting.
     pub fn new(pid: Pid, now: u64) -> Self {
         Self {
-            generation: STARTS_APART * u64::from(pid.start) + now / MS,
+            generation: GENERATION_STRIDE * u64::from(pid.start) + now / MS,
             revision: 0,
             down: false,
             draining: false,
@@ -58,16 +62,16 @@ impl Record {
         }
     }
 
-    /// Returns whether the record is about this start of the machine.
-    pub fn is_of(self, pid: Pid) -> bool {
-        self.generation / STARTS_APART == u64::from(pid.start)
+    /// Returns whether the record describes this particular start of the machine.
+    pub fn describes(self, pid: Pid) -> bool {
+        self.generation / GENERATION_STRIDE == u64::from(pid.start)
     }
 }
 
-/// The records that one node has, by machine.
+/// One node's gossip records, by machine.
 pub type Known = BTreeMap<usize, Record>;
 
-/// Views by the nodes on their ring, so that each ring is built only once.
+/// Caches views by ring membership, so that each ring is built only once.
 pub struct Rings {
     pub partitions: Partitions,
     pub replicas: usize,
@@ -81,7 +85,7 @@ pub fn node_id(machine: usize) -> NodeId {
     NodeId::new(&format!("m{machine}")).expect("a valid name")
 }
 
-/// Returns the machine of a node. There are fewer than ten.
+/// Returns the machine that a node runs on. There are always fewer than ten machines.
 pub fn machine_of(node: &NodeId) -> usize {
     usize::from(node.as_str().as_bytes()[1] - b'0')
 }
@@ -91,13 +95,14 @@ fn zone_name(zone: usize) -> ZoneName {
 }
 
 impl Rings {
-    /// Returns the partition of a stream. It is the same on all rings, and a node must have started.
+    /// Returns a stream's partition, which is the same on every ring. Panics if no node has
+    /// started.
     pub fn partition(&self, key: &StreamKey) -> PartitionId {
         let view = self.views.values().next().expect("a node has started");
         view.partition(key.as_str())
     }
 
-    /// Returns the view of a node.
+    /// Builds a node's view from its gossip records.
     pub fn view(&mut self, me: usize, known: &Known, accepted: bool) -> Arc<View> {
         let replicas = u8::try_from(self.replicas).expect("few replicas");
         let members = known.iter().map(|(machine, record)| Member {
@@ -141,7 +146,7 @@ impl Rings {
 }
 
 impl World {
-    /// Sends a record to every other node, each after a random time.
+    /// Sends a record to every other node, each with its own random delay.
     pub fn spread(&mut self, from: usize, machine: usize, record: Record) {
         for pid in self.pids() {
             if pid.machine == from {
@@ -150,11 +155,11 @@ impl World {
             let quick = self.rng.random_bool(0.6);
             let longest = if quick { 300 * MS } else { 2 * SECOND };
             let after = self.rng.random_range(MS..longest);
-            self.tell(after, from, pid, machine, record);
+            self.send_record(after, from, pid, machine, record);
         }
     }
 
-    fn tell(&mut self, after: u64, from: usize, to: Pid, machine: usize, record: Record) {
+    fn send_record(&mut self, after: u64, from: usize, to: Pid, machine: usize, record: Record) {
         let event = Event::Gossip {
             to,
             from,
@@ -166,21 +171,22 @@ impl World {
         self.after(after + later, event);
     }
 
-    /// Gives a record to a node. The caller checks whether the record can reach the node.
-    pub fn hear(&mut self, pid: Pid, machine: usize, record: Record) {
+    /// Delivers a record to a node. The caller is responsible for checking that the node is
+    /// reachable.
+    pub fn receive_record(&mut self, pid: Pid, machine: usize, record: Record) {
         let Some(process) = self.process_mut(pid) else {
             return;
         };
         if machine == pid.machine {
             let me = process.me();
             if record.generation == me.generation && record.down && record.revision >= me.revision {
-                let denial = Record {
+                let refutation = Record {
                     revision: record.revision + 1,
                     ..me
                 };
-                process.known.insert(machine, denial);
+                process.known.insert(machine, refutation);
                 self.publish(pid);
-                self.spread(machine, machine, denial);
+                self.spread(machine, machine, refutation);
             }
             return;
         }
@@ -192,8 +198,8 @@ impl World {
             return;
         }
         if process.known.get(&machine).is_none_or(|known| known.down) {
-            // This news may end a mistake that began after the last look.
-            self.note_who_is_apart();
+            // This record may end a false suspicion that started after the last periodic check.
+            self.record_cut_off_nodes();
         }
         let Some(process) = self.process_mut(pid) else {
             return;
@@ -204,33 +210,34 @@ impl World {
         if !record.down
             && running.is_none_or(|process| process.me().generation != record.generation)
         {
-            // News of a dead node that came late: the others have to notice its death again.
+            // This is a late record for a node that has died, so its failure must be detected
+            // again.
             self.after(SECOND, Event::Detect(machine));
         }
     }
 
-    /// Exchanges all records of a node with those of a random other node.
+    /// Runs an anti-entropy exchange between a node and a random peer.
     pub fn exchange(&mut self, pid: Pid) {
         let others: Vec<Pid> = self.pids().into_iter().filter(|p| *p != pid).collect();
         if others.is_empty() {
             return;
         }
         let other = others[self.rng.random_range(0..others.len())];
-        let knows = |world: &Self, pid| world.process(pid).map(|p| p.known.clone());
-        let (Some(mine), Some(theirs)) = (knows(self, pid), knows(self, other)) else {
+        let records_of = |world: &Self, pid| world.process(pid).map(|p| p.known.clone());
+        let (Some(mine), Some(theirs)) = (records_of(self, pid), records_of(self, other)) else {
             return;
         };
         for (machine, record) in theirs {
             if mine.get(&machine) != Some(&record) {
-                self.tell(5 * MS, other.machine, pid, machine, record);
+                self.send_record(5 * MS, other.machine, pid, machine, record);
             }
         }
         for (machine, record) in mine {
-            self.tell(5 * MS, pid.machine, other, machine, record);
+            self.send_record(5 * MS, pid.machine, other, machine, record);
         }
     }
 
-    /// Returns whether messages from one machine reach another one, directly or through other machines.
+    /// Returns whether messages from one machine can reach another, directly or through relays.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let mut reached = vec![from];
         let mut next = 0;
@@ -249,7 +256,7 @@ impl World {
         false
     }
 
-    /// Lets all nodes that have lost contact with a machine report its node as down.
+    /// Makes every node that has lost contact with a machine report it as down.
     pub fn detect(&mut self, machine: usize) {
         let alive = self.pids().into_iter().find(|pid| pid.machine == machine);
         if alive.is_none()
@@ -263,9 +270,9 @@ impl World {
             if pid.machine == machine || self.is_paused(pid) {
                 continue;
             }
-            let unheard =
+            let is_unreachable =
                 !self.reaches(pid.machine, machine) || !self.reaches(machine, pid.machine);
-            let cut = silent || unheard;
+            let cut = silent || is_unreachable;
             let known = self
                 .process(pid)
                 .and_then(|p| p.known.get(&machine).copied());
@@ -284,22 +291,22 @@ impl World {
             down: true,
             ..known
         };
-        self.hear(by, machine, down);
+        self.receive_record(by, machine, down);
         self.spread(by.machine, machine, down);
     }
 
-    /// Returns whether both nodes see each other alive and can exchange messages.
+    /// Returns whether two nodes consider each other up and can exchange messages.
     pub fn can_talk(&self, one: Pid, other: Pid) -> bool {
         [(one, other), (other, one)].into_iter().all(|(from, to)| {
             let awake = self.process(from).filter(|process| !process.paused);
             let known = awake.and_then(|process| process.known.get(&to.machine));
-            known.is_some_and(|record| !record.down && record.is_of(to))
+            known.is_some_and(|record| !record.down && record.describes(to))
                 && !self.blocked.contains(&(from.machine, to.machine))
         })
     }
 
-    /// Returns whether every node sees exactly the running nodes, in their current state.
-    pub fn all_see_all(&self) -> bool {
+    /// Returns whether every node sees exactly the running nodes, each in its current state.
+    pub fn has_gossip_converged(&self) -> bool {
         let live: Vec<(usize, Record)> = self
             .pids()
             .into_iter()

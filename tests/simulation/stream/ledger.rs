@@ -1,4 +1,5 @@
-//! Records of all messages: what their senders were told, and which clients have received them.
+//! The record of every stored message in a run: the outcomes that its sender saw, and the clients
+//! that received it.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// Returns the recipient's stream.
+    /// Returns the key of the recipient's stream.
     pub fn key(self) -> StreamKey {
         match self {
             Self::User(user) => StreamKey::Inbox(user_id(user)),
@@ -34,7 +35,7 @@ impl Target {
         }
     }
 
-    /// Returns the `to` of a request.
+    /// Returns the value for a request's `to` field.
     pub fn json(self) -> Value {
         match self {
             Self::User(user) => json!({"user": user_id(user).as_str()}),
@@ -43,44 +44,44 @@ impl Target {
     }
 }
 
-/// One message with all its attempts.
+/// A message and the history of all attempts to send it.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Sent {
     pub id: String,
-    /// The client that sends the message. The order is kept for each client.
+    /// The sending client. Ordering is guaranteed per client.
     pub client: usize,
     pub from: usize,
     pub to: Target,
     pub notify: bool,
-    /// The sending session wants to get its own message to a room.
+    /// Whether the sending session wants its own room message delivered back to it.
     pub echo: bool,
     /// Time of the first attempt.
-    pub made_at: u64,
-    /// A backend has asked for a removal that may cover the message.
+    pub created_at: u64,
+    /// Whether a backend has requested a removal that may cover the message.
     pub removable: bool,
-    /// How often the program has sent it. The repeats that a library makes by itself do not count.
+    /// Number of times that the app sent it, not counting the library's own retries.
     pub attempts: u32,
-    /// How often it was written to a connection.
+    /// Number of times that it was written to a connection.
     pub writes: u32,
     pub accepted: bool,
-    /// Number of attempts of which the sender was told that they have not stored the message.
+    /// Number of attempts that were definitively rejected.
     pub rejections: u32,
-    /// A node has given up an attempt. So a repeat may be stored after later messages.
+    /// Whether a node failed an attempt, in which case a retry may be stored after later messages.
     pub has_failed: bool,
-    /// A node has refused an attempt because of overload, even if the library has hidden that from the program.
+    /// Whether a node shed an attempt under overload, even if the library hid that from the app.
     pub was_shed: bool,
-    /// A node has written it to some client.
+    /// Whether any node wrote it to a client.
     pub was_delivered: bool,
-    /// Clients whose program has received the message, each with the last time.
+    /// The clients whose app received the message, and when each last did.
     pub received: BTreeMap<usize, u64>,
-    /// Time of the first ack from a client.
+    /// When a client first acked it.
     pub acked_at: Option<u64>,
     pub delivered: u32,
 }
 
 impl Sent {
-    /// Returns true if all attempts were refused.
+    /// Returns whether every attempt was rejected.
     pub fn is_rejected(&self) -> bool {
         self.rejections == self.attempts
     }
@@ -90,23 +91,23 @@ impl Sent {
 pub struct Ledger {
     pub messages: Vec<Sent>,
     by_id: BTreeMap<String, usize>,
-    /// Number of receipts with the code `unknown`.
+    /// Number of receipts with the error code `unknown`.
     pub unknown_outcomes: usize,
-    /// The first violation.
-    pub wrong: Option<String>,
+    /// The first failed check, which ends the run.
+    pub violation: Option<String>,
 }
 
 impl Ledger {
     pub fn fail(&mut self, text: String) {
-        self.wrong.get_or_insert(text);
+        self.violation.get_or_insert(text);
     }
 
     pub fn find(&self, id: &str) -> Option<usize> {
         self.by_id.get(id).copied()
     }
 
-    /// Creates a message of a client and returns its number.
-    pub fn make(
+    /// Records a new message and returns its index.
+    pub fn create(
         &mut self,
         client: usize,
         from: usize,
@@ -124,7 +125,7 @@ impl Ledger {
             to,
             notify,
             echo: true,
-            made_at: now,
+            created_at: now,
             removable: false,
             attempts: 0,
             writes: 0,
@@ -140,38 +141,40 @@ impl Ledger {
         number
     }
 
-    pub fn is_accepted(&mut self, number: usize, copies: u64, replicas: usize) {
+    pub fn record_acceptance(&mut self, number: usize, copies: u64, replicas: usize) {
         self.messages[number].accepted = true;
         if !(1..=replicas as u64).contains(&copies) {
             self.fail(format!("{} copies of {}", copies, self.messages[number].id));
         }
     }
 
-    /// Records that the sender was told that the message was not stored.
-    pub fn is_rejected(&mut self, number: usize, code: &str) {
+    /// Records that the sender was notified that an attempt did not store the message.
+    pub fn record_rejection(&mut self, number: usize, code: &str) {
         let message = &mut self.messages[number];
         message.rejections += 1;
         if message.is_rejected() && message.was_delivered {
-            let text = format!("{} was refused after it was received: {code}", message.id);
+            let text = format!("{} was rejected after it was received: {code}", message.id);
             self.fail(text);
         }
     }
 
-    /// Notes a message that a node has given up, if this text is its receipt. The sender may never hear of that.
-    pub fn note_failure(&mut self, text: &str) {
+    /// Records a failed attempt if `text` is a failure receipt, which the sender may never receive.
+    pub fn record_failure(&mut self, text: &str) {
         if text.starts_with(r#"{"type":"receipt""#) && text.contains(r#""failed""#) {
             let receipt: Value = serde_json::from_str(text).expect("a node sends JSON");
             if let Some(number) = receipt["id"].as_str().and_then(|id| self.find(id)) {
-                self.unknown_outcomes += usize::from(receipt["error"]["code"] == "unknown");
+                if receipt["error"]["code"] == "unknown" {
+                    self.unknown_outcomes += 1;
+                }
                 self.messages[number].has_failed = true;
                 self.messages[number].was_shed |= receipt["error"]["retry_after_ms"].is_u64();
             }
         }
     }
 
-    pub fn is_delivered(&mut self, id: &str, by: &str) {
+    pub fn record_delivery_notice(&mut self, id: &str, by: &str) {
         let Some(number) = self.find(id) else {
-            return self.fail(format!("a notice of {id}, which no client has sent"));
+            return self.fail(format!("delivery notice for {id}, which no client sent"));
         };
         let message = &mut self.messages[number];
         message.delivered += 1;
@@ -179,7 +182,7 @@ impl Ledger {
             || message.acked_at.is_none()
             || !matches!(message.to, Target::User(to) if by == format!("u{to}"))
         {
-            let text = format!("an unexpected notice by {by}: {message:?}");
+            let text = format!("unexpected delivery notice from {by}: {message:?}");
             self.fail(text);
         }
     }

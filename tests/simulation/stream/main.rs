@@ -1,26 +1,49 @@
-//! Simulates whole clusters in one thread, all from one seed. Each stream must have one order for all readers, no accepted message
-//! may be lost or repeated, nobody may get or send what its rights do not allow, and in the end all nodes must agree. A second
-//! workload has `conversations`, and odd seeds have a `feed`. `excuses` has every exception, and a run prints how often each was used.
+//! Deterministic simulation of whole clusters and their clients, on one thread and from one seed.
 //!
-//! The code that users run is real: a node from its handshakes, tokens and sessions in both client protocols down to its router
-//! and its partitions, the decisions about the partition map, and the state machine of the Rust client. Sockets, links, disks,
-//! clocks, gossip and Raft are simulated.
+//! Most of a node is the production code: handshakes, tokens, sessions in both client protocols,
+//! the router, partitions, and the decisions about the partition map. So is the Rust client's state
+//! machine. Sockets, links, disks, clocks, gossip and Raft are simulated.
 //!
-//! | files | subject |
-//! | --- | --- |
-//! | `run`, `world`, `scenario`, `faults`, `overload` | a run, its events, and what goes wrong in it |
-//! | `node`, `tasks`, `network`, `gossip`, `agreement`, `disks` | the nodes, and what is between them |
-//! | `connection`, `socket` | between a client and a node |
-//! | `rust_client`, `centrifugo_client` | the libraries of clients |
-//! | `client`, `rooms`, `transient`, `rights`, `conversations/` | the programs that use these, and the checks of what they get |
-//! | `observer`, `order` | checks of what a node says, before a library sees it |
-//! | `removals`, `feed`, `archive` | backends |
-//! | `ledger`, `copies`, `verdict`, `excuses` | the record of all messages, and the checks of what is left in the end |
-//! | `stories`, `narrow` | single scenarios that are written by hand |
+//! Each run checks that:
 //!
-//! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
-//! runs one seed and prints its events. `RINGPOST_SIM_FIRST` is the first seed of a range. The test `dense_chats` has the checks of
-//! conversations in short runs.
+//! - All readers of a stream see the same order.
+//! - No accepted message is lost or duplicated.
+//! - No client sends or receives anything without permission.
+//! - All nodes agree once the faults have ended.
+//!
+//! A second workload checks `conversations` against a model, and the `dense_chats` test applies the
+//! same checks to short, busy runs. Odd seeds also enable the event `feed`. Every exception to
+//! these checks is listed in `exemptions`, and the tests print how often each was used.
+//!
+//! # Terms
+//!
+//! A *machine* runs a series of node processes. An *app* runs on a user's device, and talks to the
+//! nodes through a client *library*. A *loss* is an unclean recovery declared by the partition map.
+//! A run becomes *calm* when faults end, and then *quiet* when clients stop sending.
+//!
+//! # Modules
+//!
+//! - `run`, `world`, `scenario`, `faults` and `overload` define a run, its events and its faults.
+//! - `node`, `tasks`, `network`, `gossip`, `consensus` and `disks` host the nodes.
+//! - `connection` and `socket` connect clients to nodes.
+//! - `rust_client` and `centrifugo_client` are the client libraries.
+//! - `client`, `rooms`, `transient`, `permissions` and `conversations` drive the apps and check
+//!   what they receive.
+//! - `observer` and `order` check what nodes send, before a library can mask an error.
+//! - `removals`, `feed` and `archive` simulate backends.
+//! - `ledger`, `replicas` and `final_checks` record all messages and check the final state.
+//! - `regressions` and `backfill` contain hand-written scenarios.
+//!
+//! # Running
+//!
+//! To run more seeds, or to run a single seed and print its events:
+//!
+//! ```sh
+//! RINGPOST_SIM_RUNS=10000 cargo test --profile simulation --test stream_simulation
+//! RINGPOST_SIM_SEED=7 cargo test --test stream_simulation -- --nocapture
+//! ```
+//!
+//! `RINGPOST_SIM_FIRST` sets the first seed of the range.
 
 mod agreement;
 mod archive;
@@ -34,10 +57,6 @@ mod disks;
 mod excuses;
 mod faults;
 mod feed;
-#[expect(
-    dead_code,
-    reason = "the clients send no fragments and no binary frames"
-)]
 mod gossip;
 mod ledger;
 mod narrow;
@@ -68,25 +87,26 @@ use conversations::Checks;
 use run::{Run, run};
 use scenario::Workload;
 
-/// The allocator of a node.
+/// The same allocator that the binary uses.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Number of seeds in a normal run, which takes a few seconds.
+/// Default number of seeds, chosen so that the tests take a few seconds.
 const RUNS: u64 = if cfg!(debug_assertions) { 8 } else { 100 };
 
-/// A seed makes about five times as many checks of each kind.
+/// Minimum average number of checks of each kind per seed. A typical seed runs about five times as
+/// many.
 const CHECKS_MIN: u64 = 20;
-/// A seed of the dense conversations is far shorter, and makes about ten exact counts.
+/// The same minimum for dense runs, which are much shorter and check about ten exact counts each.
 const DENSE_CHECKS_MIN: u64 = 4;
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok();
     value.map(|value| value.parse().expect("a number"))
 }
 
-/// Runs all seeds, several at a time. Returns the sums of their results, and the failed seeds.
-fn run_all(workload: Workload, seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>) {
+/// Runs the seeds in parallel. Returns their combined results and the seeds that failed.
+fn run_all(workload: Workload, seeds: Range<u64>, verbose: bool) -> (Run, Vec<u64>) {
     let next = AtomicU64::new(seeds.start);
     let all = Mutex::new((Run::default(), Vec::new()));
     let work = || {
@@ -95,12 +115,12 @@ fn run_all(workload: Workload, seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>
             if seed >= seeds.end {
                 return;
             }
-            let run = run(workload, seed, shown);
+            let run = run(workload, seed, verbose);
             let mut all = all.lock().expect("no thread has panicked");
             match run {
                 Ok(run) => all.0.add(run),
-                Err(wrong) => {
-                    println!("{wrong}");
+                Err(violation) => {
+                    println!("{violation}");
                     all.1.push(seed);
                 }
             }
@@ -115,45 +135,49 @@ fn run_all(workload: Workload, seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>
     all.into_inner().expect("no thread has panicked")
 }
 
-/// Runs the seeds that the environment selects, and prints their sums.
+/// Runs the seeds selected by the environment and prints the totals.
 fn simulate(workload: Workload) {
-    let shown = number("RINGPOST_SIM_SEED");
-    let first = number("RINGPOST_SIM_FIRST").unwrap_or(1);
-    let seeds = match shown {
+    let verbose = env_number("RINGPOST_SIM_SEED");
+    let first = env_number("RINGPOST_SIM_FIRST").unwrap_or(1);
+    let seeds = match verbose {
         Some(seed) => seed..seed + 1,
-        None => first..first + number("RINGPOST_SIM_RUNS").unwrap_or(RUNS),
+        None => first..first + env_number("RINGPOST_SIM_RUNS").unwrap_or(RUNS),
     };
     let count = seeds.end - seeds.start;
-    let (sum, failed) = run_all(workload, seeds, shown.is_some());
+    let (sum, failed) = run_all(workload, seeds, verbose.is_some());
     println!(
-        "{count} seeds: {} messages, {} of them accepted, {} found at consumers of the feed; {} deliveries of transient ones",
+        "{count} seeds: {} messages, {} accepted, {} found at feed consumers, {} transient deliveries",
         sum.messages, sum.accepted, sum.checks.events, sum.transients
     );
     if workload != Workload::Messages {
         println!("{:?}", sum.checks);
-        // A cluster that refuses everything would agree with the model.
+        // A cluster that rejected every request would trivially agree with the model, so require a
+        // minimum number of meaningful checks.
         let is_typical = count >= RUNS && failed.is_empty();
-        let least = match workload {
+        let checks_min = match workload {
             Workload::DenseConversations => DENSE_CHECKS_MIN,
             _ => CHECKS_MIN,
         };
-        assert!(!is_typical || sum.checks.exact_counts.min(sum.checks.texts) >= least * count);
+        assert!(!is_typical || sum.checks.exact_counts.min(sum.checks.texts) >= checks_min * count);
         let Checks {
             exact_mentions,
             exact_reactions,
             exact_data,
             reacted,
-            told,
+            notified,
             ..
         } = sum.checks;
-        let rarer = [exact_mentions, exact_reactions, exact_data, reacted, told];
+        let rarer = [
+            exact_mentions,
+            exact_reactions,
+            exact_data,
+            reacted,
+            notified,
+        ];
         assert!(!is_typical || rarer.iter().all(|checks| *checks >= count / 2));
     }
-    println!("excuses: {:#?}", sum.excuses);
-    assert!(
-        failed.is_empty(),
-        "of {count} seeds these failed: {failed:?}"
-    );
+    println!("exemptions: {:#?}", sum.exemptions);
+    assert!(failed.is_empty(), "failed seeds (of {count}): {failed:?}");
 }
 
 #[test]
@@ -172,7 +196,7 @@ fn dense_chats_agree_with_their_model_despite_faults() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn runs_are_deterministic() {
     for workload in [Workload::Messages, Workload::Conversations] {
         assert_eq!(run(workload, 1, false), run(workload, 1, false));
     }

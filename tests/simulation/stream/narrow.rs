@@ -1,21 +1,24 @@
-//! Copies old data through a narrow network, while clients go on sending.
+//! Tests that backfill over a slow network neither stalls nor delays the messages that clients keep
+//! sending.
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use ringpost::config::MinCopies;
 
-use super::network::Intake;
+use super::network::Ingress;
 use super::run::finish;
-use super::scenario::{DiskFate, Fault, MEMORY_AMPLE, MS, SECOND, Scenario, WIDE, Workload};
+use super::scenario::{
+    BANDWIDTH_HIGH, DiskFate, Fault, MEMORY_AMPLE, MS, SECOND, Scenario, Workload,
+};
 use super::trace::Trace;
 use super::world::World;
 
-/// 8 Mbit/s, in bytes per second. One inbox takes seconds at this rate.
-const NARROW: u64 = 1_000_000;
-/// The clients fill their inboxes until they have this many bytes together.
+/// 8 Mbit/s, in bytes per second. Transferring a single inbox takes seconds at this rate.
+const BANDWIDTH_LOW: u64 = 1_000_000;
+/// Total size of all inboxes when the test starts.
 const OLD_BYTES: usize = 24_000_000;
 
-/// Returns the size of all copies, in bytes.
+/// Returns the total size of all replicas, in bytes.
 fn stored_bytes(world: &World) -> usize {
     world
         .processes()
@@ -23,14 +26,15 @@ fn stored_bytes(world: &World) -> usize {
         .sum()
 }
 
-fn has_all_copies(world: &World) -> bool {
+fn is_fully_replicated(world: &World) -> bool {
     let mut processes = world.processes();
-    world.all_see_all()
+    world.has_gossip_converged()
         && processes.all(|process| process.router.under_replicated() == 0)
-        && world.wrong_copies().is_none()
+        && world.misplaced_replica().is_none()
 }
 
-/// Returns three nodes with [`OLD_BYTES`] in two copies, on a network that has just become narrow.
+/// Returns a three-node cluster that holds two replicas of [`OLD_BYTES`] of data, and whose network
+/// has just been throttled.
 fn filled_cluster() -> World {
     let scenario = Scenario {
         nodes: 3,
@@ -44,8 +48,8 @@ fn filled_cluster() -> World {
         memory: MEMORY_AMPLE,
         large_one_in: 1,
         large_bytes: 30_000,
-        bandwidth: WIDE,
-        careful: true,
+        bandwidth: BANDWIDTH_HIGH,
+        lossless: true,
         has_disks: false,
         has_unreliable_log: false,
         max_absence: None,
@@ -55,43 +59,51 @@ fn filled_cluster() -> World {
     };
     let mut world = World::new(scenario, 1, Trace::new(false));
     while stored_bytes(&world) < 2 * OLD_BYTES {
-        assert_eq!(world.ledger.wrong, None);
+        assert_eq!(world.ledger.violation, None);
         world.run_until(world.now + SECOND);
     }
     world.scenario.large_one_in = usize::MAX;
     world.run_until(world.now + 3 * SECOND);
-    world.scenario.bandwidth = NARROW;
-    world.intakes.fill_with(Intake::default);
+    world.scenario.bandwidth = BANDWIDTH_LOW;
+    world.ingress_queues.fill_with(Ingress::default);
     world
 }
 
-/// Asserts that the copies which a fault makes necessary are made at nearly the speed of the network, and hold up nothing.
-fn assert_copies_give_way_after(fault: Fault) {
+/// Asserts that the backfill caused by `fault` runs at close to line rate without delaying other
+/// traffic.
+fn assert_backfill_yields_after(fault: Fault) {
     let mut world = filled_cluster();
     let start = world.now;
-    world.strike(fault);
+    world.inject(fault);
     world.run_until(start + 4 * SECOND);
-    assert!(!has_all_copies(&world), "there is too little to copy");
-    // Even one node alone would have all the data by then.
-    let deadline = start + 3 * OLD_BYTES as u64 * SECOND / NARROW / 2;
-    while !has_all_copies(&world) {
-        assert_eq!(world.ledger.wrong, None);
-        assert!(world.now < deadline, "the copying does not end");
+    assert!(!is_fully_replicated(&world), "too little data to backfill");
+    // This is enough time even if a single node has to receive all the data.
+    let deadline = start + 3 * OLD_BYTES as u64 * SECOND / BANDWIDTH_LOW / 2;
+    while !is_fully_replicated(&world) {
+        assert_eq!(world.ledger.violation, None);
+        assert!(world.now < deadline, "backfill did not finish in time");
         world.run_until(world.now + SECOND);
     }
-    for intake in &world.intakes {
-        // Three nodes may each have their smallest window in the queue, which takes 400 ms here.
-        assert!(intake.longest_wait < 500 * MS, "{intake:?}");
+    for ingress in &world.ingress_queues {
+        // Three nodes may each have a minimum-size window queued, which takes 400 ms at this rate.
+        assert!(ingress.longest_wait < 500 * MS, "{ingress:?}");
     }
-    let carried: u64 = world.intakes.iter().map(|intake| intake.bytes).sum();
-    assert!(carried < 5 * OLD_BYTES as u64 / 4, "{carried} bytes");
+    let transferred: u64 = world
+        .ingress_queues
+        .iter()
+        .map(|ingress| ingress.bytes)
+        .sum();
+    assert!(
+        transferred < 5 * OLD_BYTES as u64 / 4,
+        "{transferred} bytes"
+    );
     world.scenario.end = world.now;
-    finish(world).unwrap_or_else(|wrong| panic!("{wrong}"));
+    finish(world).unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 #[test]
-fn after_a_crash_new_copies_are_made_without_holding_up_messages() {
-    assert_copies_give_way_after(Fault::Crash {
+fn repair_after_a_crash_does_not_delay_messages() {
+    assert_backfill_yields_after(Fault::Crash {
         machine: 2,
         silent: false,
         disk: DiskFate::Intact,
@@ -100,6 +112,6 @@ fn after_a_crash_new_copies_are_made_without_holding_up_messages() {
 }
 
 #[test]
-fn a_new_node_gets_its_share_without_holding_up_messages() {
-    assert_copies_give_way_after(Fault::Start { machine: 3 });
+fn rebalancing_to_a_new_node_does_not_delay_messages() {
+    assert_backfill_yields_after(Fault::Start { machine: 3 });
 }

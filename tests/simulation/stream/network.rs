@@ -1,12 +1,12 @@
-//! Streams between nodes, like those in `peer`. A stream carries requests in one direction and their replies back, both
-//! in order.
+//! Simulated RPC streams between nodes, which replace the server's `peer` module. A stream carries
+//! requests in one direction and replies in the other, both in order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::error::Outcome;
-use ringpost_protocol::link::{Answer, PeerId, Reply, Request};
+use ringpost_protocol::link::{PeerId, Reply, ReplyBody, Request};
 use ringpost_protocol::wire::{Replies, Requests, Wire as _};
 use ringpost_server::router::{PeerLink, ReplyQueue, Router};
 
@@ -15,28 +15,28 @@ use super::node::ticket_key;
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
-/// Maximum number of requests and bytes in a batch, as in `peer::links`.
+/// Batch limits, matching those in `peer::links`.
 const BATCH_REQUESTS: usize = 256;
 const BATCH_BYTES: usize = 256 * 1024;
-/// Time limit for the first reply on a stream.
+/// How long a caller waits for the first reply on a new stream.
 const CONNECT_TIMEOUT: u64 = 2 * SECOND;
 const BACKOFF_MIN: u64 = 20 * MS;
 const BACKOFF_MAX: u64 = SECOND;
 
-/// A stream from the node that sends requests to the node that answers them.
+/// An RPC stream from a calling node to a serving node.
 pub struct Stream {
     pub from: Pid,
     pub to: Pid,
     pub link: Arc<PeerLink>,
     caller: PeerId,
-    /// The caller has got the first reply.
+    /// Whether the caller has received the first reply.
     open: bool,
-    /// The stream carries nothing more.
+    /// Whether the stream has stopped delivering data.
     pub dead: bool,
     requests: Pipe,
     replies: Pipe,
     server: Option<Server>,
-    /// The ids of the messages in each append that has no reply yet, by the number of the request.
+    /// The message IDs in each append that is awaiting a reply, by request sequence number.
     appends: BTreeMap<u64, Vec<String>>,
 }
 
@@ -47,20 +47,21 @@ struct Pipe {
     last: u64,
 }
 
-/// The queue in which the batches of all streams wait for the bandwidth of the machine that gets them.
+/// A machine's inbound queue, in which batches from all streams compete for its bandwidth.
 #[derive(Debug, Default)]
-pub struct Intake {
-    /// Time at which the queue is empty.
+pub struct Ingress {
+    /// When the queue will be empty.
     free_at: u64,
-    /// Size of all batches so far.
+    /// Total size of all batches so far.
     pub bytes: u64,
-    /// The longest time for which a batch has waited behind others.
+    /// The longest time that any batch has spent queued behind others.
     pub longest_wait: u64,
 }
 
-impl Intake {
-    /// Queues a batch, and returns the time at which its last byte has passed. `bandwidth` is in bytes per second.
-    fn pass(&mut self, now: u64, bytes: usize, bandwidth: u64) -> u64 {
+impl Ingress {
+    /// Queues a batch and returns when its last byte will be through. `bandwidth` is in bytes per
+    /// second.
+    fn enqueue(&mut self, now: u64, bytes: usize, bandwidth: u64) -> u64 {
         let start = self.free_at.max(now);
         self.longest_wait = self.longest_wait.max(start - now);
         self.bytes += bytes as u64;
@@ -69,7 +70,7 @@ impl Intake {
     }
 }
 
-/// The answering node's end of a stream.
+/// The serving node's end of a stream.
 struct Server {
     number: u64,
     replies: Arc<ReplyQueue>,
@@ -77,7 +78,7 @@ struct Server {
 
 impl World {
     fn latency(&mut self, from: usize, to: usize) -> u64 {
-        let slow = self.slow.iter().find(|(way, _)| *way == (from, to));
+        let slow = self.slow.iter().find(|(route, _)| *route == (from, to));
         let slow = slow.map_or(0, |(_, latency)| *latency);
         let usual = self.rng.random_range(50..2 * MS);
         let hiccup = self.rng.random_bool(0.01);
@@ -89,14 +90,14 @@ impl World {
         usual + slow + hiccup
     }
 
-    /// Returns the time until a batch that is sent now arrives.
-    fn arrival(&mut self, stream: usize, back: bool, bytes: usize) -> u64 {
-        let (from, to) = self.way(stream, back);
+    /// Returns how long a batch sent now will take to arrive.
+    fn arrival(&mut self, stream: usize, is_reply: bool, bytes: usize) -> u64 {
+        let (from, to) = self.route(stream, is_reply);
         let latency = self.latency(from, to);
         let bandwidth = self.bandwidth();
-        let at = self.intakes[to].pass(self.now, bytes, bandwidth) + latency;
+        let at = self.ingress_queues[to].enqueue(self.now, bytes, bandwidth) + latency;
         let stream = &mut self.streams[stream];
-        let pipe = if back {
+        let pipe = if is_reply {
             &mut stream.replies
         } else {
             &mut stream.requests
@@ -105,10 +106,10 @@ impl World {
         pipe.last - self.now
     }
 
-    fn way(&self, stream: usize, back: bool) -> (usize, usize) {
+    fn route(&self, stream: usize, is_reply: bool) -> (usize, usize) {
         let stream = &self.streams[stream];
         let (from, to) = (stream.from.machine, stream.to.machine);
-        if back { (to, from) } else { (from, to) }
+        if is_reply { (to, from) } else { (from, to) }
     }
 
     /// Opens a stream for a link.
@@ -120,10 +121,10 @@ impl World {
             node: node_id(pid.machine),
             generation: process.router.generation(),
         };
-        let Some(carrier) = process.carrier(link).filter(|c| c.stream.is_none()) else {
+        let Some(dialer) = process.dialer(link).filter(|c| c.stream.is_none()) else {
             return;
         };
-        let machine = carrier.machine;
+        let machine = dialer.machine;
         let Some(to) = self.machines[machine].process.as_ref().map(|p| p.pid) else {
             link.set_reachable(false);
             return self.dial_again(pid, link);
@@ -141,20 +142,20 @@ impl World {
             server: None,
             appends: BTreeMap::new(),
         });
-        if let Some(carrier) = self.process_mut(pid).and_then(|p| p.carrier(link)) {
-            carrier.stream = Some(stream);
+        if let Some(dialer) = self.process_mut(pid).and_then(|p| p.dialer(link)) {
+            dialer.stream = Some(stream);
         }
         self.push_requests(stream, Vec::new());
-        self.after(CONNECT_TIMEOUT, Event::GiveUp(stream));
+        self.after(CONNECT_TIMEOUT, Event::ConnectTimeout(stream));
     }
 
     fn dial_again(&mut self, pid: Pid, link: &Arc<PeerLink>) {
-        let Some(carrier) = self.process_mut(pid).and_then(|p| p.carrier(link)) else {
+        let Some(dialer) = self.process_mut(pid).and_then(|p| p.dialer(link)) else {
             return;
         };
-        carrier.stream = None;
-        let longest = (BACKOFF_MIN << carrier.failures.min(10)).min(BACKOFF_MAX);
-        carrier.failures += 1;
+        dialer.stream = None;
+        let longest = (BACKOFF_MIN << dialer.failures.min(10)).min(BACKOFF_MAX);
+        dialer.failures += 1;
         let after = self.rng.random_range(MS..=longest);
         self.after(after, Event::Dial(pid, Arc::clone(link)));
     }
@@ -171,14 +172,15 @@ impl World {
         self.after(after, Event::Replies(stream));
     }
 
-    /// Returns whether the next batch may arrive now. If the way is blocked, tries again later.
-    fn passes(&mut self, stream: usize, back: bool) -> bool {
+    /// Returns whether the next batch can be delivered now. If the route is blocked, schedules
+    /// another attempt.
+    fn can_deliver(&mut self, stream: usize, is_reply: bool) -> bool {
         if self.streams[stream].dead {
             return false;
         }
-        let way = self.way(stream, back);
-        if self.blocked.contains(&way) {
-            let event = if back {
+        let route = self.route(stream, is_reply);
+        if self.blocked.contains(&route) {
+            let event = if is_reply {
                 Event::Replies(stream)
             } else {
                 Event::Requests(stream)
@@ -189,9 +191,9 @@ impl World {
         true
     }
 
-    /// Handles a batch of requests.
+    /// Delivers the next batch of requests on a stream.
     pub fn requests(&mut self, id: usize) {
-        if !self.passes(id, false) {
+        if !self.can_deliver(id, false) {
             return;
         }
         let Some(bytes) = self.streams[id].requests.batches.pop_front() else {
@@ -218,14 +220,14 @@ impl World {
         };
         if *newest == number {
             let router = Arc::clone(&process.router);
-            self.take_requests(id, &router, &bytes, &replies);
+            self.handle_requests(id, &router, &bytes, &replies);
             self.touch(to);
         } else {
             self.end_stream(id);
         }
     }
 
-    fn take_requests(
+    fn handle_requests(
         &mut self,
         id: usize,
         router: &Router,
@@ -245,8 +247,8 @@ impl World {
             self.ledger.fail(format!("an invalid request: {error}"));
         }
         for (seq, request) in &batch.items {
-            self.trace.say(format_args!(
-                "{to:?} gets request {seq} from {from:?}: {request:?}"
+            self.trace.log(format_args!(
+                "{to:?} receives request {seq} from {from:?}: {request:?}"
             ));
             if let Request::Append(append) = request {
                 let ids = append
@@ -259,9 +261,9 @@ impl World {
         router.peer_requests(&caller, batch.items, replies);
     }
 
-    /// Handles a batch of replies.
+    /// Delivers the next batch of replies on a stream.
     pub fn replies(&mut self, id: usize) {
-        if !self.passes(id, true) {
+        if !self.can_deliver(id, true) {
             return;
         }
         let stream = &mut self.streams[id];
@@ -274,10 +276,10 @@ impl World {
             return;
         };
         let router = Arc::clone(&process.router);
-        let Some(carrier) = process.carrier(&link).filter(|c| c.stream == Some(id)) else {
+        let Some(dialer) = process.dialer(&link).filter(|c| c.stream == Some(id)) else {
             return;
         };
-        carrier.failures = 0;
+        dialer.failures = 0;
         if opens {
             link.ticket_key.get_or_init(|| ticket_key(to));
             link.set_reachable(true);
@@ -293,9 +295,10 @@ impl World {
                     self.ledger.fail(format!("an invalid reply: {error}"));
                 }
                 for reply in batch.items {
-                    self.trace
-                        .say(format_args!("{from:?} gets a reply from {to:?}: {reply:?}"));
-                    self.note_full(id, &reply);
+                    self.trace.log(format_args!(
+                        "{from:?} receives a reply from {to:?}: {reply:?}"
+                    ));
+                    self.record_full_rejections(id, &reply);
                     router.link_reply(&link, reply);
                 }
             }
@@ -303,11 +306,11 @@ impl World {
         self.touch(from);
     }
 
-    /// Notes the messages that an owner refuses for lack of space. Their node gives them up, and if their session has
-    /// ended, no receipt shows that.
-    fn note_full(&mut self, id: usize, reply: &Reply) {
+    /// Marks messages as failed when their owner rejects them for lack of space. If the sending
+    /// session has already closed, no receipt will reveal the failure.
+    fn record_full_rejections(&mut self, id: usize, reply: &Reply) {
         let ids = self.streams[id].appends.remove(&reply.seq);
-        let (Some(ids), Answer::Appended { outcomes, .. }) = (ids, &reply.answer) else {
+        let (Some(ids), ReplyBody::Appended { outcomes, .. }) = (ids, &reply.body) else {
             return;
         };
         for (id, outcome) in ids.iter().zip(outcomes) {
@@ -322,26 +325,26 @@ impl World {
         }
     }
 
-    /// Gives up a stream that was not answered in time.
-    pub fn give_up(&mut self, id: usize) {
+    /// Abandons a stream if it has not opened in time.
+    pub fn handle_connect_timeout(&mut self, id: usize) {
         if !self.streams[id].open {
-            // Requests on the stream may still arrive.
+            // Requests already on the stream may still arrive.
             self.streams[id].dead |= self.rng.random_bool(0.5);
             self.stream_lost(id);
         }
     }
 
-    /// Handles the end of a stream at the caller.
+    /// Handles the caller noticing that a stream has ended.
     pub fn stream_lost(&mut self, id: usize) {
         let (from, link) = (self.streams[id].from, Arc::clone(&self.streams[id].link));
         let Some(process) = self.process_mut(from) else {
             return;
         };
         let router = Arc::clone(&process.router);
-        let Some(carrier) = process.carrier(&link).filter(|c| c.stream == Some(id)) else {
+        let Some(dialer) = process.dialer(&link).filter(|c| c.stream == Some(id)) else {
             return;
         };
-        carrier.stream = None;
+        dialer.stream = None;
         link.set_reachable(false);
         if self.streams[id].open {
             router.link_disconnected(&link);
@@ -350,7 +353,7 @@ impl World {
         self.touch(from);
     }
 
-    /// Ends a stream. The caller notices that soon.
+    /// Ends a stream. The caller notices shortly afterwards.
     pub fn end_stream(&mut self, id: usize) {
         if !self.streams[id].dead {
             self.streams[id].dead = true;
@@ -359,8 +362,8 @@ impl World {
         }
     }
 
-    /// Ends a stream if pings on it would have had no answer for too long.
-    pub fn is_it_silent(&mut self, id: usize) {
+    /// Ends a stream if its keepalive pings would have timed out.
+    pub fn end_if_silent(&mut self, id: usize) {
         let stream = &self.streams[id];
         let (from, to) = (stream.from.machine, stream.to.machine);
         let cut = self.blocked.contains(&(from, to)) || self.blocked.contains(&(to, from));
@@ -373,9 +376,10 @@ impl World {
         let Some(process) = self.process(pid) else {
             return;
         };
-        let carried = process.carriers.iter();
-        let open: Vec<(usize, Arc<PeerLink>)> = carried
-            .filter_map(|carrier| Some((carrier.stream?, Arc::clone(&carrier.link))))
+        let open: Vec<(usize, Arc<PeerLink>)> = process
+            .dialers
+            .iter()
+            .filter_map(|dialer| Some((dialer.stream?, Arc::clone(&dialer.link))))
             .filter(|(stream, _)| self.streams[*stream].open)
             .collect();
         for (stream, link) in open {

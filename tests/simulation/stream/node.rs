@@ -1,4 +1,4 @@
-//! Machines, and the nodes that run on them.
+//! Simulated machines, and the lifecycle of the node processes that run on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,21 +25,21 @@ use super::scenario::{MS, SECOND, Scenario};
 use super::tasks::Tasks;
 use super::world::{Event, Pid, World};
 
-/// After this time, a node that has found no other node serves clients alone.
+/// How long a node looks for peers before it serves clients on its own.
 const BOOTSTRAP_GRACE: u64 = 5 * SECOND;
 
-/// Time that the clients of a draining node have for their move.
+/// How long the clients of a draining node have to follow their redirects.
 const MOVE_TIME: u64 = 5 * SECOND;
 
 #[derive(Default)]
 pub struct Machine {
     pub process: Option<Process>,
     pub starts: u32,
-    /// Stays empty in a scenario without disks.
+    /// Unused in diskless scenarios.
     pub disk: Disk,
 }
 
-/// A node from its start to its end.
+/// One run of a node, from start to exit.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Process {
     pub pid: Pid,
@@ -47,36 +47,36 @@ pub struct Process {
     pub client_side: ClientSide,
     pub tasks: Tasks,
     pub journal: Option<Arc<Journal>>,
-    /// One for each consumer of the feed.
+    /// Indexed by feed consumer.
     pub senders: [feed::Sender; 2],
     pub archive_requests: mpsc::Receiver<ArchiveRequest>,
-    /// A write to the disk is scheduled.
+    /// Whether a disk write is scheduled.
     pub is_syncing: bool,
     pub known: Known,
-    /// What the node knows of the map.
+    /// The node's current view of the partition map.
     pub standing: Standing,
-    /// Gossip has brought the node into a cluster.
+    /// Whether the node has joined a cluster through gossip, or started one of its own.
     pub joined: bool,
-    /// The node does nothing. Its events wait in `deferred`.
+    /// Whether the process is paused. Its events queue up in `deferred`.
     pub paused: bool,
     pub deferred: Vec<Event>,
-    /// A flush is scheduled, because something may wait to be sent.
+    /// Whether a flush is scheduled.
     pub flushing: bool,
-    pub carriers: Vec<Carrier>,
+    pub dialers: Vec<Dialer>,
     /// Streams that other nodes have opened to this node.
     pub incoming: Vec<usize>,
-    /// Number of streams that each machine has opened to this node.
+    /// Number of streams that each machine has opened to this node. Only the newest is served.
     pub newest: BTreeMap<usize, u64>,
-    /// The connections of clients that this node has accepted and not ended.
+    /// The open client connections that this node has accepted.
     pub connections: Vec<usize>,
-    /// When a drain has told the sessions to move.
-    moves_began_at: Option<u64>,
-    /// Time from the end of this node to the next start on its machine.
+    /// When the drain redirected this node's sessions.
+    redirected_at: Option<u64>,
+    /// The delay between this node's exit and the next start on its machine, if there is one.
     pub restart: Option<u64>,
 }
 
-/// The connection of one link.
-pub struct Carrier {
+/// The dialing state of one outgoing link.
+pub struct Dialer {
     pub link: Arc<PeerLink>,
     pub machine: usize,
     /// The stream that is open or being opened.
@@ -89,9 +89,9 @@ impl Process {
         self.known[&self.pid.machine]
     }
 
-    pub fn carrier(&mut self, link: &Arc<PeerLink>) -> Option<&mut Carrier> {
-        let mut carriers = self.carriers.iter_mut();
-        carriers.find(|carrier| Arc::ptr_eq(&carrier.link, link))
+    pub fn dialer(&mut self, link: &Arc<PeerLink>) -> Option<&mut Dialer> {
+        let mut dialers = self.dialers.iter_mut();
+        dialers.find(|dialer| Arc::ptr_eq(&dialer.link, link))
     }
 }
 
@@ -105,7 +105,7 @@ const LIMITS: StreamLimits = StreamLimits {
     when_full: ringpost_chat::WhenFull::Reject,
 };
 
-/// Returns the key of the tickets for a node. Other nodes learn it when they connect.
+/// Returns a node's ticket key, which peers receive when they connect.
 pub fn ticket_key(pid: Pid) -> TicketKey {
     TicketKey(
         [pid.machine.to_le_bytes()[0], pid.start.to_le_bytes()[0]]
@@ -121,7 +121,7 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
     settings.users.jwt_secrets = vec![SECRET_FILE.into()];
     settings.users.leeway = Duration::ZERO;
     settings.users.expiry_warning = Duration::from_secs(2);
-    // Otherwise the processors of this machine would decide how many logins a node lets in at a time.
+    // Otherwise the host's core count would determine how many logins a node admits concurrently.
     settings.threads = Some(1);
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.ticket_key = Some(ticket_key(pid));
@@ -155,7 +155,7 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
             user_of_inbox: 100,
         },
     };
-    // One member per turn, so that much can happen between two members.
+    // Fan out to one member at a time, so that other events can interleave.
     config.fan_out_work = 3;
     config
 }
@@ -190,7 +190,7 @@ impl World {
             machine.disk.tokens = applicant.tokens();
         }
         let clock_zero = Duration::from_millis(router.wall_clock_at_zero());
-        self.agreement.log.start(applicant, clock_zero);
+        self.consensus.log.start(applicant, clock_zero);
         let (router, archive_requests) = router.with_archive();
         let router = Arc::new(router);
         let client_side = tasks.run(|| ClientSide::start(Arc::clone(&router)));
@@ -209,24 +209,25 @@ impl World {
             paused: false,
             deferred: Vec::new(),
             flushing: false,
-            carriers: Vec::new(),
+            dialers: Vec::new(),
             incoming: Vec::new(),
             newest: BTreeMap::new(),
             connections: Vec::new(),
-            moves_began_at: None,
+            redirected_at: None,
             restart: None,
         });
-        self.trace.say(format_args!("{pid:?} starts"));
-        self.apart_at.insert(pid, self.now);
+        self.trace.log(format_args!("{pid:?} starts"));
+        self.cut_off_at.insert(pid, self.now);
         let first_tick = self.rng.random_range(0..50 * MS);
         self.after(first_tick, Event::Tick(pid));
-        let first_word = self.rng.random_range(10 * MS..600 * MS);
-        self.after(first_word, Event::Join(pid));
+        let join_delay = self.rng.random_range(10 * MS..600 * MS);
+        self.after(join_delay, Event::Join(pid));
         self.after(BOOTSTRAP_GRACE, Event::Alone(pid));
         self.after(SECOND, Event::Exchange(pid));
     }
 
-    /// Joins the cluster: merges the records of a seed into those of the new node, and announces the node.
+    /// Joins the cluster by merging a seed's gossip records into the new node's and announcing the
+    /// node.
     pub fn find_seed(&mut self, pid: Pid) {
         let mut seeds: Vec<Pid> = self
             .pids()
@@ -235,7 +236,7 @@ impl World {
             .filter(|seed| self.reaches(pid.machine, seed.machine))
             .filter(|seed| self.reaches(seed.machine, pid.machine))
             .collect();
-        // A node asks all seeds, so it finds a serving node if there is one.
+        // A real node contacts all its seeds, so it finds a serving node if there is one.
         let serves = |seed: &Pid| self.process(*seed).is_some_and(|process| process.joined);
         if seeds.iter().any(serves) {
             seeds.retain(serves);
@@ -260,41 +261,42 @@ impl World {
         process.known = theirs;
         process.joined = true;
         self.publish(pid);
-        self.hear(seed, pid.machine, me);
+        self.receive_record(seed, pid.machine, me);
         self.spread(pid.machine, pid.machine, me);
     }
 
-    /// Lets a node serve clients alone if it has found no other node.
+    /// Bootstraps a single-node cluster if the node has not found any peers.
     pub fn serve_alone(&mut self, pid: Pid) {
         if let Some(process) = self.process_mut(pid)
             && !process.joined
         {
             process.joined = true;
-            process.router.cluster.found();
+            process.router.cluster.bootstrap();
             self.touch(pid);
         }
     }
 
-    /// Publishes a view after the records of a node have changed.
+    /// Applies a new view after a node's gossip records have changed, and updates its links to
+    /// match.
     pub fn publish(&mut self, pid: Pid) {
         let Some(process) = &mut self.machines[pid.machine].process else {
             return;
         };
         let view = self.rings.view(pid.machine, &process.known, process.joined);
         self.trace
-            .say(format_args!("{pid:?} sees {:?}", process.known));
+            .log(format_args!("{pid:?} sees {:?}", process.known));
         let topology = process.router.apply_view(view);
         let mut ended = Vec::new();
-        process.carriers.retain(|carrier| {
-            let gone = carrier.link.gone.is_cancelled();
-            ended.extend(carrier.stream.filter(|_| gone));
+        process.dialers.retain(|dialer| {
+            let gone = dialer.link.gone.is_cancelled();
+            ended.extend(dialer.stream.filter(|_| gone));
             !gone
         });
         let mut dials = Vec::new();
         for link in topology.links() {
-            if process.carrier(link).is_none() {
+            if process.dialer(link).is_none() {
                 let machine = machine_of(link.node());
-                process.carriers.push(Carrier {
+                process.dialers.push(Dialer {
                     link: Arc::clone(link),
                     machine,
                     stream: None,
@@ -318,16 +320,16 @@ impl World {
             process.router.tick();
         }
         self.send_feed(pid);
-        self.answer_lookups(pid);
+        self.serve_lookups(pid);
         let late = self.rng.random_range(0..5 * MS);
         let tick = u64::try_from(TICK.as_micros()).unwrap_or(u64::MAX);
         self.after(tick + late, Event::Tick(pid));
         self.touch(pid);
     }
 
-    /// Schedules a flush, because something may wait to be sent.
+    /// Schedules a disk write and a flush after anything that may have produced output on a node.
     pub fn touch(&mut self, pid: Pid) {
-        self.note_orders(pid);
+        self.record_orders(pid);
         self.begin_sync(pid);
         if let Some(process) = self.process_mut(pid)
             && !process.flushing
@@ -347,7 +349,7 @@ impl World {
             self.touch(pid);
         }
         self.serve_clients(pid);
-        self.note_orders(pid);
+        self.record_orders(pid);
         self.begin_sync(pid);
         self.submit_proposals(pid);
         self.send_requests(pid);
@@ -363,9 +365,10 @@ impl World {
         }
     }
 
-    /// Ends a pause. All deferred events happen now, with the ticks either first or last.
+    /// Resumes a paused node. All deferred events run immediately, with ticks randomly placed first
+    /// or last.
     pub fn resume(&mut self, pid: Pid) {
-        self.note_who_is_apart();
+        self.record_cut_off_nodes();
         let Some(process) = self.process_mut(pid) else {
             return;
         };
@@ -378,15 +381,16 @@ impl World {
         }
     }
 
-    /// Ends a node and all its connections.
+    /// Stops a node and closes its connections. If `silent`, peers and clients take seconds to
+    /// notice.
     pub fn end_process(&mut self, pid: Pid, silent: bool) {
-        self.note_floors();
+        self.save_low_watermarks();
         self.end_connections(pid, if silent { 3 * SECOND } else { 50 * MS });
         let Some(process) = self.machines[pid.machine].process.take() else {
             return;
         };
-        self.agreement.log.stop(&node_id(pid.machine));
-        self.trace.say(format_args!("{pid:?} ends"));
+        self.consensus.log.stop(&node_id(pid.machine));
+        self.trace.log(format_args!("{pid:?} stops"));
         let streams = 0..self.streams.len();
         let touched: Vec<usize> = streams
             .filter(|id| {
@@ -403,7 +407,7 @@ impl World {
             };
             self.after(notice, Event::Lost(stream));
         }
-        // What had reached the node while it stood still now finds that it has ended.
+        // Client data that queued up during a pause must now find the node gone.
         for event in process.deferred {
             if matches!(event, Event::ReachesNode(_)) {
                 self.after(0, event);
@@ -411,7 +415,8 @@ impl World {
         }
     }
 
-    /// Asks a node to stop. The node leaves the ring, and runs until the map no longer needs it.
+    /// Starts a graceful shutdown. The node leaves the ring and keeps running until the map no
+    /// longer needs it.
     pub fn drain(&mut self, pid: Pid, restart: Option<u64>) {
         let Some(process) = self
             .process_mut(pid)
@@ -426,9 +431,10 @@ impl World {
     }
 
     fn announce_drain(&mut self, pid: Pid, leaving: bool) {
-        // As after SIGTERM. The nodes of every third machine leave for good instead, as after `ringpost remove`.
+        // Most nodes with disks expect to restart, as after SIGTERM. Every third machine leaves
+        // permanently instead, as after `ringpost remove`.
         let restarts = self.rings.has_disks && !pid.machine.is_multiple_of(3);
-        if let Some(applicant) = self.agreement.log.applicant_mut(&node_id(pid.machine)) {
+        if let Some(applicant) = self.consensus.log.applicant_mut(&node_id(pid.machine)) {
             applicant.is_leaving = !restarts;
         }
         let Some(process) = self.process_mut(pid) else {
@@ -443,14 +449,14 @@ impl World {
         self.announce(pid, me);
     }
 
-    /// Lets a node say whether it should stand aside.
+    /// Makes a node announce whether it is unstable and should be excluded from the ring.
     pub fn announce_unstable(&mut self, pid: Pid, unstable: bool) {
         if let Some(me) = self.process(pid).map(Process::me) {
             self.announce(pid, Record { unstable, ..me });
         }
     }
 
-    /// Spreads the next revision of a node's own record.
+    /// Gossips a new revision of a node's own record.
     fn announce(&mut self, pid: Pid, mut me: Record) {
         let Some(process) = self.process_mut(pid) else {
             return;
@@ -461,18 +467,19 @@ impl World {
         self.spread(pid.machine, pid.machine, me);
     }
 
-    /// Tells the sessions of a draining node to move, and closes those that cannot, or have not in time.
+    /// Redirects the sessions of a draining node, and closes those that cannot move or have not
+    /// moved in time.
     fn move_sessions(&mut self, pid: Pid) {
         let now = self.now;
         let Some(process) = self.process_mut(pid) else {
             return;
         };
-        let began_at = *process.moves_began_at.get_or_insert(now);
+        let first_redirect_at = *process.redirected_at.get_or_insert(now);
         for (session, _) in process.router.sessions_by_shard().flatten() {
-            let must_close = if began_at == now {
+            let must_close = if first_redirect_at == now {
                 !process.router.move_session(&session)
             } else {
-                now > began_at + MOVE_TIME
+                now > first_redirect_at + MOVE_TIME
             };
             if must_close {
                 session
@@ -483,10 +490,10 @@ impl World {
         self.touch(pid);
     }
 
-    /// Returns the owner of a stream, as the node `pid` sees it.
+    /// Returns a stream's owner according to the node `pid`.
     pub fn owner_by(&self, pid: Pid, stream: &StreamKey) -> Option<Pid> {
         let topology = self.process(pid)?.router.topology();
-        let Some(owner) = topology.owner_elsewhere(stream.as_str()) else {
+        let Some(owner) = topology.remote_owner(stream.as_str()) else {
             return Some(pid);
         };
         let process = self.machines[machine_of(&owner.id)].process.as_ref();
@@ -498,19 +505,20 @@ impl World {
             return;
         };
         let (node, sessions) = (node_id(pid.machine), process.router.stats().session_count());
-        // A node that was removed for its absence has nothing to give away.
-        let holds = process.standing.map.members.contains_key(&node) && process.router.is_needed();
-        let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
-        let (restarts, is_done) = (process.me().restarts, sessions == 0 && !holds);
+        // A node that was removed after `--max-absence` has nothing to hand off.
+        let is_needed =
+            process.standing.map.members.contains_key(&node) && process.router.is_needed();
+        let (under_replicated, leaving) = (process.router.under_replicated(), process.me().leaving);
+        let (restarts, is_done) = (process.me().restarts, sessions == 0 && !is_needed);
         if sessions > 0 {
             self.move_sessions(pid);
-        } else if holds && lacking == 0 && !leaving {
+        } else if is_needed && under_replicated == 0 && !leaving {
             self.announce_drain(pid, true);
         }
-        if let Some(applicant) = self.agreement.log.applicant_mut(&node) {
+        if let Some(applicant) = self.consensus.log.applicant_mut(&node) {
             applicant.has_drained = is_done && !restarts;
         }
-        let log = &self.agreement.log;
+        let log = &self.consensus.log;
         if !(log.has_left(&node) || (is_done && restarts)) {
             return self.after(100 * MS, Event::Drained(pid));
         }

@@ -1,7 +1,8 @@
-//! Checks what a node says on each connection, before the client's library sees it. A library drops repeats and fetches what is
-//! missing, so it would hide many faults of the node.
+//! Checks what a node sends on each connection, before the client library sees it. Libraries drop
+//! duplicates and fetch missing messages, which would mask many server bugs.
 //!
-//! The observer reads Ringpost's own protocol by itself. The client of Centrifugo's protocol calls the same checks.
+//! The observer parses Ringpost's native protocol itself. The Centrifugo client parses its own
+//! protocol and calls the same checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,51 +11,52 @@ use ringpost_chat::{EpochId, Position};
 use serde_json::Value;
 
 use super::conversations::{LiveData, LiveRoom};
-use super::excuses::Excuse;
+use super::excuses::Exemption;
 use super::ledger::{Sent, Target, number_in};
 use super::rooms::Subscription;
 use super::socket::Received;
 use super::world::World;
 
-/// What has been said on one connection.
+/// The state of one connection, as derived from its traffic.
 #[derive(Default)]
 pub struct Observed {
-    /// The id of the session, once the client has had its `welcome`.
+    /// The session ID, once the client has received its `welcome`.
     pub session: Option<String>,
     pub welcomed_at: u64,
-    /// The position in the inbox that the client has named.
-    pub came_with: Option<Position>,
-    /// How far an owner had committed the acks of the inbox before.
+    /// The inbox position that the client asked to resume from.
+    pub resume_position: Option<Position>,
+    /// The user's committed ack position when the client connected.
     acked: Option<Position>,
-    /// The next message of the inbox must be after this position.
+    /// The position that the next inbox message must follow.
     last: Option<Position>,
-    /// The requests without a reply, by their ids.
-    pub unanswered: BTreeMap<String, Request>,
+    /// Requests awaiting a reply, by ID.
+    pub pending_requests: BTreeMap<String, Request>,
     /// The rooms that the session has joined.
     pub rooms: BTreeMap<usize, Subscription>,
-    /// Those of them that were unavailable at the join, until the client hears of the gap.
-    pub joined_while_waiting: BTreeSet<usize>,
+    /// Rooms that were unavailable when the session joined, until the client is notified of the
+    /// gap.
+    pub joined_while_unavailable: BTreeSet<usize>,
     pub conversations: BTreeMap<usize, LiveRoom>,
     pub data: BTreeMap<usize, LiveData>,
-    /// The transient messages that have come.
+    /// The transient messages received so far.
     pub transients: BTreeSet<usize>,
 }
 
-/// A request as the client has written it, without its body.
+/// A request as the client wrote it, minus its body.
 #[derive(Clone)]
 pub struct Request {
     pub json: Value,
     pub written_at: u64,
-    /// How many replies it is owed: one for each time that it was written.
+    /// Number of replies still expected: one for each time the request was written.
     replies: u32,
 }
 
-/// A message or a change that a node delivers, in any protocol.
+/// A message or a change delivered by a node, in either protocol.
 pub struct Delivery<'a> {
     pub stream: Target,
     /// `None` for a transient message.
     pub position: Option<Position>,
-    /// The id of the message, also if this is a change of it.
+    /// The message's ID or, for a change, the ID of the changed message.
     pub id: &'a str,
     pub is_change: bool,
     pub from: &'a str,
@@ -68,20 +70,20 @@ pub fn position_of(value: &Value) -> Option<Position> {
     })
 }
 
-/// Returns the text of a field, which is empty if there is none.
+/// Returns a JSON string's contents, or an empty string for any other value.
 pub fn text_of(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 impl World {
-    pub fn wrong(&mut self, id: usize, what: &str, value: &Value) {
+    pub fn fail_connection(&mut self, id: usize, what: &str, value: &Value) {
         let client = self.connections[id].client;
         let value = value.to_string().replace("____", "");
         self.ledger
             .fail(format!("client {client}, connection {id}: {what}: {value}"));
     }
 
-    /// Notes the position in the URL of a new connection.
+    /// Records the resume position in a new connection's URL.
     pub fn observe_handshake(&mut self, id: usize, path: &str) {
         let parameter = |name| {
             path.split(['?', '&'])
@@ -96,23 +98,26 @@ impl World {
         );
     }
 
-    /// Notes where a new session wants its inbox to begin, and where the acks of its user are.
+    /// Records the inbox position that a new session requested, and the user's current ack
+    /// position.
     pub fn observe_inbox_position(&mut self, id: usize, position: Option<Position>) {
         let inbox = Target::User(self.clients[self.connections[id].client].user).key();
-        let acked = self.served(&inbox, |_, copy, committed| {
-            let stream = copy.stream(&inbox).filter(|_| committed == copy.end())?;
-            Some(copy.history().position(stream.read))
+        let acked = self.served(&inbox, |_, replica, committed| {
+            let stream = replica
+                .stream(&inbox)
+                .filter(|_| committed == replica.end())?;
+            Some(replica.history().position(stream.read))
         });
         let observed = &mut self.connections[id].observed;
-        (observed.came_with, observed.acked) = (position, acked.flatten());
+        (observed.resume_position, observed.acked) = (position, acked.flatten());
     }
 
-    /// Notes a request that a client writes.
+    /// Records a request written by a client.
     pub fn observe_request(&mut self, id: usize, text: &[u8]) {
         let mut json: Value = serde_json::from_slice(text).expect("a request is JSON");
         json["body"] = Value::Null;
         match text_of(&json["type"]) {
-            "ack" => return self.note_ack(self.connections[id].client),
+            "ack" => return self.record_ack(self.connections[id].client),
             "ping" => return,
             "leave" => self.observe_leave(id, &json),
             _ => {}
@@ -122,26 +127,27 @@ impl World {
             self.ledger.messages[number].writes += 1;
         }
         let written_at = self.now;
-        let unanswered = &mut self.connections[id].observed.unanswered;
+        let pending_requests = &mut self.connections[id].observed.pending_requests;
         let request = Request {
             json,
             written_at,
             replies: 0,
         };
-        unanswered.entry(name).or_insert(request).replies += 1;
+        pending_requests.entry(name).or_insert(request).replies += 1;
     }
 
-    /// Checks what has arrived on a connection of Ringpost's own protocol.
+    /// Checks input on a connection that uses the native protocol.
     pub fn observe_received(&mut self, id: usize, received: &Received) {
         let expires = self.clients[self.connections[id].client]
-            .habits
+            .behavior
             .token_seconds
             .is_some();
         match received {
             Received::Text(text) => {
                 self.observe_text(id, &serde_json::from_str(text).expect("a node sends JSON"));
             }
-            // A ticket gets 401 from any process but the one that it was made for, and after some seconds.
+            // 401 is expected: a ticket is valid for only a few seconds, and only on the process it
+            // was issued for.
             Received::Upgrade
             | Received::Redirect(_)
             | Received::Ping
@@ -151,7 +157,9 @@ impl World {
                 status: 401 | 503, ..
             } => {}
             Received::Close(4501) if expires => {}
-            other => self.wrong(id, "an unexpected end", &format!("{other:?}").into()),
+            other => {
+                self.fail_connection(id, "an unexpected disconnect", &format!("{other:?}").into())
+            }
         }
     }
 
@@ -159,7 +167,7 @@ impl World {
         let kind = text_of(&value["type"]);
         let is_welcomed = self.connections[id].observed.session.is_some();
         if is_welcomed == (kind == "welcome") && kind != "error" {
-            return self.wrong(id, "a second welcome, or no welcome", value);
+            return self.fail_connection(id, "a second welcome, or no welcome", value);
         }
         match kind {
             "welcome" => {
@@ -175,11 +183,11 @@ impl World {
             "error" => self.observe_error(id, value),
             "room" | "prefs" | "member" => self.observe_data_event(id, value),
             "delivered" | "read" | "redirect" | "token_expiring" | "pong" => {}
-            _ => self.wrong(id, "an unknown type", value),
+            _ => self.fail_connection(id, "an unknown type", value),
         }
     }
 
-    /// Reads a `message`, a `changed`, an `appended` or a `reacted`.
+    /// Parses a `message`, `changed`, `appended` or `reacted` event.
     pub fn delivery_of<'a>(&self, id: usize, entry: &'a Value) -> Delivery<'a> {
         let inbox = Target::User(self.clients[self.connections[id].client].user);
         let message = entry.get("message").unwrap_or(entry);
@@ -193,7 +201,8 @@ impl World {
         }
     }
 
-    /// Checks where a session begins in its inbox. `start` is `None` while the inbox is unavailable.
+    /// Checks a session's start position in its inbox. `start` is `None` if the inbox is
+    /// unavailable.
     pub fn observe_welcome(
         &mut self,
         id: usize,
@@ -206,23 +215,23 @@ impl World {
         let inbox = Target::User(self.clients[client].user);
         let observed = &mut self.connections[id].observed;
         (observed.session, observed.welcomed_at) = (Some(text_of(session).to_owned()), self.now);
-        let came_with = observed.came_with;
-        observed.last = start.or(came_with);
-        match (came_with, start, recovered) {
+        let resume_position = observed.resume_position;
+        observed.last = start.or(resume_position);
+        match (resume_position, start, recovered) {
             (_, None, None) if !self.quiet => {}
             (Some(since), Some(start), Some(recovered)) => {
-                self.check_recovered(id, inbox, (since, start), recovered, value);
+                self.check_recovered(id, inbox, since, start, recovered, value);
             }
             (None, Some(start), None) => self.check_acked(id, start, value),
-            _ => self.wrong(id, "an invalid welcome", value),
+            _ => self.fail_connection(id, "an invalid welcome", value),
         }
-        if came_with.is_none() {
+        if resume_position.is_none() {
             self.begin_fresh(client);
         }
     }
 
-    /// Checks that a session without a position starts behind the acks that were committed. An owner of an earlier epoch cannot
-    /// know them.
+    /// Checks that a session without a position starts after the committed acks. An owner from an
+    /// earlier epoch is exempt, because it cannot know about them.
     fn check_acked(&mut self, id: usize, start: Position, value: &Value) {
         let inbox = Target::User(self.clients[self.connections[id].client].user);
         if let Some(acked) = self.connections[id].observed.acked
@@ -231,13 +240,13 @@ impl World {
         {
             let is_lost =
                 self.losses_until(inbox, acked.epoch) < self.losses_until(inbox, start.epoch);
-            if !self.excuse(Excuse::StateLost, is_lost) {
-                self.wrong(id, &format!("a start before the ack of {acked:?}"), value);
+            if !self.exempt(Exemption::StateLost, is_lost) {
+                self.fail_connection(id, &format!("a start before the ack of {acked:?}"), value);
             }
         }
     }
 
-    /// Checks a message or a change.
+    /// Checks a delivered message or change.
     pub fn observe_delivery(&mut self, id: usize, delivery: &Delivery<'_>, value: &Value) {
         match (delivery.position, delivery.stream) {
             (None, _) => self.observe_transient(id, delivery, value),
@@ -251,61 +260,65 @@ impl World {
     fn observe_stored(&mut self, id: usize, delivery: &Delivery<'_>, at: Position, value: &Value) {
         let (client, pid) = (self.connections[id].client, self.connections[id].pid);
         let Some(number) = self.ledger.find(delivery.id) else {
-            return self.wrong(id, "a message that no client has sent", value);
+            return self.fail_connection(id, "a message that no client sent", value);
         };
         let message = &mut self.ledger.messages[number];
         message.was_delivered = true;
-        let Sent { to, made_at, .. } = *message;
+        let Sent { to, created_at, .. } = *message;
         let is_own = self.connections[id]
             .observed
-            .unanswered
+            .pending_requests
             .contains_key(delivery.id);
         if to != delivery.stream
             || number_in(delivery.from, "u") != Some(message.from)
             || delivery.body["n"] != number
         {
-            return self.wrong(id, "a message with a wrong stream, sender or body", value);
+            return self.fail_connection(
+                id,
+                "a message with a wrong stream, sender or body",
+                value,
+            );
         } else if message.is_rejected() {
-            return self.wrong(id, "a message that was refused", value);
+            return self.fail_connection(id, "a message that was rejected", value);
         } else if !message.echo && is_own && message.writes == 1 {
-            return self.wrong(id, "an unwanted echo", value);
-        } else if !self.has_token_for(client, pid, made_at) {
-            return self.wrong(id, "a message after the end of the token", value);
+            return self.fail_connection(id, "an unwanted echo", value);
+        } else if !self.has_token_for(client, pid, created_at) {
+            return self.fail_connection(id, "a message after the token expired", value);
         }
-        self.check_place(id, (to, at), (number, made_at), value);
+        self.check_offset(id, to, at, number, created_at, value);
         match to {
             Target::Room(room) => self.observe_in_room(id, room, Some(at), value),
             Target::User(_) => match self.connections[id].observed.last.replace(at) {
-                Some(last) => self.check_step(id, to, (last, at), value),
-                // The session has waited for its inbox since its `welcome`.
+                Some(last) => self.check_step(id, to, last, at, value),
+                // The inbox was unavailable at the `welcome`, so the session starts here.
                 None => self.begin_fresh(client),
             },
         }
     }
 
     fn observe_reply(&mut self, id: usize, reply: &Value) {
-        let unanswered = &mut self.connections[id].observed.unanswered;
+        let pending_requests = &mut self.connections[id].observed.pending_requests;
         let name = text_of(&reply["id"]);
-        let Some(mut request) = unanswered.remove(name) else {
-            return self.wrong(id, "a reply to no request", reply);
+        let Some(mut request) = pending_requests.remove(name) else {
+            return self.fail_connection(id, "an unsolicited reply", reply);
         };
         request.replies -= 1;
         if request.replies > 0 {
-            unanswered.insert(name.to_owned(), request.clone());
+            pending_requests.insert(name.to_owned(), request.clone());
         }
         match text_of(&request.json["type"]) {
             "send" => self.observe_receipt(id, reply),
             "join" => self.observe_joins(id, &request.json, reply),
             "leave" => self.observe_left(id, &request.json, reply),
             "rooms" if self.scenario.conversations > 0 => {
-                self.listed(id, request.written_at, reply);
+                self.observe_room_list(id, request.written_at, reply);
             }
             "members" => {
                 let room = number_in(text_of(&request.json["room"]), "r").expect("a room");
                 self.observe_members(id, room, request.written_at, reply);
             }
             "history" => self.observe_page(id, &request, reply),
-            // The program checks the outcomes of the others.
+            // The app checks the outcomes of all other requests.
             _ => {}
         }
     }
@@ -317,18 +330,18 @@ impl World {
         };
         let copies = receipt["copies"].as_u64().unwrap_or_default();
         self.ledger
-            .is_accepted(number, copies, self.scenario.replicas);
+            .record_acceptance(number, copies, self.scenario.replicas);
         if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
-            let is_small = self.agreement.small_until > self.ledger.messages[number].made_at;
-            if !self.excuse(Excuse::AloneInSmallCluster, is_small) {
-                self.wrong(id, "too few copies", receipt);
+            let is_small = self.consensus.small_until > self.ledger.messages[number].created_at;
+            if !self.exempt(Exemption::SingleReplicaInSmallCluster, is_small) {
+                self.fail_connection(id, "too few copies", receipt);
             }
         }
     }
 
     fn observe_error(&mut self, id: usize, error: &Value) {
         let expires = self.clients[self.connections[id].client]
-            .habits
+            .behavior
             .token_seconds
             .is_some();
         match (
@@ -336,12 +349,12 @@ impl World {
             text_of(&error["code"]),
         ) {
             (Some(room), "unknown") => self.observe_gap(id, room, error),
-            // The node has missed events about members.
+            // The node missed membership events.
             (None, "unknown") if self.scenario.conversations > 0 => {}
-            // These are the reasons for a Close frame.
+            // These errors precede a Close frame.
             (None, "unreachable") => {}
             (None, "not_allowed") if expires => {}
-            _ => self.wrong(id, "an unexpected error", error),
+            _ => self.fail_connection(id, "an unexpected error", error),
         }
     }
 }

@@ -1,15 +1,16 @@
-//! Checks that each stream has one order for all readers, in all epochs. Only a loss begins another one.
+//! Checks that all readers of a stream see a single order across epochs. Only a loss may start a
+//! new order.
 
 use std::collections::BTreeMap;
 
 use ringpost_chat::{Offset, Position};
 use serde_json::Value;
 
-use super::excuses::Excuse;
+use super::excuses::Exemption;
 use super::ledger::Target;
 use super::world::World;
 
-/// The places at which readers have got the messages of one stream, between two losses.
+/// The offsets at which readers received a stream's messages, between two losses.
 #[derive(Debug, Default)]
 pub struct Order {
     offsets: BTreeMap<usize, Offset>,
@@ -17,12 +18,15 @@ pub struct Order {
 }
 
 impl World {
-    /// Checks that all readers get a message at the same offset, and no other message there. It was first sent at `sent_at`.
-    pub fn check_place(
+    /// Checks that every reader receives message `number` at the same offset, and no other message
+    /// at that offset. `sent_at` is when the message was first sent.
+    pub fn check_offset(
         &mut self,
         id: usize,
-        (stream, at): (Target, Position),
-        (number, sent_at): (usize, u64),
+        stream: Target,
+        at: Position,
+        number: usize,
+        sent_at: u64,
         value: &Value,
     ) {
         let losses = self.losses_until(stream, at.epoch);
@@ -30,66 +34,62 @@ impl World {
         let offset = *order.offsets.entry(number).or_insert(at.offset);
         let message = *order.messages.entry(at.offset).or_insert(number);
         if message != number {
-            self.wrong(
+            self.fail_connection(
                 id,
                 &format!("another reader has message {message} there"),
                 value,
             );
         } else if offset != at.offset
-            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, stream, sent_at)
+            && !self.exempt_if_lost(Exemption::StoredAgainAfterLoss, stream, sent_at)
         {
-            self.wrong(id, &format!("another reader has it at {offset}"), value);
+            self.fail_connection(id, &format!("another reader has it at {offset}"), value);
         }
     }
 
-    /// Returns true if some reader has got a message since the last loss of its stream.
-    pub fn has_place(&self, stream: Target, number: usize) -> bool {
+    /// Returns whether any reader has received a message since its stream's last loss.
+    pub fn has_offset(&self, stream: Target, number: usize) -> bool {
         let order = self.orders.get(&(stream, self.losses(stream).len()));
         order.is_some_and(|order| order.offsets.contains_key(&number))
     }
 
-    /// Checks that a reader who was at `last`, and has not been told of a gap since, may get a message at `next`.
+    /// Checks that a reader at position `last` may receive a message at `next` without being
+    /// notified of a gap.
     pub fn check_step(
         &mut self,
         id: usize,
         stream: Target,
-        (last, next): (Position, Position),
+        last: Position,
+        next: Position,
         value: &Value,
     ) {
         if self.losses_until(stream, last.epoch) != self.losses_until(stream, next.epoch) {
-            self.wrong(
-                id,
-                &format!("a loss after {last:?} that was not announced"),
-                value,
-            );
+            self.fail_connection(id, &format!("an unreported loss after {last:?}"), value);
         } else if next.offset <= last.offset {
-            self.wrong(id, &format!("an offset that is not after {last:?}"), value);
+            self.fail_connection(id, &format!("an offset that is not after {last:?}"), value);
         }
     }
 
-    /// Checks the answer to a client that wants to go on after a position: a gap has a reason, and each loss is announced.
+    /// Checks the `recovered` flag for a client that resumes from `since`: every gap must be
+    /// justified, and every loss must be reported.
     pub fn check_recovered(
         &mut self,
         id: usize,
         stream: Target,
-        (since, next): (Position, Position),
+        since: Position,
+        next: Position,
         recovered: bool,
         value: &Value,
     ) {
         if !recovered {
             if !self.may_have_gap(stream, since) {
-                self.wrong(
+                self.fail_connection(
                     id,
-                    &format!("a needless recovered:false for {since:?}"),
+                    &format!("an unjustified recovered:false for {since:?}"),
                     value,
                 );
             }
         } else if self.losses_until(stream, since.epoch) < self.losses_until(stream, next.epoch) {
-            self.wrong(
-                id,
-                &format!("a loss after {since:?} that was not announced"),
-                value,
-            );
+            self.fail_connection(id, &format!("an unreported loss after {since:?}"), value);
         }
     }
 }

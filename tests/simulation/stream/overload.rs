@@ -1,4 +1,5 @@
-//! Floods: most clients send several times as much as the network between the nodes can carry.
+//! Overload testing. During a *flood*, most clients send several times more than the network
+//! between the nodes can carry.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -10,13 +11,14 @@ use super::scenario::{Fault, MEMORY_AMPLE, MS, SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;
 
-/// Time between two bursts of a greedy client.
-pub const RHYTHM: u64 = 40 * MS;
-/// Messages in a burst. With [`RHYTHM`], 90 a second.
+/// Time between a greedy client's bursts.
+pub const BURST_INTERVAL: u64 = 40 * MS;
+/// Messages per burst. With [`BURST_INTERVAL`], this averages about 90 per second.
 const BURST: usize = 4;
-/// Most messages of a greedy client without a receipt.
+/// Maximum number of messages that a greedy client keeps in flight.
 const WINDOW: usize = 1000;
-/// Bytes a second that all machines together take in during a flood: about 600 messages.
+/// Total inbound bandwidth of all machines during a flood, in bytes per second. This is about 600
+/// messages per second.
 const BANDWIDTH: u64 = 900_000;
 
 fn is_greedy_user(user: usize) -> bool {
@@ -24,20 +26,21 @@ fn is_greedy_user(user: usize) -> bool {
 }
 
 impl World {
-    /// Returns whether a client takes part in the floods of this scenario, and does not wait when it is refused.
+    /// Returns whether a client takes part in this scenario's floods, and so does not back off when
+    /// it is rejected.
     pub fn is_greedy(&self, client: usize) -> bool {
         let mut faults = self.scenario.faults.iter();
-        let program = &self.clients[client];
+        let app = &self.clients[client];
         faults.any(|(_, fault)| matches!(fault, Fault::Flood { .. }))
-            && is_greedy_user(program.user)
-            && !program.habits.speaks_centrifugo
+            && is_greedy_user(app.user)
+            && !app.behavior.uses_centrifugo
     }
 
     fn is_flooded(&self) -> bool {
         self.now < self.flood_until && !self.calm
     }
 
-    /// Returns the bytes a second that each machine takes in now.
+    /// Returns each machine's current inbound bandwidth, in bytes per second.
     pub fn bandwidth(&self) -> u64 {
         if self.is_flooded() {
             BANDWIDTH / self.scenario.nodes as u64
@@ -46,12 +49,12 @@ impl World {
         }
     }
 
-    /// Returns whether a client takes part in a flood now.
+    /// Returns whether a client is flooding right now.
     pub fn floods(&self, client: usize) -> bool {
         self.is_flooded() && self.is_greedy(client)
     }
 
-    /// Sends a burst, whatever the node has answered so far.
+    /// Sends a burst of messages, regardless of earlier rejections.
     pub fn send_burst(&mut self, client: usize) {
         for _ in 0..BURST.min(WINDOW.saturating_sub(self.clients[client].pending.len())) {
             let to = self.rng.random_range(0..self.scenario.users);
@@ -61,7 +64,7 @@ impl World {
 }
 
 #[test]
-fn in_a_flood_greedy_users_are_rejected_in_time_and_quiet_ones_are_served() {
+fn flood_rejects_greedy_users_promptly_and_serves_quiet_users() {
     const TIME: u64 = 11 * SECOND;
     let scenario = Scenario {
         nodes: 3,
@@ -87,18 +90,20 @@ fn in_a_flood_greedy_users_are_rejected_in_time_and_quiet_ones_are_served() {
     world.run_until(world.scenario.end);
     let count = |is_counted: fn(&Sent) -> bool| {
         let messages = world.ledger.messages.iter();
-        // All greedy clients have begun by then.
-        let of_flood = messages.filter(|message| message.made_at >= 12 * SECOND);
-        of_flood.filter(|message| is_counted(message)).count()
+        // All greedy clients have started flooding by this time.
+        let during_flood = messages.filter(|message| message.created_at >= 12 * SECOND);
+        during_flood.filter(|message| is_counted(message)).count()
     };
     let (accepted, rejected) = (count(|sent| sent.accepted), count(Sent::is_rejected));
-    let rejected_of_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
-    let seen =
-        format!("{accepted} accepted, {rejected} refused, {rejected_of_quiet} of quiet users");
-    println!("{seen}");
-    // The network could carry 3,600. A refusal holds up the later messages of its session, so some of that stays unused.
-    assert!(rejected > accepted && accepted > 2300, "{seen}");
-    assert_eq!(rejected_of_quiet, 0, "{seen}");
+    let shed_from_quiet = count(|sent| sent.was_shed && !is_greedy_user(sent.from));
+    let summary = format!(
+        "{accepted} accepted, {rejected} rejected, {shed_from_quiet} shed from quiet users"
+    );
+    println!("{summary}");
+    // The network could carry 3,600 messages, but a rejection delays its session's later messages,
+    // so some capacity goes unused.
+    assert!(rejected > accepted && accepted > 2300, "{summary}");
+    assert_eq!(shed_from_quiet, 0, "{summary}");
     assert_eq!(world.ledger.unknown_outcomes, 0);
-    finish(world).unwrap_or_else(|wrong| panic!("{wrong}"));
+    finish(world).unwrap_or_else(|violation| panic!("{violation}"));
 }

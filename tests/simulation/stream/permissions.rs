@@ -1,4 +1,4 @@
-//! What clients may do, and the tokens that say so.
+//! Client permissions, and the tokens that grant them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,31 +6,31 @@ use ring::hmac;
 use ringpost_server::runtime::clock::Clock as _;
 use serde_json::{Map, json};
 
-use super::excuses::Excuse;
+use super::excuses::Exemption;
 use super::ledger::Target;
 use super::scenario::SECOND;
 use super::world::{Pid, World};
 
-/// The file with the secret of all tokens, for `--jwt-secret-file`.
+/// The file containing the signing secret, as passed to `--jwt-secret-file`.
 pub const SECRET_FILE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/simulation/stream/token-secret.txt"
 );
 const SECRET: &[u8] = include_bytes!("token-secret.txt").trim_ascii_end();
 
-/// A node ends a session within this time after its token has expired.
+/// Maximum time that a node may keep a session open after its token expires.
 const EXPIRY_DELAY: u64 = SECOND;
 
-/// What the token of a client allows in a room. A member has its rights in addition.
+/// What a client's token allows in a room, in addition to any permissions from membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Right {
+pub enum Permission {
     None,
     Read,
     Write,
     ReadWrite,
 }
 
-impl Right {
+impl Permission {
     pub fn may_read(self) -> bool {
         matches!(self, Self::Read | Self::ReadWrite)
     }
@@ -50,32 +50,33 @@ impl Right {
 }
 
 impl World {
-    /// Returns what the token of a client allows in a room.
-    pub fn right(&self, client: usize, room: usize) -> Right {
+    /// Returns the permission that a client's token grants in a room.
+    pub fn permission(&self, client: usize, room: usize) -> Permission {
         self.clients[client].permissions[room]
     }
 
-    /// Returns whether the token of a client allows it to send to a stream.
+    /// Returns whether a client's token allows it to send to a stream.
     pub fn may_send(&self, client: usize, to: Target) -> bool {
         match to {
             Target::User(_) => true,
-            Target::Room(room) => self.right(client, room).may_write(),
+            Target::Room(room) => self.permission(client, room).may_write(),
         }
     }
 
-    /// Returns a new token for a client. After the last fault no new token expires, so that the sessions come to rest.
+    /// Issues a new token for a client. Tokens issued after the last fault never expire, so that
+    /// sessions can settle.
     pub fn issue_token(&mut self, client: usize) -> String {
         let client = &mut self.clients[client];
         let permissions = client.permissions.iter().enumerate();
         let rooms: Map<_, _> = permissions
-            .filter_map(|(room, right)| Some((format!("r{room}"), right.claim()?.into())))
+            .filter_map(|(room, permission)| Some((format!("r{room}"), permission.claim()?.into())))
             .collect();
         let user = format!("u{}", client.user);
         let mut claims = json!({"sub": user, "users": {"*": "rw"}, "rooms": rooms});
-        client.tokens_end_at = u64::MAX;
-        if let Some(seconds) = client.habits.token_seconds.filter(|_| !self.calm) {
+        client.token_expires_at = u64::MAX;
+        if let Some(seconds) = client.behavior.token_seconds.filter(|_| !self.calm) {
             claims["exp"] = (self.clock.unix_ms() / 1000 + seconds).into();
-            client.tokens_end_at = self.now + seconds * SECOND;
+            client.token_expires_at = self.now + seconds * SECOND;
         }
         let parts = [json!({"alg": "HS256"}), claims];
         let parts = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
@@ -87,11 +88,11 @@ impl World {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Returns whether a client may get a message from the node `pid` that was first sent at `sent_at`, as far as the end of
-    /// its tokens is concerned.
+    /// Returns whether token expiry allows a client to receive, from node `pid`, a message that was
+    /// first sent at `sent_at`.
     pub fn has_token_for(&mut self, client: usize, pid: Pid, sent_at: u64) -> bool {
-        let end = self.clients[client].tokens_end_at;
+        let end = self.clients[client].token_expires_at;
         sent_at < end.saturating_add(EXPIRY_DELAY)
-            || self.excuse(Excuse::ExpiredWhileApart, self.was_apart(pid, end))
+            || self.exempt(Exemption::ExpiredWhileCutOff, self.was_cut_off(pid, end))
     }
 }

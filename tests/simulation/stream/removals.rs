@@ -1,4 +1,5 @@
-//! Backends that remove messages, in the steps of the HTTP API, and checks that these messages stay removed.
+//! Simulated backends that remove messages, following the same steps as the HTTP API, and the check
+//! that removed messages never come back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,23 +9,23 @@ use rand::seq::IndexedRandom as _;
 use ringpost::error::Outcome;
 use ringpost_chat::{Key, SentMark, Version};
 use ringpost_protocol::link::Request;
-use ringpost_protocol::link::{Answer, Remove};
+use ringpost_protocol::link::{Remove, ReplyBody};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
-use super::conversations::Fact;
-use super::excuses::Excuse;
+use super::conversations::Span;
+use super::excuses::Exemption;
 use super::gossip::Known;
 use super::ledger::user_id;
 use super::ledger::{Sent, Target};
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
-/// Time between two steps of a removal.
+/// Time between the steps of a removal.
 const STEP: u64 = 50 * MS;
-/// A backend gives up after this time.
+/// How long a backend waits before abandoning a removal.
 const DEADLINE: u64 = 5 * SECOND;
 
-/// The messages that a backend removes.
+/// The set of messages that a removal covers.
 #[derive(Debug, Clone, Copy)]
 pub enum Scope {
     AllIn(Target),
@@ -39,8 +40,8 @@ impl Scope {
         }
     }
 
-    /// Returns the stream that stores the mark, and the mark's key.
-    fn mark(self) -> (Target, Key) {
+    /// Returns the stream that stores the tombstone, and the tombstone's key.
+    fn tombstone(self) -> (Target, Key) {
         match self {
             Self::AllIn(stream) => (stream, Key::Messages),
             Self::SentBy(user) => (Target::User(user), Key::Sent),
@@ -48,24 +49,24 @@ impl Scope {
     }
 }
 
-/// A request of a backend to one node.
+/// A backend's removal request to one node.
 pub struct Removal {
     scope: Scope,
     via: Pid,
-    began: u64,
-    /// The messages in its scope that had a receipt when it began.
-    doomed: BTreeSet<usize>,
-    /// The version of the mark, once it has enough copies.
+    started_at: u64,
+    /// The messages in scope that had been accepted when the removal started.
+    covered: BTreeSet<usize>,
+    /// The tombstone's version, once it is sufficiently replicated.
     version: Option<Version>,
-    /// The answers that the present step waits for.
-    answers: Vec<Receiver<(Outcome, Answer)>>,
-    /// The members when the present search began.
+    /// The replies that the current step is waiting for.
+    replies: Vec<Receiver<(Outcome, ReplyBody)>>,
+    /// The cluster membership when the current search started.
     members: Known,
     confirmed_at: Option<u64>,
 }
 
 impl World {
-    /// Lets a backend begin a removal at some node.
+    /// Starts a random removal on a random node.
     pub fn begin_removal(&mut self) {
         let (users, rooms) = (self.scenario.users, self.scenario.rooms);
         let scope = match self.rng.random_range(0..3) {
@@ -79,50 +80,50 @@ impl World {
         }
     }
 
-    /// Lets a backend ask a node for a removal.
+    /// Starts a removal on the node `via`.
     pub fn remove(&mut self, via: Pid, scope: Scope) {
-        self.trace.say(format_args!("== {via:?} removes {scope:?}"));
+        self.trace.log(format_args!("== {via:?} removes {scope:?}"));
         let messages = self.ledger.messages.iter().enumerate();
-        let doomed = messages.filter(|(_, message)| message.accepted && scope.covers(message));
+        let covered = messages.filter(|(_, message)| message.accepted && scope.covers(message));
         self.removals.push(Removal {
             scope,
             via,
-            began: self.now,
-            doomed: doomed.map(|(number, _)| number).collect(),
+            started_at: self.now,
+            covered: covered.map(|(number, _)| number).collect(),
             version: None,
-            answers: Vec::new(),
+            replies: Vec::new(),
             members: Known::new(),
             confirmed_at: None,
         });
         self.continue_removal(self.removals.len() - 1);
     }
 
-    /// Takes the answers of a removal's last step, and begins the next one.
+    /// Collects the replies to a removal's current step, and starts the next step.
     pub fn continue_removal(&mut self, index: usize) {
         let members = self
             .process(self.removals[index].via)
             .map(|process| process.known.clone());
         let removal = &mut self.removals[index];
-        // Each step may have set marks.
+        // Any step may have written tombstones.
         let messages = self.ledger.messages.iter_mut();
         messages
             .filter(|message| removal.scope.covers(message))
             .for_each(|message| message.removable = true);
-        let Some(members) = members.filter(|_| self.now < removal.began + DEADLINE) else {
+        let Some(members) = members.filter(|_| self.now < removal.started_at + DEADLINE) else {
             return;
         };
-        let mut is_done = !removal.answers.is_empty();
+        let mut is_done = !removal.replies.is_empty();
         let mut version = Version::default();
         if removal
-            .answers
+            .replies
             .iter()
-            .any(|answer| answer.is_empty() && !answer.is_terminated())
+            .any(|reply| reply.is_empty() && !reply.is_terminated())
         {
             return self.after(STEP, Event::Removal(index));
         }
-        for mut answer in removal.answers.drain(..) {
-            match answer.try_recv() {
-                Ok((Outcome::Done, Answer::Removed { version: set, .. })) => version = set,
+        for mut reply in removal.replies.drain(..) {
+            match reply.try_recv() {
+                Ok((Outcome::Done, ReplyBody::Removed { version: set, .. })) => version = set,
                 Ok(_) | Err(TryRecvError::Closed | TryRecvError::Empty) => is_done = false,
             }
         }
@@ -133,40 +134,43 @@ impl World {
                 removal.confirmed_at = Some(self.now);
                 return self
                     .trace
-                    .say(format_args!("== removal {index} is confirmed"));
+                    .log(format_args!("== removal {index} is confirmed"));
             }
         }
-        self.removals[index].answers = self.ask_for_removal(index, &members).unwrap_or_default();
+        self.removals[index].replies = self
+            .send_removal_requests(index, &members)
+            .unwrap_or_default();
         self.removals[index].members = members;
         self.after(STEP, Event::Removal(index));
     }
 
-    /// Asks the owner to set the mark, or all members to search. Returns `None` if one of them cannot be reached.
-    fn ask_for_removal(
+    /// Asks the owner to write the tombstone or, once it is written, asks all members to search for
+    /// the user's messages. Returns `None` if one of these nodes is unreachable.
+    fn send_removal_requests(
         &mut self,
         index: usize,
         members: &Known,
-    ) -> Option<Vec<Receiver<(Outcome, Answer)>>> {
+    ) -> Option<Vec<Receiver<(Outcome, ReplyBody)>>> {
         let Removal {
             scope,
             via,
             version,
             ..
         } = self.removals[index];
-        let (stream, key) = scope.mark();
+        let (stream, key) = scope.tombstone();
         let (nodes, mark): (Vec<usize>, Option<SentMark>) = match (scope, version) {
             (Scope::SentBy(user), Some(version)) => {
                 let live = members.iter().filter(|(_, record)| !record.down);
                 let mark = SentMark {
                     sender: user_id(user),
                     version,
-                    left_ms: self.process(via)?.router.sent_marks_ms(),
+                    left_ms: self.process(via)?.router.sender_tombstones_ms(),
                 };
                 (live.map(|(machine, _)| *machine).collect(), Some(mark))
             }
             _ => (vec![self.owner_by(via, &stream.key())?.machine], None),
         };
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for machine in nodes {
             let process = self.machines[machine].process.as_ref()?;
             let (pid, router) = (process.pid, Arc::clone(&process.router));
@@ -190,38 +194,39 @@ impl World {
                 remove,
                 not_after_ms: u64::MAX,
             };
-            // A node needs no deadline for itself.
-            answers.push(router.request_and_wait(router.me(), request, std::time::Instant::now()));
+            // The deadline does not apply to a node's requests to itself.
+            replies.push(router.request_and_wait(router.me(), request, std::time::Instant::now()));
             self.touch(pid);
         }
-        Some(answers)
+        Some(replies)
     }
 
-    /// Returns whether a removal has begun that may take messages from a stream.
+    /// Returns whether any removal so far may affect a stream.
     pub fn has_removal(&self, stream: Target) -> bool {
         let mut scopes = self.removals.iter().map(|removal| removal.scope);
         scopes.any(|scope| !matches!(scope, Scope::AllIn(other) if other != stream))
     }
 
-    /// Returns the removals of all that a user has sent. One whose mark may be lost counts as not confirmed.
-    pub fn erasures_of_sent(&self, user: usize) -> Vec<Fact> {
-        let of_user = self
+    /// Returns the removals of everything that a user has sent. A removal whose tombstone may have
+    /// been lost counts as unconfirmed.
+    pub fn erasures_of_sent(&self, user: usize) -> Vec<Span> {
+        let by_user = self
             .removals
             .iter()
             .filter(|removal| matches!(removal.scope, Scope::SentBy(by) if by == user));
         let fact_of = |removal: &Removal| {
-            let mut fact = Fact::begin(removal.began);
+            let mut span = Span::begin(removal.started_at);
             if let Some(at) = removal.confirmed_at
-                && !self.is_lost_since(Target::User(user), removal.began)
+                && !self.is_lost_since(Target::User(user), removal.started_at)
             {
-                fact.end(at, true);
+                span.end(at, true);
             }
-            fact
+            span
         };
-        of_user.map(fact_of).collect()
+        by_user.map(fact_of).collect()
     }
 
-    /// Checks that no owner serves a message that a confirmed removal has covered.
+    /// Checks that no owner serves a message covered by a confirmed removal.
     pub fn check_removed(&mut self) {
         let mut found = Vec::new();
         for removal in self
@@ -229,25 +234,25 @@ impl World {
             .iter()
             .filter(|removal| removal.confirmed_at.is_some())
         {
-            let doomed = removal.doomed.iter();
-            let streams = doomed.map(|number| self.ledger.messages[*number].to.key());
+            let covered = removal.covered.iter();
+            let streams = covered.map(|number| self.ledger.messages[*number].to.key());
             for key in streams.collect::<BTreeSet<_>>() {
-                self.served(&key, |_, copy, _| {
-                    let stored = copy
+                self.served(&key, |_, replica, _| {
+                    let stored = replica
                         .messages(&key)
                         .filter_map(|entry| self.ledger.find(entry.message.id()));
-                    let kept = stored.filter(|number| removal.doomed.contains(number));
-                    found.extend(kept.map(|number| (number, removal.scope, removal.began)));
+                    let kept = stored.filter(|number| removal.covered.contains(number));
+                    found.extend(kept.map(|number| (number, removal.scope, removal.started_at)));
                 });
             }
         }
-        for (number, scope, began) in found {
-            let Sent { to, made_at, .. } = self.ledger.messages[number];
-            if !self.excuse_loss(Excuse::StateLost, scope.mark().0, began)
-                && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
+        for (number, scope, started_at) in found {
+            let Sent { to, created_at, .. } = self.ledger.messages[number];
+            if !self.exempt_if_lost(Exemption::StateLost, scope.tombstone().0, started_at)
+                && !self.exempt_if_lost(Exemption::StoredAgainAfterLoss, to, created_at)
             {
                 let id = &self.ledger.messages[number].id;
-                let text = format!("{id} is served after the removal of {scope:?} at {began}");
+                let text = format!("{id} is served after the removal of {scope:?} at {started_at}");
                 return self.ledger.fail(text);
             }
         }

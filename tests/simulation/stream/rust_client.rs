@@ -1,4 +1,5 @@
-//! The state machine of the Rust client, with simulated connections and time in place of its tasks.
+//! Drives the Rust client's state machine with simulated connections and time, in place of its
+//! Tokio tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,28 +21,28 @@ use super::client::{Call, Library};
 use super::socket::{Received, handshake};
 use super::world::{Event, World};
 
-/// The Rust client in one run of a program.
+/// The Rust client's state, which lasts until the app stops.
 pub struct RustClient {
     pub machine: Machine,
     links: Vec<Link>,
-    /// The program's requests that have no outcome yet, the oldest first.
+    /// The app's pending requests, oldest first.
     calls: Vec<(Call, oneshot::Receiver<RequestResult>)>,
     permits: Arc<Semaphore>,
-    /// The time of the next [`Event::Timer`].
+    /// When the next [`Event::Timer`] fires.
     timer_at: u64,
 }
 
-/// A connection that the machine has asked for.
+/// A connection opened at the state machine's request.
 struct Link {
     id: ConnectionId,
-    /// Its number in the world.
+    /// Index into `World::connections`.
     connection: usize,
     node: Target,
     texts: UnboundedReceiver<Bytes>,
 }
 
 impl RustClient {
-    /// Returns whether a request of the program has no outcome yet.
+    /// Returns whether this request from the app is still pending.
     pub fn awaits(&self, call: Call) -> bool {
         self.calls.iter().any(|(open, _)| *open == call)
     }
@@ -59,16 +60,17 @@ impl RustClient {
 }
 
 impl World {
-    /// Returns a new Rust client that knows all machines, and resumes its inbox at a position.
+    /// Creates a Rust client that is configured with every machine's URL and resumes its inbox from
+    /// `resume`.
     pub fn new_rust_client(&mut self, client: usize, resume: Option<Position>) -> RustClient {
-        let habits = self.clients[client].habits;
+        let behavior = self.clients[client].behavior;
         let mut options = Options::default();
         options.resume = resume;
         options.keep_trying = true;
-        options.follow_redirects = habits.moves;
-        options.auto_ack = habits.acks_at_once;
+        options.follow_redirects = behavior.follows_redirects;
+        options.auto_ack = behavior.auto_ack;
         options.wait_out_overload = !self.is_greedy(client);
-        // With the defaults a client could still be waiting when the run ends.
+        // With the default timeouts, a client could still be waiting when the run ends.
         options.connect_timeout = Duration::from_secs(8);
         options.backoff_max = Duration::from_secs(2);
         let urls = (0..self.machines.len()).map(|machine| format!("ws://m{machine}:2"));
@@ -83,7 +85,7 @@ impl World {
         }
     }
 
-    /// Returns the Rust client of a program, if it has one and runs.
+    /// Returns an app's Rust client, or `None` if the app is stopped or uses a Centrifugo SDK.
     pub fn rust_client(&mut self, client: usize) -> Option<&mut RustClient> {
         match &mut self.clients[client].library {
             Some(Library::Rust(library)) => Some(library),
@@ -91,29 +93,30 @@ impl World {
         }
     }
 
-    /// Gives the machine a request of the program. [`Self::run_rust_client`] writes it.
+    /// Submits an app's request to the state machine. [`Self::run_rust_client`] writes it to the
+    /// connection.
     pub fn request(&mut self, client: usize, call: Call, kind: RequestKind, request: &Value) {
-        let id = request["id"].as_str().expect("a request has an id");
+        let id = request["id"].as_str().expect("a request has an ID");
         let (text, now) = (request.to_string(), self.clock.now());
         self.call(client, call, |machine, caller| {
             machine.request(now, id, text, kind, caller)
         });
     }
 
-    /// Like [`Self::request`], for a request that `make` gives to the machine.
+    /// Like [`Self::request`], but lets `submit` pass the request to the state machine.
     pub fn call(
         &mut self,
         client: usize,
         call: Call,
-        make: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
+        submit: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
     ) {
         let library = self
             .rust_client(client)
-            .expect("only a Rust client that runs makes calls");
+            .expect("only a running Rust client makes calls");
         let permit = Arc::clone(&library.permits).try_acquire_owned();
         let (outcome, reply) = oneshot::channel();
         library.calls.push((call, reply));
-        let result = make(
+        let result = submit(
             &mut library.machine,
             (outcome, permit.expect("there is no limit")),
         );
@@ -123,7 +126,7 @@ impl World {
         }
     }
 
-    /// Gives the machine what has arrived on a connection.
+    /// Passes input from a connection to the state machine.
     pub fn rust_client_receives(&mut self, connection: usize, received: Received) {
         self.observe_received(connection, &received);
         let (client, now) = (self.connections[connection].client, self.clock.now());
@@ -145,7 +148,7 @@ impl World {
             } => Input::Ended(Error::Rejected {
                 node,
                 status,
-                answer: reason,
+                response: reason,
                 retry_after,
             }),
             Received::Close(code) => Input::Ended(Error::Closed { node, code, reason }),
@@ -155,7 +158,7 @@ impl World {
         self.run_rust_client(client);
     }
 
-    /// Does all that the machine wants done now, and gives the program its events and outcomes.
+    /// Runs the state machine until it is idle, delivering its events and outcomes to the app.
     pub fn run_rust_client(&mut self, client: usize) {
         let now = self.clock.now();
         while let Some(library) = self.rust_client(client) {
@@ -176,12 +179,12 @@ impl World {
             if let Some(attempt) = attempt {
                 self.make_attempt(client, attempt);
             }
-            // The outcomes are first, because the last event may end the program.
+            // Deliver outcomes first, because the last event may stop the app.
             for (call, outcome) in outcomes {
-                self.take_outcome(client, call, outcome);
+                self.handle_outcome(client, call, outcome);
             }
             for event in events {
-                self.take_event(client, event);
+                self.handle_client_event(client, event);
             }
         }
     }
@@ -191,7 +194,7 @@ impl World {
         let machine = host[1..2]
             .parse()
             .expect("there are fewer than ten machines");
-        // After a redirect the ticket in the path logs the client in.
+        // After a redirect, the client authenticates with the ticket in the path instead.
         let token = attempt.given.then(|| self.issue_token(client));
         let head = handshake(&host, &attempt.path, token.as_deref());
         let connection = self.connect(client, machine, head);
@@ -206,7 +209,8 @@ impl World {
         }
     }
 
-    /// Writes what the machine has queued, and closes the connections whose queues it has dropped.
+    /// Writes the frames that the state machine has queued, and closes any connection whose queue
+    /// it has dropped.
     fn write_links(&mut self, client: usize) {
         let Some(library) = self.rust_client(client) else {
             return;

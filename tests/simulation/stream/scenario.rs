@@ -1,4 +1,5 @@
-//! Random scenarios, as data: a cluster, its clients and its faults.
+//! Randomly generated scenarios. A scenario is plain data that describes a cluster, its clients,
+//! and a schedule of faults.
 
 use std::fmt;
 
@@ -10,69 +11,71 @@ use ringpost_cluster::ring::Partitions;
 
 use super::ledger::Target;
 
-/// A millisecond. All simulated times are in microseconds.
+/// One millisecond. All simulated times are in microseconds.
 pub const MS: u64 = 1_000;
-/// A second.
+/// One second.
 pub const SECOND: u64 = 1_000 * MS;
 
-/// What a machine with a data directory has after a crash.
+/// What happens to a machine's data directory in a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFate {
     Intact,
     Lost,
-    /// An earlier state of the directory.
+    /// The directory is rolled back to an earlier state.
     Old,
 }
 
-/// A fault or another change of the cluster. Nodes are named by the numbers of their machines.
+/// A fault or other change to the cluster. Nodes are identified by their machine's index.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// A node ends without notice. Another one may start on its machine after a while.
+    /// A node crashes, and optionally restarts after a delay.
     Crash {
         machine: usize,
-        /// The machine loses its power, so other nodes do not see that its connections end.
+        /// The machine loses power, so its peers do not see the connections close.
         silent: bool,
         disk: DiskFate,
         restart: Option<u64>,
     },
-    /// The coordinator crashes and starts again: at once, or when it has just submitted its next decision.
+    /// The coordinator crashes and later restarts. With `is_deciding`, the crash happens just after
+    /// it submits its next decision.
     CoordinatorCrash { is_deciding: bool, restart: u64 },
-    /// All nodes of a zone lose their power, and others start on their machines after a while.
+    /// Every node in a zone loses power, and restarts after a delay.
     ZoneFails { zone: usize, restart: u64 },
-    /// All machines lose their power, and start again.
+    /// Every machine loses power and restarts.
     PowerCut,
     /// A backend removes messages.
     Removal,
-    /// A node does nothing for a while.
+    /// A node's process is paused for a while.
     Pause { machine: usize, time: u64 },
     /// The streams from one node to another break.
     Break { from: usize, to: usize },
-    /// Messages from one node to another have an additional latency for a while.
+    /// Messages from one node to another have extra latency for a while.
     Slow {
         from: usize,
         to: usize,
         latency: u64,
         time: u64,
     },
-    /// No messages pass on these ways for a while.
+    /// All traffic on these routes, given as `(from, to)` pairs, is blocked for a while.
     Block {
-        ways: Vec<(usize, usize)>,
+        routes: Vec<(usize, usize)>,
         time: u64,
     },
-    /// Another node reports a live node as down.
+    /// A peer falsely reports a live node as down.
     FalseDown { machine: usize },
-    /// A node starts on a machine that has none.
+    /// A node starts on a machine, unless one is already running there.
     Start { machine: usize },
-    /// A node drains and ends. Another one may start on its machine after a while.
+    /// A node drains and exits, and optionally restarts after a delay.
     Drain {
         machine: usize,
         restart: Option<u64>,
     },
-    /// A node gets membership news later for a while.
+    /// Gossip to a node is delayed for a while.
     Late { machine: usize, by: u64, time: u64 },
-    /// A node says for a while that it is slow, and so stands aside if the others can do without it.
+    /// A node reports itself as slow for a while, and so leaves the ring if the cluster can spare
+    /// it.
     Unstable { machine: usize, time: u64 },
-    /// Most clients send more than the nodes can store, for a while.
+    /// Most clients send more than the nodes can store for a while.
     Flood { time: u64 },
 }
 
@@ -85,14 +88,10 @@ impl fmt::Display for Fault {
                 disk,
                 restart,
             } => {
-                let how = if *silent {
-                    "loses its power"
-                } else {
-                    "crashes"
-                };
+                let how = if *silent { "loses power" } else { "crashes" };
                 write!(f, "m{machine} {how} ({disk:?})")?;
                 restart.map_or(Ok(()), |after| {
-                    write!(f, ", and starts again after {} ms", after / MS)
+                    write!(f, " and restarts after {} ms", after / MS)
                 })
             }
             Self::CoordinatorCrash { is_deciding, .. } => {
@@ -101,7 +100,7 @@ impl fmt::Display for Fault {
             Self::ZoneFails { zone, restart } => {
                 write!(f, "zone {zone} fails for {} ms", restart / MS)
             }
-            Self::PowerCut => f.write_str("all machines lose their power"),
+            Self::PowerCut => f.write_str("all machines lose power"),
             Self::Removal => f.write_str("a backend removes messages"),
             Self::Pause { machine, time } => write!(f, "m{machine} pauses for {} ms", time / MS),
             Self::Break { from, to } => write!(f, "the stream from m{from} to m{to} breaks"),
@@ -112,26 +111,28 @@ impl fmt::Display for Fault {
                 time,
             } => write!(
                 f,
-                "from m{from} to m{to} all takes {} ms longer, for {} ms",
+                "latency from m{from} to m{to} rises by {} ms for {} ms",
                 latency / MS,
                 time / MS
             ),
-            Self::Block { ways, time } => write!(f, "{ways:?} are cut for {} ms", time / MS),
+            Self::Block { routes, time } => {
+                write!(f, "{routes:?} are blocked for {} ms", time / MS)
+            }
             Self::FalseDown { machine } => write!(f, "m{machine} is reported as down"),
             Self::Start { machine } => write!(f, "m{machine} starts"),
             Self::Drain { machine, restart } => {
                 write!(f, "m{machine} drains")?;
                 restart.map_or(Ok(()), |after| {
-                    write!(f, ", and starts again {} ms later", after / MS)
+                    write!(f, " and restarts after {} ms", after / MS)
                 })
             }
             Self::Unstable { machine, time } => {
-                write!(f, "m{machine} is unsteady for {} ms", time / MS)
+                write!(f, "m{machine} is unstable for {} ms", time / MS)
             }
             Self::Flood { time } => write!(f, "clients flood the nodes for {} ms", time / MS),
             Self::Late { machine, by, time } => write!(
                 f,
-                "m{machine} gets news {} ms later, for {} ms",
+                "gossip to m{machine} is delayed by {} ms for {} ms",
                 by / MS,
                 time / MS
             ),
@@ -140,8 +141,8 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// Returns how long the fault may delay copies, or `None` if nodes notice the fault at once.
-    fn hinders_for(&self) -> Option<u64> {
+    /// Returns how long the fault may stall replication, or `None` if nodes notice it immediately.
+    fn stall_duration(&self) -> Option<u64> {
         match self {
             Self::Pause { time, .. } | Self::Slow { time, .. } | Self::Block { time, .. } => {
                 Some((*time).max(MS))
@@ -162,82 +163,85 @@ impl Fault {
     }
 }
 
-/// What the clients of a scenario do.
+/// What the clients in a scenario do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Workload {
-    /// They send to users and rooms, and join rooms.
+    /// Clients join rooms and send to users and rooms.
     Messages,
-    /// They are members of rooms, and their messages change.
+    /// Clients are members of conversations, and change their messages after sending them.
     Conversations,
-    /// The same in a short run of few nodes and users, who act often.
+    /// Like `Conversations`, but in a short run with few nodes and a few very active users.
     DenseConversations,
 }
 
-/// A cluster, its clients and its faults.
+/// A cluster, its clients, and a schedule of faults.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Scenario {
-    /// Number of machines that run a node from the start. Others may join.
+    /// Number of machines that run a node from the start. The rest may join later.
     pub nodes: usize,
     pub machines: usize,
     pub replicas: usize,
     pub min_copies: MinCopies,
-    /// Number of zones, or 0 if nodes have none. The machines are dealt to them in turn.
+    /// Number of zones, or 0 for none. Machines are assigned to zones round-robin.
     pub zones: usize,
     pub users: usize,
     /// Maximum number of messages in an inbox.
     pub inbox_max: usize,
-    /// Number of rooms. Some clients join them.
+    /// Number of rooms without members, which clients can join.
     pub rooms: usize,
-    /// Number of rooms with members. A scenario that has some has no other rooms.
+    /// Number of conversations. A scenario has either rooms or conversations, never both.
     pub conversations: usize,
     /// See [`Workload::DenseConversations`].
     pub is_dense: bool,
-    /// Nodes have data directories.
+    /// Whether nodes have data directories.
     pub has_disks: bool,
-    /// The nodes have a webhook and an archive.
+    /// Whether nodes are configured with a webhook and an archive.
     pub has_feed: bool,
     /// Maximum number of messages in a room.
     pub room_max: usize,
-    /// Memory of each node for its copies, in bytes.
+    /// Each node's memory limit for replicas, in bytes.
     pub memory: usize,
     /// One in this many messages is large.
     pub large_one_in: usize,
     /// Size of a large body, in bytes.
     pub large_bytes: usize,
-    /// Bytes that each machine takes in from all others together, per second.
+    /// Each machine's total inbound bandwidth, in bytes per second.
     pub bandwidth: u64,
-    /// Time limit for the outcome of a message.
+    /// How long a node tries to deliver a message before failing it.
     pub request_timeout: u64,
-    /// A node crashes only when the others keep a majority and all data. Then the map must decide on no loss.
-    pub careful: bool,
-    /// Records of the map and their results are sometimes lost, repeated, or seconds late.
+    /// If set, a node crashes only when the others retain a quorum and all data, so the map must
+    /// never declare a loss.
+    pub lossless: bool,
+    /// Whether map records and their results are sometimes lost, duplicated or delayed by seconds.
     pub has_unreliable_log: bool,
-    /// `--max-absence`, if it is so short that members are removed during a run.
+    /// The value of `--max-absence`, if it is short enough to remove members during a run.
     pub max_absence: Option<u64>,
-    /// `--repair-after`.
+    /// The value of `--repair-after`.
     pub repair_after: u64,
-    /// Time limit for all faults.
+    /// When fault injection ends.
     pub end: u64,
     pub faults: Vec<(u64, Fault)>,
 }
 
-/// Inbox size that is sometimes too small.
+/// An inbox limit that clients sometimes reach.
 const INBOX_SMALL: usize = 8;
-/// Room size with which messages are dropped soon.
+/// A room limit that causes messages to be dropped early.
 const ROOM_SMALL: usize = 8;
-/// Size of a body that nearly fills a chunk, in bytes.
+/// A body size that nearly fills a chunk, in bytes.
 const BODY_LARGE: usize = 60_000;
 /// 10 Gbit/s, in bytes per second.
-pub const WIDE: u64 = 1_250_000_000;
+pub const BANDWIDTH_HIGH: u64 = 1_250_000_000;
 /// 100 Mbit/s, in bytes per second.
-pub const MODEST: u64 = 12_500_000;
-/// Memory that is never short, in bytes.
+pub const BANDWIDTH_MODEST: u64 = 12_500_000;
+/// A memory limit that is never reached, in bytes.
 pub const MEMORY_AMPLE: usize = 1 << 32;
 
 impl Scenario {
-    /// Returns so many partitions that most have several streams: 16, or 4 for the few streams of conversations. Each
-    /// costs its ticks, whether it has streams or not.
+    /// Returns the partition count: 16, or 4 for conversations, which use fewer streams.
+    ///
+    /// The count is low so that most partitions hold several streams, and because even an empty
+    /// partition costs time on every tick.
     pub fn partitions(&self) -> Partitions {
         Partitions(if self.conversations > 0 { 2 } else { 4 })
     }
@@ -248,24 +252,24 @@ impl Scenario {
         rooms.chain((0..self.users).map(Target::User))
     }
 
-    /// Returns the user whom the removals in conversations erase. It reacts, but sends no stored message, because the model
-    /// does not know of erased ones.
+    /// Returns the user that removals erase in conversation scenarios. This user reacts but sends
+    /// no stored messages, because the model does not cover erased messages.
     pub fn erasable_user(&self) -> Option<usize> {
         (self.conversations > 0).then(|| self.users - 1)
     }
 
-    /// Returns whether inboxes may be full, and may drop acked messages.
+    /// Returns whether inboxes may fill up and drop acked messages.
     pub fn may_fill(&self) -> bool {
         self.inbox_max == INBOX_SMALL || self.memory < MEMORY_AMPLE
     }
 
-    /// Returns whether so many bodies are large that a copy takes many chunks.
+    /// Returns whether large bodies are common enough that a backfill takes many chunks.
     pub fn has_large_bodies(&self) -> bool {
         self.large_bytes == BODY_LARGE
     }
 
-    /// Returns whether rooms may drop messages that a client still wants.
-    pub fn rooms_forget(&self) -> bool {
+    /// Returns whether rooms may drop messages that a client has not received yet.
+    pub fn rooms_may_drop(&self) -> bool {
         self.room_max == ROOM_SMALL || self.memory < MEMORY_AMPLE
     }
 }
@@ -274,8 +278,10 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms and {} conversations of {}, disks: {}, careful: {}, unreliable log: {}, \
-             max-absence: {:?}, repair-after: {}, {} bytes of memory, one in {} bodies of {} bytes, {} bytes per second",
+            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, \
+             {} rooms and {} conversations of {}, disks: {}, lossless: {}, unreliable log: {}, \
+             max-absence: {:?}, repair-after: {}, {} bytes of memory, \
+             one in {} bodies of {} bytes, {} bytes per second",
             self.nodes,
             self.replicas,
             self.min_copies,
@@ -286,7 +292,7 @@ impl fmt::Display for Scenario {
             self.conversations,
             self.room_max,
             self.has_disks,
-            self.careful,
+            self.lossless,
             self.has_unreliable_log,
             self.max_absence,
             self.repair_after,
@@ -303,7 +309,7 @@ impl fmt::Display for Scenario {
 }
 
 impl Scenario {
-    /// Returns a random scenario.
+    /// Generates a random scenario.
     pub fn random(workload: Workload, rng: &mut StdRng) -> Self {
         let is_dense = workload == Workload::DenseConversations;
         let (nodes_max, spare_max, seconds) = if is_dense {
@@ -313,8 +319,8 @@ impl Scenario {
         };
         let nodes = rng.random_range(3..=nodes_max);
         let machines = nodes + rng.random_range(0..=spare_max);
-        let splits = rng.random_bool(0.6);
-        let careful = rng.random_bool(0.7);
+        let long_faults = rng.random_bool(0.6);
+        let lossless = rng.random_bool(0.7);
         let end = rng.random_range(seconds) * SECOND;
         let mut scenario = Self {
             nodes,
@@ -337,11 +343,11 @@ impl Scenario {
             memory: MEMORY_AMPLE,
             large_one_in: 50,
             large_bytes: 20_000,
-            bandwidth: WIDE,
+            bandwidth: BANDWIDTH_HIGH,
             request_timeout: *[15, 15, 5].choose(rng).unwrap_or(&15) * SECOND,
-            careful,
+            lossless,
             has_unreliable_log: rng.random_bool(0.3),
-            max_absence: (!careful && rng.random_bool(0.4)).then_some(5 * SECOND),
+            max_absence: (!lossless && rng.random_bool(0.4)).then_some(5 * SECOND),
             repair_after: *[0, 3, 10].choose(rng).unwrap_or(&0) * SECOND,
             end,
             faults: Vec::new(),
@@ -351,8 +357,8 @@ impl Scenario {
             let at = rng.random_range(2 * SECOND..end);
             scenario.faults.push((at, Fault::Start { machine }));
         }
-        // Faults come in groups, because simultaneous faults are the difficult ones. With `churn`, nodes only come and
-        // go, and the next one does so before the cluster has settled.
+        // Faults come in bursts, because overlapping faults are the hardest to handle. With
+        // `churn`, nodes only start and stop, each before the cluster has settled from the last.
         let churn = rng.random_bool(0.25);
         let (within, between) = if churn || is_dense {
             (600, 1500)
@@ -361,11 +367,11 @@ impl Scenario {
         };
         while at < end {
             for _ in 0..rng.random_range(1..=3) {
-                let fault = scenario.fault(rng, churn, splits);
-                if let Some(time) = fault.hinders_for()
+                let fault = scenario.fault(rng, churn, long_faults);
+                if let Some(time) = fault.stall_duration()
                     && rng.random_bool(0.4)
                 {
-                    // A node that waits for the hindered one may crash.
+                    // Crash a node while it may be waiting for the stalled one.
                     let crash = scenario.crash(rng);
                     scenario
                         .faults
@@ -387,7 +393,7 @@ impl Scenario {
         }
         scenario.vary_storage(rng);
         if workload != Workload::Messages {
-            scenario.converse(rng);
+            scenario.use_conversations(rng);
         } else if !scenario.has_large_bodies() && rng.random_bool(0.15) {
             let (at, time) = (rng.random_range(3..8), rng.random_range(3..6));
             let flood = Fault::Flood {
@@ -407,7 +413,8 @@ impl Scenario {
         scenario
     }
 
-    /// Adds memory pressure or large bodies, `--min-copies auto`, zones that fail, power cuts, and removals.
+    /// Randomly adds memory pressure or large bodies, `--min-copies auto`, zone failures, power
+    /// cuts and removals.
     fn vary_storage(&mut self, rng: &mut StdRng) {
         match rng.random_range(0..10) {
             0 | 1 => self.memory = rng.random_range(150_000..600_000),
@@ -440,8 +447,8 @@ impl Scenario {
         }
     }
 
-    /// Replaces the rooms by conversations.
-    fn converse(&mut self, rng: &mut StdRng) {
+    /// Replaces the scenario's rooms with conversations.
+    fn use_conversations(&mut self, rng: &mut StdRng) {
         (self.rooms, self.conversations) = (0, rng.random_range(1..=3));
         self.users = rng.random_range(3..=8);
         if self.is_dense {
@@ -449,15 +456,15 @@ impl Scenario {
                 1 + usize::from(rng.random_bool(0.25)),
                 rng.random_range(3..=4),
             );
-            // A short run would seldom drop a message otherwise.
+            // Otherwise a short run would rarely drop a message.
             if rng.random_bool(0.25) {
                 self.room_max = ROOM_SMALL;
             }
         }
     }
 
-    /// Lets some nodes leave at the same time as soon as they have joined, again and again. The next owner may then
-    /// have a copy from before they joined.
+    /// Makes a group of nodes repeatedly drain together just after rejoining. The next owner may
+    /// then hold a replica that predates their return.
     fn flap(&mut self, rng: &mut StdRng) {
         let first = rng.random_range(0..self.machines);
         let together = rng.random_range(1..=self.replicas.min(self.machines - 2));
@@ -474,11 +481,12 @@ impl Scenario {
         }
     }
 
-    /// Returns a fault. Only with `splits` may it last so long that a live node is reported as down.
-    fn fault(&self, rng: &mut StdRng, churn: bool, splits: bool) -> Fault {
+    /// Picks a random fault. Only with `long_faults` can it cause a live node to be reported as
+    /// down.
+    fn fault(&self, rng: &mut StdRng, churn: bool, long_faults: bool) -> Fault {
         let machine = rng.random_range(0..self.machines);
         let to = (machine + rng.random_range(1..self.machines)) % self.machines;
-        let kinds = if splits { 16 } else { 10 };
+        let kinds = if long_faults { 16 } else { 10 };
         let kind = if churn {
             *[0, 6, 6, 7].choose(rng).unwrap_or(&0)
         } else {
@@ -498,7 +506,7 @@ impl Scenario {
                 time: rng.random_range(0..4 * SECOND),
             },
             5 => Fault::Block {
-                ways: vec![(machine, to), (to, machine)],
+                routes: vec![(machine, to), (to, machine)],
                 time: rng.random_range(0..1500 * MS),
             },
             6 => Fault::Start { machine },
@@ -521,7 +529,7 @@ impl Scenario {
             },
             12 => Fault::FalseDown { machine },
             13 => Fault::Block {
-                ways: vec![(machine, to)],
+                routes: vec![(machine, to)],
                 time: long_time(rng),
             },
             _ => self.partition(rng),
@@ -549,22 +557,22 @@ impl Scenario {
         let mut order: Vec<usize> = (0..self.machines).collect();
         order.shuffle(rng);
         let (some, others) = order.split_at(rng.random_range(1..self.machines));
-        let mut ways: Vec<(usize, usize)> = Vec::new();
+        let mut routes: Vec<(usize, usize)> = Vec::new();
         let both = rng.random_bool(0.7);
         for a in some {
             for b in others {
-                ways.push((*a, *b));
+                routes.push((*a, *b));
                 if both {
-                    ways.push((*b, *a));
+                    routes.push((*b, *a));
                 }
             }
         }
         let time = long_time(rng);
-        Fault::Block { ways, time }
+        Fault::Block { routes, time }
     }
 }
 
-/// Returns the length of a long fault. Some outlast a lease.
+/// Picks the duration of a long fault. Some outlast a lease.
 fn long_time(rng: &mut StdRng) -> u64 {
     let longest = if rng.random_bool(0.2) { 25 } else { 8 };
     rng.random_range(SECOND..longest * SECOND)

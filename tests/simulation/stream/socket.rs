@@ -1,4 +1,5 @@
-//! The socket of a client at its node, in memory. It takes the bytes of the client, and parses those of the node.
+//! An in-memory socket between a client and a node. It forwards the client's bytes and parses the
+//! node's output.
 
 use std::io::BufRead as _;
 use std::pin::Pin;
@@ -9,17 +10,18 @@ use ringpost_testkit::frames::{self, Frame};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf, duplex, join};
 
-/// Bytes that a node can write before its client reads: about what the kernels of both would hold.
+/// How many bytes a node can write before its client reads. This approximates the kernel buffers on
+/// both ends.
 const BUFFER_BYTES: usize = 128 * 1024;
 
-/// What a node has sent to a client.
+/// An item that a client received from a node.
 #[derive(Debug)]
 pub enum Received {
-    /// The handshake has succeeded.
+    /// The WebSocket handshake succeeded.
     Upgrade,
-    /// The handshake was answered with this URL.
+    /// The handshake was redirected to this URL.
     Redirect(String),
-    /// The handshake was refused.
+    /// The handshake was rejected.
     Rejection {
         status: u16,
         retry_after: Option<Duration>,
@@ -27,7 +29,7 @@ pub enum Received {
     Text(String),
     Ping,
     Close(u16),
-    /// The connection has ended, or could not be made.
+    /// The connection was closed, or could not be established.
     End,
 }
 
@@ -35,12 +37,12 @@ pub enum Received {
 pub struct Socket {
     to_node: DuplexStream,
     from_node: DuplexStream,
-    /// The beginning of a response or a frame.
+    /// Bytes of an incomplete response or frame.
     unparsed: Vec<u8>,
     is_upgraded: bool,
 }
 
-/// Returns the handshake of a WebSocket. `token` goes into the header `Authorization`.
+/// Builds a WebSocket upgrade request, with `token` in the `Authorization` header.
 pub fn handshake(host: &str, path: &str, token: Option<&str>) -> Vec<u8> {
     let authorization = token.map(|token| format!("Authorization: Bearer {token}\r\n"));
     let head = format!(
@@ -52,9 +54,9 @@ pub fn handshake(host: &str, path: &str, token: Option<&str>) -> Vec<u8> {
 }
 
 impl Socket {
-    /// Returns this end, and the node's.
+    /// Creates a connection, and returns the simulation's end and the node's end.
     pub fn pair() -> (Self, impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-        // The windows of the clients bound what they write.
+        // This direction needs no limit, because clients bound their own requests in flight.
         let (to_node, input) = duplex(usize::MAX);
         let (from_node, output) = duplex(BUFFER_BYTES);
         let socket = Self {
@@ -66,12 +68,13 @@ impl Socket {
         (socket, join(input, output))
     }
 
-    /// Gives bytes to the node. They are lost if it has closed the connection.
+    /// Writes bytes to the node. They are discarded if the node has closed the connection.
     pub fn write(&mut self, bytes: &[u8]) {
         let _ = Pin::new(&mut self.to_node).poll_write(&mut no_waker(), bytes);
     }
 
-    /// Returns all that the node has written and is complete. [`Received::End`] comes last, and again in each further call.
+    /// Returns every complete item that the node has written. Once the connection is closed, this
+    /// and all later calls end with [`Received::End`].
     pub fn read(&mut self) -> Vec<Received> {
         let has_ended = self.fill();
         let mut received: Vec<_> = std::iter::from_fn(|| self.parse()).collect();
@@ -79,7 +82,7 @@ impl Socket {
         received
     }
 
-    /// Moves the node's bytes to `unparsed`. Returns whether the node has ended the connection.
+    /// Appends the node's output to `unparsed`. Returns whether the node has closed the connection.
     fn fill(&mut self) -> bool {
         let mut space = [std::mem::MaybeUninit::uninit(); 16 * 1024];
         loop {
@@ -106,7 +109,7 @@ impl Socket {
                 let code = payload.first_chunk().copied();
                 Received::Close(code.map_or(1005, u16::from_be_bytes))
             }
-            _ => panic!("no client has asked for a frame with the opcode {opcode}"),
+            _ => panic!("unexpected frame with opcode {opcode}"),
         })
     }
 
@@ -138,7 +141,7 @@ impl Socket {
     }
 }
 
-/// The simulation looks at each socket whenever the node's tasks have run, so nothing needs to wake it.
+/// The simulation polls every socket after running a node's tasks, so it needs no wakeups.
 fn no_waker() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }

@@ -1,4 +1,4 @@
-//! Orders of events that random scenarios reach too rarely.
+//! Regression cases for event orderings that random scenarios rarely reach.
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -11,7 +11,7 @@ use super::scenario::{DiskFate, Fault, MEMORY_AMPLE, SECOND, Scenario, Workload}
 use super::trace::Trace;
 use super::world::World;
 
-/// Returns three nodes with disks, whose clients have sent some messages and send no more.
+/// Returns a three-node cluster with disks, whose clients have sent some messages and then stopped.
 fn quiet_cluster(workload: Workload, replicas: usize) -> World {
     let scenario = Scenario {
         nodes: 3,
@@ -22,7 +22,7 @@ fn quiet_cluster(workload: Workload, replicas: usize) -> World {
         users: 8,
         rooms: 0,
         memory: MEMORY_AMPLE,
-        careful: false,
+        lossless: false,
         has_disks: true,
         has_unreliable_log: false,
         max_absence: None,
@@ -37,26 +37,26 @@ fn quiet_cluster(workload: Workload, replicas: usize) -> World {
 }
 
 #[test]
-fn a_node_that_writes_nothing_else_rebuilds_partitions_from_its_disk() {
+fn idle_node_rebuilds_partitions_from_its_disk() {
     let mut world = quiet_cluster(Workload::Conversations, 1);
-    world.strike(Fault::Crash {
+    world.inject(Fault::Crash {
         machine: 0,
         silent: false,
         disk: DiskFate::Intact,
         restart: Some(0),
     });
-    // The node returns as another holder, with all its copies.
+    // Make the node return as a new incarnation that still has all its replicas.
     world.machines[0].disk.tokens.clear();
     world.run_until(world.now + 5 * SECOND);
-    assert_eq!(world.ledger.wrong, None);
+    assert_eq!(world.ledger.violation, None);
     assert!(world.has_recovered());
 }
 
 #[test]
-fn a_removal_is_not_confirmed_without_an_owner_that_its_node_takes_for_dead() {
+fn removal_is_not_confirmed_without_a_falsely_suspected_owner() {
     let mut world = quiet_cluster(Workload::Messages, 2);
     let owner_of = |stream: Target| world.served(&stream.key(), |owner, _, _| owner.pid);
-    let coordinator = world.agreement.log.coordinator().map(machine_of);
+    let coordinator = world.consensus.log.coordinator().map(machine_of);
     let mut accepted = world
         .ledger
         .messages
@@ -66,16 +66,16 @@ fn a_removal_is_not_confirmed_without_an_owner_that_its_node_takes_for_dead() {
         let (via, owner) = (owner_of(Target::User(message.from))?, owner_of(message.to)?);
         (via != owner && Some(via.machine) != coordinator).then_some((message.from, via, owner))
     });
-    let (sender, via, owner) = found.expect("some message has gone to another node");
-    // Only this node hears the report, so the owner keeps its partitions.
-    let mut record = world.process(owner).expect("it runs").me();
+    let (sender, via, owner) = found.expect("some message was sent to another node");
+    // Only `via` receives the false report, so the owner keeps its partitions.
+    let mut record = world.process(owner).expect("the owner is running").me();
     record.down = true;
     world
         .late
         .extend((0..3).map(|machine| (machine, 5 * SECOND)));
-    world.hear(via, owner.machine, record);
+    world.receive_record(via, owner.machine, record);
     world.run_until(world.now + 3 * SECOND);
     world.remove(via, Scope::SentBy(sender));
     world.run_until(world.now + 2 * SECOND);
-    assert_eq!(world.ledger.wrong, None);
+    assert_eq!(world.ledger.violation, None);
 }

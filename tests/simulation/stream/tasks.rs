@@ -1,7 +1,9 @@
-//! Runs the tasks of a node in simulated time: those of its connections, and the one that ends rights.
+//! Runs a node's tasks in simulated time: one set per connection, and the task that expires
+//! permissions.
 //!
-//! Each node has a Tokio runtime of its own, with one thread and a paused clock. It runs only while the simulation calls it, so a
-//! node that stands still is one that is not called, and a crash drops the runtime.
+//! Each node has its own single-threaded Tokio runtime with a paused clock. The runtime makes
+//! progress only when the simulation calls it, so pausing a node means not calling it, and crashing
+//! a node means dropping it.
 
 use std::sync::Arc;
 
@@ -11,15 +13,16 @@ use tokio::time::Instant;
 
 use super::clock::VirtualClock;
 
-/// Rounds of all ready tasks in one run. A writer lets four pass before it writes. What is left waits for the next run, as on a
-/// busy node.
+/// How many times each call polls all ready tasks. A writer task yields four times before it
+/// writes. Any remaining work waits for the next call, as it would on a busy node.
 const ROUNDS: usize = 6;
 
-/// The runtime of one node.
+/// One node's runtime.
 pub struct Tasks {
     runtime: Runtime,
-    /// Agrees with the runtime's clock. Runtimes cannot share an origin, because each rounds its timers to whole milliseconds
-    /// since its own start, and so the real time of that start would change the run.
+    /// A clock that matches the runtime's. Runtimes cannot share an origin, because each one rounds
+    /// its timers to whole milliseconds since its own start, which would make the run depend on the
+    /// real time of that start.
     pub clock: Arc<VirtualClock>,
 }
 
@@ -29,13 +32,14 @@ impl Tasks {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime without threads and sockets needs nothing of the system");
+            .expect("a runtime without threads or I/O needs no system resources");
         let now = runtime.block_on(async { Instant::now() });
         let clock = Arc::new(world.showing(now.into_std()));
         Self { runtime, clock }
     }
 
-    /// Brings the runtime to the present time, calls `first` inside it, and lets the tasks run.
+    /// Advances the runtime to the current time, calls `first` inside it, and then lets the tasks
+    /// run.
     pub fn run<T>(&self, first: impl FnOnce() -> T) -> T {
         self.runtime.block_on(async {
             tokio::time::advance(Instant::from_std(self.clock.now()) - Instant::now()).await;

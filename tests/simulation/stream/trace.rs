@@ -1,32 +1,32 @@
-//! The events of a run, as a hash to compare two runs, and as text to find the cause of a failure.
+//! Traces a run in two forms: a hash for checking determinism, and a log for debugging failures.
 
 use std::fmt;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The events of a run so far.
+/// The trace of a run so far.
 #[derive(Debug, Default)]
 pub struct Trace {
     hash: u64,
     now: u64,
-    shown: bool,
+    verbose: bool,
 }
 
 impl Trace {
-    pub fn new(shown: bool) -> Self {
+    pub fn new(verbose: bool) -> Self {
         Self {
-            shown,
+            verbose,
             ..Self::default()
         }
     }
 
-    /// Sets the time of the next event.
+    /// Advances the trace to the time of the next event.
     pub fn step(&mut self, now: u64) {
         self.now = now;
         self.bytes(&now.to_le_bytes());
     }
 
-    /// Adds bytes that must be the same in every run of the seed.
+    /// Hashes bytes that must be identical in every run of the same seed.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.hash = xxh3_64_with_seed(bytes, self.hash);
     }
@@ -35,12 +35,12 @@ impl Trace {
         self.hash
     }
 
-    pub fn is_shown(&self) -> bool {
-        self.shown
+    pub fn is_verbose(&self) -> bool {
+        self.verbose
     }
 
-    pub fn say(&self, text: fmt::Arguments<'_>) {
-        if self.shown {
+    pub fn log(&self, text: fmt::Arguments<'_>) {
+        if self.verbose {
             println!("{:>6}.{:03} {text}", self.now / 1000, self.now % 1000);
         }
     }

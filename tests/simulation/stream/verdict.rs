@@ -1,10 +1,10 @@
-//! Checks after the last fault.
+//! The checks that run after the last fault, once the cluster should have converged.
 
 use std::collections::BTreeSet;
 
 use ringpost_chat::PartitionLog;
 
-use super::excuses::Excuse;
+use super::excuses::Exemption;
 use super::gossip::node_id;
 use super::ledger::user_id;
 use super::ledger::{Sent, Target};
@@ -12,26 +12,27 @@ use super::node::Process;
 use super::world::World;
 
 impl World {
-    /// Checks that all nodes agree and that every stream is on the right nodes.
+    /// Checks that all nodes agree, and that every partition is on the nodes that the ring assigns.
     pub fn check_settled(&mut self) {
-        let wrong = self.unsettled();
-        if let Some(wrong) = wrong {
-            self.ledger.fail(format!("not settled: {wrong}"));
+        let violation = self.unsettled();
+        if let Some(violation) = violation {
+            self.ledger.fail(format!("not settled: {violation}"));
         }
     }
 
     fn unsettled(&self) -> Option<String> {
-        if !self.all_see_all() {
+        if !self.has_gossip_converged() {
             return Some("not all nodes see each other".to_owned());
         }
-        if let Some(wrong) = self.wrong_copies().or_else(|| self.wrong_zones()) {
-            return Some(wrong);
+        if let Some(violation) = self.misplaced_replica().or_else(|| self.zone_violation()) {
+            return Some(violation);
         }
         let mut digests = Vec::new();
         for pid in self.pids() {
             let router = &self.process(pid)?.router;
             digests.push(router.topology().view.ring.digest);
-            // A message that waits for a full stream cannot be told from others here. `check_received` looks at each.
+            // The counter cannot distinguish messages that are waiting on a full stream from the
+            // rest. `check_received` examines each one.
             let mut open = self
                 .ledger
                 .messages
@@ -56,13 +57,13 @@ impl World {
         if digests.len() != 1 {
             return Some(format!("{} different rings", digests.len()));
         }
-        // `wrong_rooms` knows only the listeners that have joined.
+        // `presence_mismatch` tracks only sessions that joined a room, not members.
         let has_members = self.scenario.conversations > 0;
-        self.lost_guests()
-            .or_else(|| self.wrong_rooms().filter(|_| !has_members))
+        self.guest_mismatch()
+            .or_else(|| self.presence_mismatch().filter(|_| !has_members))
     }
 
-    /// Checks that history has given way on every node whose memory is short.
+    /// Checks that every node over its memory limit has evicted its history.
     pub fn check_memory(&mut self) {
         let limit = self.scenario.memory;
         for process in self
@@ -71,10 +72,10 @@ impl World {
             .filter_map(|machine| machine.process.as_ref())
         {
             let usage = process.router.stats().memory();
-            // The last messages may have come after the last eviction.
+            // Allow some slack for messages that arrived after the last eviction.
             if usage.total() > limit && usage.history > limit / 8 {
                 let text = format!(
-                    "{:?} keeps history beyond its memory: {usage:?}",
+                    "{:?} retains history beyond its memory limit: {usage:?}",
                     process.pid
                 );
                 return self.ledger.fail(text);
@@ -82,14 +83,15 @@ impl World {
         }
     }
 
-    /// Returns whether a message may still lack its outcome at the end.
+    /// Returns whether a message may still be pending at the end of the run.
     fn may_wait(&mut self, number: usize) -> bool {
         let is_full = self.is_full(self.ledger.messages[number].to);
-        self.excuse(Excuse::WaitsWhileFull, is_full)
+        self.exempt(Exemption::PendingWhileFull, is_full)
     }
 
-    /// Compares the guests with those that the owners know. Describes a difference.
-    fn lost_guests(&self) -> Option<String> {
+    /// Compares the number of guest sessions with the number that owners have registered, and
+    /// describes any difference.
+    fn guest_mismatch(&self) -> Option<String> {
         let mut guests = Vec::new();
         let mut known = 0;
         for pid in self.pids() {
@@ -102,13 +104,13 @@ impl World {
             });
             guests.extend(away.copied());
         }
-        let wrong = guests.len() != known;
-        wrong.then(|| format!("the owners know {known} guests, but there are {guests:?}"))
+        let violation = guests.len() != known;
+        violation.then(|| format!("the owners registered {known} guests, but there are {guests:?}"))
     }
 
-    /// Compares the copies of all partitions with the ring. Describes the first difference.
-    pub fn wrong_copies(&self) -> Option<String> {
-        let mut wrong = None;
+    /// Compares the placement of all replicas with the ring, and describes the first difference.
+    pub fn misplaced_replica(&self) -> Option<String> {
+        let mut violation = None;
         for pid in self.pids() {
             let router = &self.process(pid)?.router;
             let view = router.topology().view.clone();
@@ -117,50 +119,51 @@ impl World {
                     let wanted = view.home(id).take(self.scenario.replicas);
                     let mut places = wanted.map(|place| &view.members[place].id);
                     let place = places.position(|node| *node == node_id(pid.machine));
-                    let is_right = match place {
-                        None => machine.copy().is_none(),
+                    let is_valid = match place {
+                        None => machine.replica().is_none(),
                         Some(place) => {
-                            machine.copy().is_some() && machine.is_owner() == (place == 0)
+                            machine.replica().is_some() && machine.is_owner() == (place == 0)
                         }
                     };
-                    if !is_right {
-                        wrong.get_or_insert(format!(
-                            "{pid:?} should have place {place:?} in {id:?}: {:?}",
+                    if !is_valid {
+                        violation.get_or_insert(format!(
+                            "{pid:?} should have rank {place:?} in {id:?}: {:?}",
                             machine.entry()
                         ));
                     }
-                    let rooms = machine.copy().filter(|_| machine.is_owner()).into_iter();
+                    let rooms = machine.replica().filter(|_| machine.is_owner()).into_iter();
                     let mut rooms = rooms
                         .flat_map(PartitionLog::streams)
                         .filter(|(key, _)| key.is_room());
-                    if let Some((room, _)) = rooms.find(|(_, stream)| stream.waiting().messages > 0)
+                    if let Some((room, _)) = rooms.find(|(_, stream)| stream.unread().messages > 0)
                     {
-                        wrong.get_or_insert(format!("{room:?} has undelivered messages"));
+                        violation.get_or_insert(format!("{room:?} has undelivered messages"));
                     }
                 });
             }
         }
-        wrong
+        violation
     }
 
-    /// Describes a partition whose copies are in fewer zones than they could be.
-    fn wrong_zones(&self) -> Option<String> {
+    /// Describes a partition whose replicas span fewer zones than they could.
+    fn zone_violation(&self) -> Option<String> {
         let zone = |process: &Process| process.pid.machine % self.scenario.zones.max(1);
         let all: BTreeSet<_> = self.processes().map(zone).collect();
         let mut partitions = self.processes().next()?.router.partitions();
         partitions.find_map(|id| {
-            let has_copy = |process: &&Process| {
+            let has_replica = |process: &&Process| {
                 process
                     .router
-                    .look_at(id, |partition| partition.copy().is_some())
+                    .look_at(id, |partition| partition.replica().is_some())
             };
-            let zones: BTreeSet<_> = self.processes().filter(has_copy).map(zone).collect();
-            let is_narrow = zones.len() < all.len().min(self.scenario.replicas);
-            is_narrow.then(|| format!("{id:?} has copies only in the zones {zones:?}"))
+            let zones: BTreeSet<_> = self.processes().filter(has_replica).map(zone).collect();
+            let has_too_few_zones = zones.len() < all.len().min(self.scenario.replicas);
+            has_too_few_zones.then(|| format!("{id:?} has replicas only in zones {zones:?}"))
         })
     }
 
-    /// Checks that every client has its accepted messages, and that no sender waits for a receipt.
+    /// Checks that every client received all accepted messages addressed to it, and that no request
+    /// is still waiting for a reply.
     pub fn check_received(&mut self) {
         for id in 0..self.clients.len() {
             let [connection] = self.clients[id].connections[..] else {
@@ -169,8 +172,11 @@ impl World {
                     .ledger
                     .fail(format!("client {id} has the connections {connections:?}"));
             };
-            let unanswered = self.connections[connection].observed.unanswered.keys();
-            for name in unanswered.cloned().collect::<Vec<_>>() {
+            let pending_requests = self.connections[connection]
+                .observed
+                .pending_requests
+                .keys();
+            for name in pending_requests.cloned().collect::<Vec<_>>() {
                 if !self
                     .ledger
                     .find(&name)
@@ -187,7 +193,7 @@ impl World {
                 continue;
             }
             for id in 0..self.clients.len() {
-                if self.lacks(id, number) && !self.may_lack(id, number) {
+                if self.is_missing(id, number) && !self.may_be_missing(id, number) {
                     let message = &self.ledger.messages[number];
                     let text = format!("accepted, but not received by client {id}: {message:?}");
                     return self.ledger.fail(text);
@@ -196,10 +202,10 @@ impl World {
         }
     }
 
-    /// Returns true if a message is meant for a client that has not got it.
-    fn lacks(&self, id: usize, number: usize) -> bool {
+    /// Returns whether a client is a recipient of a message but has not received it.
+    fn is_missing(&self, id: usize, number: usize) -> bool {
         let (client, message) = (&self.clients[id], &self.ledger.messages[number]);
-        let is_meant = match message.to {
+        let is_recipient = match message.to {
             Target::User(user) => user == client.user,
             Target::Room(room) => {
                 client
@@ -209,34 +215,35 @@ impl World {
                     && (message.echo || message.client != id)
             }
         };
-        is_meant && !message.received.contains_key(&id)
+        is_recipient && !message.received.contains_key(&id)
     }
 
-    fn may_lack(&mut self, id: usize, number: usize) -> bool {
+    fn may_be_missing(&mut self, id: usize, number: usize) -> bool {
         let (client, message) = (&self.clients[id], &self.ledger.messages[number]);
         let Sent {
             to,
-            made_at,
+            created_at,
             removable,
             ..
         } = *message;
         let is_acked = client.may_miss(number, message);
         let mut losses = self.losses(to).iter().map(|loss| loss.decided_at);
         let is_announced = losses
-            .any(|lost_at| made_at <= lost_at && client.began_anew.get(&to) >= Some(&lost_at));
-        self.excuse(Excuse::MissedAcked, is_acked)
-            || self.excuse(Excuse::MissedRemoved, removable)
-            || self.excuse(Excuse::MissedLost, is_announced)
+            .any(|lost_at| created_at <= lost_at && client.reset_at.get(&to) >= Some(&lost_at));
+        self.exempt(Exemption::MissedAcked, is_acked)
+            || self.exempt(Exemption::MissedRemoved, removable)
+            || self.exempt(Exemption::MissedLost, is_announced)
     }
 
-    /// Lets every client that can send do so once more, to a user and to a room, stored and transient.
-    pub fn last_words(&mut self) {
+    /// Makes every client that can send do so one last time, with stored and transient messages to
+    /// a user and to a room.
+    pub fn send_final_messages(&mut self) {
         for client in 0..self.clients.len() {
             if self.welcomed_connection(client).is_none() {
                 return self
                     .ledger
                     .fail(format!("client {client} is not connected"));
-            } else if self.clients[client].habits.speaks_centrifugo {
+            } else if self.clients[client].behavior.uses_centrifugo {
                 continue;
             }
             let user = Target::User((self.clients[client].user + 1) % self.scenario.users);
@@ -251,11 +258,11 @@ impl World {
         }
     }
 
-    pub fn check_last_words(&mut self) {
+    pub fn check_no_pending_sends(&mut self) {
         for id in 0..self.clients.len() {
             let pending = self.clients[id].pending.clone();
             if !pending.iter().all(|number| self.may_wait(*number)) {
-                let text = format!("client {id} still waits for {pending:?}");
+                let text = format!("client {id} is still waiting for {pending:?}");
                 return self.ledger.fail(text);
             }
         }

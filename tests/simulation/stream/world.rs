@@ -1,4 +1,4 @@
-//! The state of a simulated cluster, and the queue of its events.
+//! The complete state of a simulation, and its event loop.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -11,16 +11,16 @@ use ringpost_chat::Offset;
 use ringpost_server::router::PeerLink;
 use ringpost_server::runtime::random;
 
-use super::agreement::Agreement;
+use super::agreement::Consensus;
 use super::client::Client;
 use super::clock::VirtualClock;
 use super::connection::Connection;
 use super::conversations::Chat;
-use super::excuses::Excuses;
+use super::excuses::ExemptionCounts;
 use super::feed::Backend;
 use super::gossip::{Record, Rings};
 use super::ledger::{Ledger, Target};
-use super::network::{Intake, Stream};
+use super::network::{Ingress, Stream};
 use super::node::{Machine, Process};
 use super::order::Order;
 use super::removals::Removal;
@@ -28,7 +28,7 @@ use super::scenario::{Fault, MS, SECOND, Scenario};
 use super::trace::Trace;
 use super::transient::Transients;
 
-/// A node, identified by its machine and the number of its start there.
+/// Identifies a node process by its machine and by how many times that machine has been started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pid {
     pub machine: usize,
@@ -41,23 +41,23 @@ impl fmt::Debug for Pid {
     }
 }
 
-/// An event in the simulation.
+/// A scheduled event.
 #[derive(Debug, Clone)]
 pub enum Event {
-    // The cluster.
+    // Cluster-wide events.
     Fault(Fault),
     Start(usize),
     Unblock(Vec<(usize, usize)>),
-    Quicken(usize, usize),
-    Punctual(usize),
-    Steady(Pid),
+    EndSlow(usize, usize),
+    EndLate(usize),
+    EndUnstable(Pid),
     Detect(usize),
     Removal(usize),
     CheckRemoved,
-    NoteWhoIsApart,
-    Agree,
+    RecordCutOffNodes,
+    StepConsensus,
     Backend,
-    // A node.
+    // Events on one node.
     Tick(Pid),
     Flush(Pid),
     Sync(Pid),
@@ -72,17 +72,17 @@ pub enum Event {
         machine: usize,
         record: Record,
     },
-    // Streams between nodes.
+    // RPC streams between nodes.
     Dial(Pid, Arc<PeerLink>),
     Requests(usize),
     Replies(usize),
-    GiveUp(usize),
-    Silent(usize),
+    ConnectTimeout(usize),
+    PingTimeout(usize),
     Lost(usize),
-    // Clients.
+    // Apps and their libraries.
     Wake(usize),
     Timer(usize),
-    // Connections of clients.
+    // Client connections.
     ReachesNode(usize),
     ReachesClient(usize),
 }
@@ -122,36 +122,36 @@ pub struct World {
     pub trace: Trace,
     pub machines: Vec<Machine>,
     pub rings: Rings,
-    pub agreement: Agreement,
-    /// Ways between machines that are blocked.
+    pub consensus: Consensus,
+    /// Blocked routes, as `(from, to)` pairs of machines.
     pub blocked: BTreeSet<(usize, usize)>,
-    /// Ways between machines with their additional latency.
+    /// Slow routes, each with its extra latency.
     pub slow: Vec<((usize, usize), u64)>,
-    /// Machines that get membership news later, with the delay.
+    /// Machines whose incoming gossip is delayed, each with its delay.
     pub late: Vec<(usize, u64)>,
-    /// The end of the last flood.
+    /// When the latest flood ends.
     pub flood_until: u64,
     pub streams: Vec<Stream>,
-    /// One for each machine.
-    pub intakes: Vec<Intake>,
+    /// Indexed by machine.
+    pub ingress_queues: Vec<Ingress>,
     pub clients: Vec<Client>,
     pub connections: Vec<Connection>,
     pub ledger: Ledger,
     pub transients: Transients,
     pub chat: Chat,
-    /// One for each consumer of the feed.
+    /// Indexed by feed consumer.
     pub backends: [Backend; 2],
     pub removals: Vec<Removal>,
-    /// The order of each stream after so many losses.
+    /// The observed message order, by stream and by number of preceding losses.
     pub orders: BTreeMap<(Target, usize), Order>,
-    /// How far each stream had dropped messages when the last node ended.
-    pub floors: BTreeMap<Target, Offset>,
-    /// Last time when a node could not talk to some other running one.
-    pub apart_at: BTreeMap<Pid, u64>,
-    pub excuses: Excuses,
-    /// True after the last fault. Clients then stay connected.
+    /// Each stream's low watermark at the time a node last stopped.
+    pub low_watermarks: BTreeMap<Target, Offset>,
+    /// When each node was last unable to communicate with some other running node.
+    pub cut_off_at: BTreeMap<Pid, u64>,
+    pub exemptions: ExemptionCounts,
+    /// Set once faults have ended. From then on, clients stay connected.
     pub calm: bool,
-    /// True when clients send no new messages.
+    /// Set once clients have stopped sending new messages.
     pub quiet: bool,
     queue: BinaryHeap<Reverse<Queued>>,
     number: u64,
@@ -166,7 +166,7 @@ impl World {
             clock: VirtualClock::new(),
             rng: StdRng::seed_from_u64(seed ^ 0x5eed),
             trace,
-            intakes: machines.clone().map(|_| Intake::default()).collect(),
+            ingress_queues: machines.clone().map(|_| Ingress::default()).collect(),
             machines: machines.map(|_| Machine::default()).collect(),
             rings: Rings {
                 partitions: scenario.partitions(),
@@ -175,7 +175,7 @@ impl World {
                 has_disks: scenario.has_disks,
                 views: BTreeMap::new(),
             },
-            agreement: Agreement::new(&scenario, seed),
+            consensus: Consensus::new(&scenario, seed),
             blocked: BTreeSet::new(),
             slow: Vec::new(),
             late: Vec::new(),
@@ -189,9 +189,9 @@ impl World {
             backends: Default::default(),
             removals: Vec::new(),
             orders: BTreeMap::new(),
-            floors: BTreeMap::new(),
-            apart_at: BTreeMap::new(),
-            excuses: Excuses::new(),
+            low_watermarks: BTreeMap::new(),
+            cut_off_at: BTreeMap::new(),
+            exemptions: ExemptionCounts::new(),
             calm: false,
             quiet: false,
             queue: BinaryHeap::new(),
@@ -206,14 +206,14 @@ impl World {
             world.after(at, Event::Fault(fault));
         }
         world.after(SECOND, Event::CheckRemoved);
-        world.after(SECOND, Event::NoteWhoIsApart);
-        world.after(0, Event::Agree);
+        world.after(SECOND, Event::RecordCutOffNodes);
+        world.after(0, Event::StepConsensus);
         world.make_clients();
         world.make_conversations();
         world
     }
 
-    /// Queues an event that happens after `time`.
+    /// Schedules an event to happen after a delay of `time`.
     pub fn after(&mut self, time: u64, event: Event) {
         self.number += 1;
         self.queue.push(Reverse(Queued {
@@ -223,10 +223,13 @@ impl World {
         }));
     }
 
-    /// Runs until `end` or until the first violation.
+    /// Runs until `end`, or until a check fails.
     pub fn run_until(&mut self, end: u64) {
-        while self.ledger.wrong.is_none() {
-            let Reverse(next) = self.queue.pop().expect("some events repeat for ever");
+        while self.ledger.violation.is_none() {
+            let Reverse(next) = self
+                .queue
+                .pop()
+                .expect("periodic events keep the queue from emptying");
             if next.at > end {
                 self.queue.push(Reverse(next));
                 self.now = end;
@@ -235,11 +238,11 @@ impl World {
             self.now = self.now.max(next.at);
             self.clock.set(self.now);
             self.trace.step(self.now);
-            self.happen(next.event);
+            self.dispatch(next.event);
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         if let Some(pid) = self.runs_at(&event) {
             match self.process_mut(pid) {
                 None => return,
@@ -251,23 +254,23 @@ impl World {
             }
         }
         match event {
-            Event::Fault(fault) => self.strike(fault),
+            Event::Fault(fault) => self.inject(fault),
             Event::Start(machine) => self.start(machine),
-            Event::Unblock(ways) => self.unblock(&ways),
-            Event::Quicken(from, to) => self.slow.retain(|(way, _)| *way != (from, to)),
-            Event::Punctual(machine) => self.late.retain(|(late, _)| *late != machine),
-            Event::Steady(pid) => self.announce_unstable(pid, false),
+            Event::Unblock(routes) => self.unblock(&routes),
+            Event::EndSlow(from, to) => self.slow.retain(|(route, _)| *route != (from, to)),
+            Event::EndLate(machine) => self.late.retain(|(late, _)| *late != machine),
+            Event::EndUnstable(pid) => self.announce_unstable(pid, false),
             Event::Detect(machine) => self.detect(machine),
             Event::Removal(index) => self.continue_removal(index),
             Event::CheckRemoved => {
                 self.check_removed();
                 self.after(SECOND, Event::CheckRemoved);
             }
-            Event::NoteWhoIsApart => {
-                self.note_who_is_apart();
-                self.after(250 * MS, Event::NoteWhoIsApart);
+            Event::RecordCutOffNodes => {
+                self.record_cut_off_nodes();
+                self.after(250 * MS, Event::RecordCutOffNodes);
             }
-            Event::Agree => self.agree(),
+            Event::StepConsensus => self.step_consensus(),
             Event::Backend => self.run_backends(),
             Event::Sync(pid) => self.sync(pid),
             Event::Tick(pid) => self.tick(pid),
@@ -288,14 +291,14 @@ impl World {
                 record,
             } => {
                 if self.reaches(from, to.machine) {
-                    self.hear(to, machine, record);
+                    self.receive_record(to, machine, record);
                 }
             }
             Event::Dial(pid, link) => self.dial(pid, &link),
             Event::Requests(stream) => self.requests(stream),
             Event::Replies(stream) => self.replies(stream),
-            Event::GiveUp(stream) => self.give_up(stream),
-            Event::Silent(stream) => self.is_it_silent(stream),
+            Event::ConnectTimeout(stream) => self.handle_connect_timeout(stream),
+            Event::PingTimeout(stream) => self.end_if_silent(stream),
             Event::Lost(stream) => self.stream_lost(stream),
             Event::Wake(client) => self.wake(client),
             Event::Timer(client) => self.run_library(client),
@@ -304,7 +307,8 @@ impl World {
         }
     }
 
-    /// Returns the node at which the event happens. A paused node handles its events later.
+    /// Returns the node that handles an event, if any. Such events are deferred while the node is
+    /// paused.
     fn runs_at(&self, event: &Event) -> Option<Pid> {
         match event {
             Event::Tick(pid)
@@ -315,29 +319,29 @@ impl World {
             | Event::Exchange(pid)
             | Event::Resume(pid)
             | Event::Drained(pid)
-            | Event::Steady(pid)
+            | Event::EndUnstable(pid)
             | Event::Dial(pid, _) => Some(*pid),
             Event::Gossip { to, .. } => Some(*to),
             Event::Requests(stream) => Some(self.streams[*stream].to),
-            Event::Replies(stream) | Event::GiveUp(stream) | Event::Lost(stream) => {
+            Event::Replies(stream) | Event::ConnectTimeout(stream) | Event::Lost(stream) => {
                 Some(self.streams[*stream].from)
             }
-            // If the node has ended, the client has to notice that now.
+            // If the node has stopped, the event must still run so that the client notices.
             Event::ReachesNode(connection) => {
                 Some(self.connections[*connection].pid).filter(|pid| self.process(*pid).is_some())
             }
             Event::Fault(_)
             | Event::Start(_)
             | Event::Unblock(_)
-            | Event::Quicken(..)
-            | Event::Punctual(_)
+            | Event::EndSlow(..)
+            | Event::EndLate(_)
             | Event::Detect(_)
             | Event::Removal(_)
             | Event::CheckRemoved
-            | Event::NoteWhoIsApart
-            | Event::Agree
+            | Event::RecordCutOffNodes
+            | Event::StepConsensus
             | Event::Backend
-            | Event::Silent(_)
+            | Event::PingTimeout(_)
             | Event::Wake(_)
             | Event::Timer(_)
             | Event::ReachesClient(_) => None,

@@ -1,4 +1,5 @@
-//! Backends that add and remove members, and erase rooms and users. They make one call about a membership at a time.
+//! Simulated backends that add and remove members and erase rooms and users. At most one call per
+//! membership is in flight at a time.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,7 +11,7 @@ use ringpost_messaging::conversations;
 use ringpost_messaging::subsystem::Caller;
 use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
-use super::fact::Fact;
+use super::fact::Span;
 use super::model::{Change, member_data};
 use crate::ledger::Target;
 use crate::ledger::room_name;
@@ -18,10 +19,10 @@ use crate::ledger::user_id;
 use crate::scenario::{MS, SECOND};
 use crate::world::{Event, Pid, World};
 
-/// Time between two looks at the calls.
+/// How often pending calls are polled.
 const STEP: u64 = 40 * MS;
-/// After this time no owner begins the change of a node that has died.
-const VALID: u64 = 2 * SECOND + STEP;
+/// How long after its node dies a call can still be started by an owner.
+const CALL_TTL: u64 = 2 * SECOND + STEP;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -34,36 +35,36 @@ enum Kind {
     EraseUser(usize),
 }
 
-/// A call that may still take effect.
+/// A backend call that may still take effect.
 pub struct Call {
     kind: Kind,
     via: Pid,
-    /// The last time when that node was running.
+    /// The last time that the node `via` was seen running.
     seen_at: u64,
-    /// The memberships that it is about, as rooms and users.
+    /// The memberships that the call affects, as `(room, user)` pairs.
     pairs: Vec<(usize, usize)>,
-    /// Whether the answer was good.
-    answer: Arc<OnceLock<bool>>,
+    /// Set when the call completes, to whether it succeeded.
+    outcome: Arc<OnceLock<bool>>,
 }
 
 impl World {
-    /// Takes the answers to calls, and perhaps begins one.
+    /// Collects the results of pending calls, and occasionally starts a new one.
     pub fn run_backends(&mut self) {
         for mut call in std::mem::take(&mut self.chat.calls) {
             if self.process(call.via).is_some() {
                 call.seen_at = self.now;
             }
-            match call.answer.get() {
-                Some(is_good) => self.end_call(&call, *is_good),
-                None if call.seen_at + VALID < self.now => self.end_call(&call, false),
+            match call.outcome.get() {
+                Some(succeeded) => self.end_call(&call, *succeeded),
+                None if call.seen_at + CALL_TTL < self.now => self.end_call(&call, false),
                 None => self.chat.calls.push(call),
             }
         }
-        // Most members come at first.
+        // Add most members early in the run.
         let chance = if self.now < 3 * SECOND { 0.4 } else { 0.06 };
-        // A change of members makes programs ask for their lists, which would hide that they have missed data.
-        let has_ended = self.quiet || self.scenario.is_dense && self.calm;
-        if !has_ended && self.rng.random_bool(chance) {
+        // A membership change makes apps reload their room lists, which would mask missed updates.
+        let has_stopped = self.quiet || self.scenario.is_dense && self.calm;
+        if !has_stopped && self.rng.random_bool(chance) {
             self.begin_call();
         }
         self.patch_room_data();
@@ -110,10 +111,10 @@ impl World {
         };
         let (via, router) = (process.pid, Arc::clone(&process.router));
         self.trace
-            .say(format_args!("== {via:?} is called: {kind:?}"));
-        let (answer, fact) = (Arc::new(OnceLock::new()), Fact::begin(self.now));
-        let reply = Arc::clone(&answer);
-        let reply = move |is_good| reply.set(is_good).expect("a call has one answer");
+            .log(format_args!("== backend calls {via:?}: {kind:?}"));
+        let (outcome, span) = (Arc::new(OnceLock::new()), Span::begin(self.now));
+        let reply = Arc::clone(&outcome);
+        let reply = move |succeeded| reply.set(succeeded).expect("a call completes once");
         let mut effect = Change::Remove;
         match kind {
             Kind::Update { room, user, change } => {
@@ -125,7 +126,7 @@ impl World {
                 );
             }
             Kind::EraseRoom(room) => {
-                self.chat.rooms[room].erasures.push(fact);
+                self.chat.rooms[room].erasures.push(span);
                 router.call_conversations(
                     conversations::Call::EraseRoom(room_name(room), None, caller(reply)),
                     None,
@@ -140,36 +141,38 @@ impl World {
         }
         for (room, user) in &pairs {
             let calls = self.chat.rooms[*room].calls.entry(*user);
-            calls.or_default().push((effect, fact));
+            calls.or_default().push((effect, span));
         }
         self.chat.calls.push(Call {
             kind,
             via,
             seen_at: self.now,
             pairs,
-            answer,
+            outcome,
         });
         self.touch(via);
     }
 
-    fn end_call(&mut self, call: &Call, is_good: bool) {
-        self.trace
-            .say(format_args!("== {:?} has ended: {is_good}", call.kind));
+    fn end_call(&mut self, call: &Call, succeeded: bool) {
+        self.trace.log(format_args!(
+            "== {:?} completed, success: {succeeded}",
+            call.kind
+        ));
         for &(room, user) in &call.pairs {
-            let of_index = self.last_loss(Target::User(user));
+            let index_loss = self.last_loss(Target::User(user));
             let calls = self.chat.rooms[room].calls.entry(user).or_default();
-            let ((_, fact), earlier) = calls.split_last_mut().expect("the call has begun");
-            // The answer for a user waits only for the rooms that the index knows.
+            let ((_, span), earlier) = calls.split_last_mut().expect("the call was recorded");
+            // Erasing a user waits only for the rooms listed in the user's index.
             let is_indexed = earlier.last().is_some_and(|(change, addition)| {
-                *change != Change::Remove && addition.holds(fact.began, of_index)
+                *change != Change::Remove && addition.is_in_effect(span.started_at, index_loss)
             });
             let is_done = is_indexed || !matches!(call.kind, Kind::EraseUser(_));
-            fact.end(self.now, is_good && is_done);
-            let fact = *fact;
+            span.end(self.now, succeeded && is_done);
+            let span = *span;
             if let (Kind::EraseRoom(_), Some(erasure)) =
                 (call.kind, self.chat.rooms[room].erasures.last_mut())
             {
-                *erasure = fact;
+                *erasure = span;
             }
         }
     }
@@ -191,7 +194,7 @@ fn update_for(user: usize, change: Change) -> MemberUpdate {
     update.expect("one valid user")
 }
 
-/// Returns a caller that tells `reply` whether the call has succeeded.
+/// Returns a caller that passes `reply` whether the call succeeded.
 fn caller<T>(reply: impl FnOnce(bool) + Send + Sync + 'static) -> Caller<Result<T, Rejection>> {
     Caller::new(|result: Result<T, Rejection>| reply(result.is_ok()))
 }

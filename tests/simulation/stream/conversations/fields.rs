@@ -1,29 +1,31 @@
-//! The model of reactions, data and settings. Each is a set of fields, and a request gives some fields new values.
+//! The model of reactions, room and member data, and preferences. Each is a set of *fields*, and a
+//! *patch* is a request that assigns new values to some of them.
 //!
-//! A field may have the value of any request that no later one has certainly replaced. A value other than `null`, `true` and a level
-//! of alerts is the number of its request, so it says where it has come from.
+//! A field may hold the value of any patch that has not definitely been overwritten by a later one.
+//! Apart from `null`, `true` and the alert levels, every value is the index of the patch that wrote
+//! it, so an observed value identifies its source.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::fact::{Fact, LastLoss};
+use super::fact::{LastLoss, Span};
 
-/// The names of reactions: one more than a user may put on a message.
+/// Reaction names. There is one more than a user may add to a single message.
 pub const REACTIONS: [&str; 6] = ["👍", "b", "c", "d", "e", "\"f"];
-/// The keys in the data of a room, and in that of a member's settings.
+/// The keys used in room data and in the data of a member's preferences.
 pub const KEYS: [&str; 2] = ["a", "b"];
 
-/// Something in a room that has one value at a time. It is `null` at first.
+/// A single-valued piece of room state. Every field starts as `null`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Field {
-    /// `true` while the reaction is on.
+    /// `true` while the reaction is set.
     Reaction {
         message: usize,
         user: usize,
         name: &'static str,
     },
-    /// `null` stands for `all`.
+    /// `null` represents `all`.
     Alerts {
         user: usize,
     },
@@ -36,84 +38,90 @@ pub enum Field {
     },
 }
 
-/// A `react`, a `prefs`, or a patch of the room's data.
+/// A `react` request, a `prefs` request, or an update to the room's data.
 #[derive(Debug, Clone)]
 pub struct Patch {
-    /// `None` for a backend.
+    /// The sending client, or `None` for a backend.
     pub client: Option<usize>,
     pub values: Vec<(Field, Value)>,
-    pub fact: Fact,
-    /// Its sender has no final outcome yet.
+    pub span: Span,
+    /// Whether the sender is still waiting for a final outcome.
     pub is_pending: bool,
 }
 
 impl Patch {
-    /// Notes the final outcome.
+    /// Records the final outcome.
     pub fn settle(&mut self, now: u64, is_accepted: bool) {
         self.is_pending = false;
         if is_accepted {
-            self.fact.end(now, true);
+            self.span.end(now, true);
         }
-        // After a refusal, an earlier attempt may still be on its way.
-        self.fact.is_rejected = !is_accepted && self.fact.attempts == 1;
+        // A rejection is conclusive only if no earlier attempt can still be in flight.
+        self.span.is_rejected = !is_accepted && self.span.attempts == 1;
     }
 }
 
-/// All patches of one room.
+/// All patches to one room.
 #[derive(Debug, Default)]
 pub struct Patches {
     pub all: Vec<Patch>,
-    /// The numbers of those that set each field.
+    /// For each field, the indexes of the patches that set it.
     by_field: BTreeMap<Field, Vec<usize>>,
 }
 
-/// A request that gives one field a value.
+/// A request's write to a single field.
 #[derive(Debug, Clone)]
 pub struct Assignment<V> {
     pub value: V,
-    pub fact: Fact,
-    /// The client whose requests keep their order.
+    pub span: Span,
+    /// The sending client, if any. Requests from one client are applied in order.
     pub client: Option<usize>,
 }
 
 impl<V> Assignment<V> {
-    /// Returns an assignment that only its times order with the others.
-    pub fn new(value: V, fact: Fact) -> Self {
+    /// Creates an assignment that is ordered relative to others only by its time span.
+    pub fn new(value: V, span: Span) -> Self {
         Self {
             value,
-            fact,
+            span,
             client: None,
         }
     }
 }
 
-/// Returns the values that a field may have for somebody who has asked at `asked`. Those of one client must be in its order.
-pub fn possible<V: Clone>(first: V, all: &[Assignment<V>], asked: u64, loss: LastLoss) -> Vec<V> {
-    let holding = || {
+/// Returns the values that a read issued at `requested_at` may observe, given the field's `initial`
+/// value and all assignments to it. Each client's assignments must be in the order it sent them.
+pub fn possible<V: Clone>(
+    initial: V,
+    all: &[Assignment<V>],
+    requested_at: u64,
+    loss: LastLoss,
+) -> Vec<V> {
+    let in_effect = || {
         all.iter()
             .enumerate()
-            .filter(|(_, later)| later.fact.holds(asked, loss))
+            .filter(|(_, later)| later.span.is_in_effect(requested_at, loss))
     };
-    let stays = |(index, earlier): &(usize, &Assignment<V>)| {
-        let Assignment { fact, client, .. } = earlier;
-        let keeps_order = client.is_some() && fact.is_confirmed && fact.attempts == 1;
-        let is_replaced = holding().any(|(later_index, later)| {
-            fact.ended < later.fact.began
+    let may_be_visible = |(index, earlier): &(usize, &Assignment<V>)| {
+        let Assignment { span, client, .. } = earlier;
+        let keeps_order = client.is_some() && span.is_confirmed && span.attempts == 1;
+        let is_replaced = in_effect().any(|(later_index, later)| {
+            span.ended_at < later.span.started_at
                 || keeps_order && later.client == *client && later_index > *index
         });
-        // A partition that has lost the id of a request takes a late repeat for a new one.
-        !fact.is_rejected && (!is_replaced || loss.is_since(fact.began))
+        // A loss can erase a request's deduplication ID, so a late retry is applied again.
+        !span.is_rejected && (!is_replaced || loss.is_since(span.started_at))
     };
-    let staying = all.iter().enumerate().filter(stays);
-    let first = holding().next().is_none().then_some(first);
-    staying
+    let visible = all.iter().enumerate().filter(may_be_visible);
+    let initial = in_effect().next().is_none().then_some(initial);
+    visible
         .map(|(_, assignment)| assignment.value.clone())
-        .chain(first)
+        .chain(initial)
         .collect()
 }
 
 impl Patches {
-    /// Notes a request that begins now, and returns its number.
+    /// Records a patch that starts now, and returns its index.
     pub fn begin(&mut self, client: Option<usize>, values: Vec<(Field, Value)>, now: u64) -> usize {
         let number = self.all.len();
         for (field, _) in &values {
@@ -122,34 +130,29 @@ impl Patches {
         self.all.push(Patch {
             client,
             values,
-            fact: Fact::begin(now),
+            span: Span::begin(now),
             is_pending: true,
         });
         number
     }
 
-    /// Returns what the patches assign to a field, in the order in which they began.
+    /// Returns the assignments to a field, in the order they started.
     pub fn assignments(&self, field: Field) -> Vec<Assignment<Value>> {
         let numbers = self.by_field.get(&field).into_iter().flatten();
-        let of_patch = |Patch {
-                            client,
-                            values,
-                            fact,
-                            ..
-                        }: &Patch| {
-            let (_, value) = values.iter().find(|(own, _)| *own == field)?;
+        let to_assignment = |patch: &Patch| {
+            let (_, value) = patch.values.iter().find(|(own, _)| *own == field)?;
             Some(Assignment {
                 value: value.clone(),
-                fact: *fact,
-                client: *client,
+                span: patch.span,
+                client: patch.client,
             })
         };
         numbers
-            .filter_map(|number| of_patch(&self.all[*number]))
+            .filter_map(|number| to_assignment(&self.all[*number]))
             .collect()
     }
 
-    /// Returns the users and the names of the reactions to a message that any request was about.
+    /// Returns every `(user, name)` reaction to a message that some patch has set or cleared.
     pub fn reactions_to(&self, message: usize) -> impl Iterator<Item = (usize, &'static str)> {
         let start = |message| Field::Reaction {
             message,

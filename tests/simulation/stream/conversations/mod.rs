@@ -1,18 +1,20 @@
-//! Conversations: backends change members, and clients send, change and read messages. What they are shown is compared with
-//! a model of what they have done.
+//! The conversations workload. Backends add and remove members while clients send, change and read
+//! messages, and everything that a client observes is compared with a model of those requests.
 //!
-//! The model knows only when each request began and ended. So it gives bounds, which meet whenever nothing is under way.
+//! The model knows only when each request started and ended, not when it took effect. It therefore
+//! yields a range of allowed results, which narrows to one whenever no request is in flight.
 //!
-//! Not covered: the rights `r`, a `join` of the Rust client that rests on a membership, clocks that differ, the cancel after 60 s,
-//! the limits of data, reactions of more than 20 users, and the erasure of a user who has sent messages.
+//! - `span` records a request's timing and outcome, and how a loss affects it.
+//! - `model`, `text` and `fields` model one conversation: its members and unread counts, the
+//!   possible contents of each message, and its reactions, data and preferences.
+//! - `backend`, `writer`, `patcher` and `viewer` are the actors: backends, and apps that write,
+//!   react and read.
+//! - `lists`, `values` and `final_checks` check room lists, field values, and the state at the end
+//!   of a run.
 //!
-//! | files | subject |
-//! | --- | --- |
-//! | `fact` | a request with its times, and what a loss means for it |
-//! | `model`, `text` | one conversation: who is a member, what is unread, and which texts a message may have |
-//! | `fields` | which reactions, data and settings there may be |
-//! | `backend`, `writer`, `patcher`, `viewer` | those who act: backends, and programs that write, react and read |
-//! | `lists`, `values`, `verdict` | checks of each list of rooms, of reactions, data and settings, and those after the last fault |
+//! Not covered: the read-only permission `r`, a Rust client `join` that relies on membership, clock
+//! skew, the 60 s timeout of open messages, data size limits, reactions from more than 20 users,
+//! and erasing a user who has sent messages.
 
 mod backend;
 mod fact;
@@ -35,8 +37,8 @@ use ringpost::id::StreamKey;
 use serde_json::{Value, json};
 
 use self::backend::Call;
-pub use self::fact::Fact;
 use self::fact::LastLoss;
+pub use self::fact::Span;
 use self::model::Conversation;
 use self::patcher::DataCall;
 pub use self::text::{PADDING, Text, joined_parts};
@@ -48,20 +50,21 @@ use super::client;
 use super::ledger::Target;
 use super::world::{Event, Pid, World};
 
-/// The model of all conversations, and the state of those who act in them.
+/// The model of all conversations, and the state of the actors.
 #[derive(Default)]
 pub struct Chat {
     rooms: Vec<Conversation>,
     calls: Vec<Call>,
     data_call: Option<DataCall>,
-    /// One for each client.
+    /// Indexed by client.
     devices: Vec<Device>,
     pub checks: Checks,
 }
 
 impl Chat {
-    /// Notes that a message may be changed although its room has dropped it.
-    pub fn note_amendment(&mut self, room: &StreamKey, id: &str) {
+    /// Records that an archive lookup found a message, so it may be changed even though its room
+    /// has dropped it.
+    pub fn record_amendment(&mut self, room: &StreamKey, id: &str) {
         let room = self
             .rooms
             .iter_mut()
@@ -70,7 +73,7 @@ impl Chat {
         room.amended.insert(id[1..].parse().expect("a number"));
     }
 
-    /// Returns true if a backend has begun to erase this stream.
+    /// Returns whether a backend has started to erase this stream.
     pub fn has_erasure(&self, stream: Target) -> bool {
         let key = stream.key();
         self.rooms
@@ -78,7 +81,7 @@ impl Chat {
             .any(|room| room.key == key && !room.erasures.is_empty())
     }
 
-    /// Returns the room, the id and the time of each accepted message.
+    /// Returns the room, ID and send time of every accepted message.
     pub fn accepted(&self) -> impl Iterator<Item = (Target, String, u64)> {
         self.rooms
             .iter()
@@ -93,13 +96,13 @@ impl Chat {
                     (
                         Target::Room(room),
                         format!("{}{number}", writer::letter(room)),
-                        message.sent.began,
+                        message.sent.started_at,
                     )
                 })
             })
     }
 
-    /// Returns the number of messages, and of those that were accepted.
+    /// Returns the number of messages sent and the number accepted.
     pub fn messages(&self) -> (usize, usize) {
         let all = self.rooms.iter().flat_map(|room| &room.messages);
         (
@@ -109,25 +112,26 @@ impl Chat {
     }
 }
 
-/// How often a check was made. A run prints the sums, so a check that no longer applies is seen.
+/// How often each kind of check ran. The totals are printed and asserted, so that a check cannot
+/// silently become vacuous.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Checks {
-    /// Counts of unread messages.
+    /// Unread counts.
     pub counts: u64,
-    /// Those of them for which the model allows only one value.
+    /// Unread counts for which the model allowed only one value.
     pub exact_counts: u64,
     pub texts: u64,
-    /// Counts of mentions for which the model allows only one value, other than 0.
+    /// Nonzero mention counts for which the model allowed only one value.
     pub exact_mentions: u64,
-    /// Reactions that the model requires.
+    /// Reactions that the model required to be present.
     pub exact_reactions: u64,
-    /// Fields of data and settings for which the model allows only one value, other than the first.
+    /// Data and preference fields for which the model allowed only one, non-initial value.
     pub exact_data: u64,
-    /// Counts in a `reacted`.
+    /// Counts in `reacted` events.
     pub reacted: u64,
-    /// Fields that a device had to be told of.
-    pub told: u64,
-    /// Accepted messages at a consumer of the feed.
+    /// Field changes that a device had to be notified of.
+    pub notified: u64,
+    /// Accepted messages found at a feed consumer.
     pub events: u64,
 }
 
@@ -140,36 +144,36 @@ impl Checks {
         self.exact_reactions += other.exact_reactions;
         self.exact_data += other.exact_data;
         self.reacted += other.reacted;
-        self.told += other.told;
+        self.notified += other.notified;
         self.events += other.events;
     }
 }
 
-/// What a program knows of conversations.
+/// An app's conversation state.
 #[derive(Default)]
 struct Device {
     views: BTreeMap<usize, View>,
-    /// Sends and changes without a final outcome. They outlast a restart of the program.
+    /// Sends and changes that have no final outcome yet. They survive an app restart.
     writes: Vec<Write>,
-    /// The last list that had all rooms, with the time of its request.
+    /// The latest room list in which no room was unavailable, and when it was requested.
     list: Option<(Value, u64)>,
 }
 
-/// A program's request about conversations.
+/// A conversation-related request from an app.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum ChatRequest {
     Write(Write),
-    /// With its number among the patches of the room.
+    /// `number` is the index into the room's patches.
     Patch {
         room: usize,
         number: usize,
     },
-    /// A patch that was confirmed before.
-    RepeatedPatch,
+    /// A duplicate of a patch that was already confirmed.
+    DuplicatePatch,
     Rooms,
     Members,
     History,
-    /// With its number among the reads of the room.
+    /// `number` is the index into the room's reads.
     Read {
         room: usize,
         number: usize,
@@ -181,7 +185,7 @@ impl World {
         if self.scenario.conversations == 0 {
             return;
         }
-        let may_drop = self.scenario.rooms_forget();
+        let may_drop = self.scenario.rooms_may_drop();
         let rooms = (0..self.scenario.conversations)
             .map(|room| Conversation::new(Target::Room(room).key(), may_drop));
         self.chat.rooms = rooms.collect();
@@ -195,17 +199,17 @@ impl World {
         LastLoss(self.losses(stream).last().map(|loss| loss.decided_at))
     }
 
-    /// Lets a program do its next actions. Those with a library of Centrifugo only read.
+    /// Runs an app's next conversation actions. Apps that use a Centrifugo SDK only receive.
     pub fn act_in_conversations(&mut self, client: usize) {
-        if self.clients[client].habits.speaks_centrifugo {
+        if self.clients[client].behavior.uses_centrifugo {
             return;
         }
         for write in self.chat.devices[client].writes.clone() {
-            if !self.awaits(client, client::Call::Chat(Ask::Write(write))) {
+            if !self.awaits(client, client::Call::Chat(ChatRequest::Write(write))) {
                 self.send_write(client, write);
             }
         }
-        self.repeat_pending_patches(client);
+        self.send_pending_patches(client);
         for room in 0..self.chat.rooms.len() {
             let view = self.chat.devices[client].views.get(&room);
             let has_joined = view.is_some_and(|view| view.following == Following::Joined);
@@ -216,7 +220,7 @@ impl World {
                     resumes: true,
                 },
             );
-            if self.right(client, room).may_read() && !has_joined && !is_joining {
+            if self.permission(client, room).may_read() && !has_joined && !is_joining {
                 self.join(client, room, Some(&Position::new("0", 0)));
             }
         }
@@ -225,13 +229,15 @@ impl World {
         }
         self.write_more(client);
         self.patch_more(client);
-        if self.rng.random_bool(0.1) && !self.awaits(client, client::Call::Chat(Ask::Members)) {
+        if self.rng.random_bool(0.1)
+            && !self.awaits(client, client::Call::Chat(ChatRequest::Members))
+        {
             let room = format!("r{}", self.rng.random_range(0..self.chat.rooms.len()));
             let request =
                 json!({"type": "members", "id": self.clients[client].next_id(), "room": room});
             self.request(
                 client,
-                client::Call::Chat(Ask::Members),
+                client::Call::Chat(ChatRequest::Members),
                 RequestKind::Other,
                 &request,
             );
@@ -240,10 +246,13 @@ impl World {
             let room = self.rng.random_range(0..self.chat.rooms.len());
             self.read(client, room);
         }
-        if self.rng.random_bool(0.4) && !self.awaits(client, client::Call::Chat(Ask::Rooms)) {
+        if self.rng.random_bool(0.4) && !self.awaits(client, client::Call::Chat(ChatRequest::Rooms))
+        {
             self.list(client);
         }
-        if self.rng.random_bool(0.15) && !self.awaits(client, client::Call::Chat(Ask::History)) {
+        if self.rng.random_bool(0.15)
+            && !self.awaits(client, client::Call::Chat(ChatRequest::History))
+        {
             self.load_history(client);
         }
     }
@@ -253,7 +262,7 @@ impl World {
             .is_some_and(|library| library.awaits(call))
     }
 
-    /// Lets a program ask for a room's history from its beginning. The observer checks the page.
+    /// Requests a room's history from the beginning. The observer checks the page.
     fn load_history(&mut self, client: usize) {
         let request = json!({
             "type": "history",
@@ -264,35 +273,49 @@ impl World {
         });
         self.request(
             client,
-            client::Call::Chat(Ask::History),
+            client::Call::Chat(ChatRequest::History),
             RequestKind::Other,
             &request,
         );
     }
 
-    /// Lets a program ask for its rooms. The observer checks the reply, as it does that to the library's own requests.
+    /// Requests the room list. The observer checks the reply, just as it does when the library
+    /// makes this request itself.
     fn list(&mut self, client: usize) {
         let request = json!({"type": "rooms", "id": self.clients[client].next_id()});
         self.request(
             client,
-            client::Call::Chat(Ask::Rooms),
+            client::Call::Chat(ChatRequest::Rooms),
             RequestKind::Other,
             &request,
         );
     }
 
-    /// Handles the outcome of a program's request.
-    pub fn take_chat_outcome(&mut self, client: usize, ask: Ask, error: Option<&SendError>) {
-        match ask {
-            Ask::Write(write) => self.written(client, write, error),
-            Ask::Read { room, number } => self.take_read_outcome(client, room, number, error),
-            Ask::Patch { room, number } => self.take_patch_outcome(client, room, number, error),
-            Ask::RepeatedPatch | Ask::Rooms | Ask::Members | Ask::History => {}
+    /// Handles the outcome of an app's request.
+    pub fn handle_chat_outcome(
+        &mut self,
+        client: usize,
+        chat_request: ChatRequest,
+        error: Option<&SendError>,
+    ) {
+        match chat_request {
+            ChatRequest::Write(write) => self.handle_write_outcome(client, write, error),
+            ChatRequest::Read { room, number } => {
+                self.handle_read_outcome(client, room, number, error)
+            }
+            ChatRequest::Patch { room, number } => {
+                self.handle_patch_outcome(client, room, number, error)
+            }
+            ChatRequest::DuplicatePatch
+            | ChatRequest::Rooms
+            | ChatRequest::Members
+            | ChatRequest::History => {}
         }
     }
 
-    /// Notes the order in which a node has the messages. Only that says what a position covers.
-    pub fn note_orders(&mut self, pid: Pid) {
+    /// Records the order in which a node has stored each room's messages. The model needs this to
+    /// determine which messages a read position covers.
+    pub fn record_orders(&mut self, pid: Pid) {
         let Some(process) = self.machines[pid.machine].process.as_ref() else {
             return;
         };
@@ -300,8 +323,8 @@ impl World {
             process
                 .router
                 .look_at(self.rings.partition(&room.key), |partition| {
-                    if let Some(copy) = partition.copy() {
-                        room.note_order(copy, self.now);
+                    if let Some(replica) = partition.replica() {
+                        room.record_order(replica, self.now);
                     }
                 });
         }

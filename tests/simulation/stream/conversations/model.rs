@@ -1,4 +1,4 @@
-//! The model of one conversation: who is a member, and how many messages are unread.
+//! The model of one conversation: its members, and the bounds on their unread counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -7,14 +7,14 @@ use ringpost::id::StreamKey;
 use ringpost_chat::{EpochId, PartitionLog, Position};
 use serde_json::{Value, json};
 
-use super::fact::{Fact, LastLoss};
+use super::fact::{LastLoss, Span};
 use super::fields::{Assignment, Patches, possible};
 use super::text::Message;
 
-/// What a backend does to a membership.
+/// A backend's change to a membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// `data` is the argument of [`member_data`].
+    /// `data` is the number to pass to [`member_data`].
     Add {
         hides_history: bool,
         data: Option<u64>,
@@ -22,29 +22,32 @@ pub enum Change {
     Remove,
 }
 
-/// Returns the data that a backend gives a member. Its keys vary, so it is seen if old ones stay.
+/// Returns the data that a backend attaches to a member. The key varies, so that stale keys are
+/// detected.
 pub fn member_data(number: u64) -> Value {
     json!({format!("k{}", number % 3): number})
 }
 
-/// A client's `read`.
+/// A client's `read` request.
 #[derive(Debug)]
 pub struct Read {
     pub user: usize,
     pub position: Position,
-    pub fact: Fact,
+    pub span: Span,
 }
 
-/// The messages that copies have stored in one epoch, also those from earlier epochs.
+/// The offsets of the messages that replicas held during one epoch, including messages inherited
+/// from earlier epochs.
 #[derive(Debug)]
 struct Order {
-    began: u64,
+    started_at: u64,
     offsets: BTreeMap<usize, u64>,
-    /// The offsets at which open messages have ended.
+    /// The offsets at which open messages were closed.
     endings: BTreeMap<usize, u64>,
 }
 
-/// A place at which an owner has accepted a message. The read position of a sender who has nothing unread moves there.
+/// The position at which an owner accepted a message. If the sender has nothing unread, their read
+/// position advances to it.
 #[derive(Debug)]
 struct Acceptance {
     user: usize,
@@ -53,54 +56,59 @@ struct Acceptance {
     at: u64,
 }
 
-/// All that was done in one room.
+/// The record of everything that was done in one room.
 #[derive(Debug)]
 pub struct Conversation {
     pub key: StreamKey,
-    /// The room may drop messages, for its limits or for lack of memory.
+    /// Whether the room may drop messages because of its limits or memory pressure.
     pub may_drop: bool,
     pub messages: Vec<Message>,
-    /// The calls about each user. One has ended before the next begins.
-    pub calls: BTreeMap<usize, Vec<(Change, Fact)>>,
-    pub erasures: Vec<Fact>,
-    /// The messages that were changed in the archive. Only one that is still stored stops counting when it is deleted.
+    /// The membership calls for each user. Calls for the same user never overlap.
+    pub calls: BTreeMap<usize, Vec<(Change, Span)>>,
+    pub erasures: Vec<Span>,
+    /// The messages that were changed through the archive. Deleting a message lowers unread counts
+    /// only if the room still stores it.
     pub amended: BTreeSet<usize>,
     pub reads: Vec<Read>,
     pub patches: Patches,
     orders: BTreeMap<EpochId, Order>,
     acceptances: Vec<Acceptance>,
-    /// The messages with the versions that copies have had. A message that was not committed may get another one.
+    /// Every `(message, version)` pair seen on a replica. An uncommitted message can be stored
+    /// again with a different version.
     versions: BTreeSet<(usize, u64)>,
 }
 
-/// The values that a room may have in a member's list.
+/// The allowed ranges of a room's counts in a member's room list.
 #[derive(Debug)]
 pub struct Counts {
     pub unread: RangeInclusive<usize>,
     pub mentions: RangeInclusive<usize>,
 }
 
-/// What the calls about a user prove.
+/// What the backend calls imply about a user's membership during a time interval.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Standing {
+pub struct Membership {
     pub is_member: bool,
     pub may_be_member: bool,
-    /// The membership has begun by this time.
-    pub began_by: u64,
-    /// The membership has not begun before this call.
-    began_with: Option<Fact>,
+    /// The latest time at which the membership can have started.
+    pub started_by: u64,
+    /// The earliest call that can have started the membership.
+    first_addition: Option<Span>,
 }
 
-impl Standing {
-    /// Returns a time before which all complete messages count as read, because the membership began later.
+impl Membership {
+    /// Returns a time such that all complete messages before it count as read, because the
+    /// membership started later.
     pub fn counts_from(self, loss: LastLoss) -> u64 {
-        let start = self.began_with.filter(|call| !loss.is_since(call.began));
-        start.map_or(0, |call| call.began)
+        let start = self
+            .first_addition
+            .filter(|call| !loss.is_since(call.started_at));
+        start.map_or(0, |call| call.started_at)
     }
 
-    /// Returns whether the user's index may have lost its entry for the membership.
+    /// Returns whether a loss may have removed this membership from the user's index.
     pub fn may_be_lost_in(self, index: LastLoss) -> bool {
-        index.is_since(self.began_with.map_or(0, |call| call.began))
+        index.is_since(self.first_addition.map_or(0, |call| call.started_at))
     }
 }
 
@@ -121,15 +129,15 @@ impl Conversation {
         }
     }
 
-    /// Notes the messages that a copy has got since the last call.
-    pub fn note_order(&mut self, copy: &PartitionLog, now: u64) {
-        let epoch = copy.history().position(0).epoch;
+    /// Records the messages that a replica has received since the last call.
+    pub fn record_order(&mut self, replica: &PartitionLog, now: u64) {
+        let epoch = replica.history().position(0).epoch;
         let order = self.orders.entry(epoch).or_insert_with(|| Order {
-            began: now,
+            started_at: now,
             offsets: BTreeMap::new(),
             endings: BTreeMap::new(),
         });
-        for entry in copy.messages(&self.key) {
+        for entry in replica.messages(&self.key) {
             if let Some(ending) = entry.ending() {
                 order.endings.insert(
                     entry.message.id()[1..].parse().expect("a number"),
@@ -137,7 +145,7 @@ impl Conversation {
                 );
             }
         }
-        let entries = copy
+        let entries = replica
             .stream(&self.key)
             .into_iter()
             .flat_map(|stream| stream.after(0));
@@ -159,138 +167,143 @@ impl Conversation {
     }
 
     /// Returns the calls that may have ended a user's membership.
-    pub fn removals(&self, user: usize) -> Vec<Fact> {
+    pub fn removals(&self, user: usize) -> Vec<Span> {
         let removals = self
             .calls_about(user)
             .filter(|call| call.0 == Change::Remove);
-        let prolonged = |&(_, mut removal): &(Change, Fact)| {
+        let prolonged = |&(_, mut removal): &(Change, Span)| {
             if !removal.is_confirmed {
-                // The user's index goes on with an erasure after its answer, until the membership has a later version.
-                let mut later = self.calls_about(user).map(|(_, fact)| fact);
-                let next = later.find(|fact| fact.is_confirmed && fact.began > removal.began);
-                removal.ended = next.map_or(u64::MAX, |next| next.ended);
+                // The user's index keeps retrying an erasure after the response, until the
+                // membership has a newer version.
+                let mut later = self.calls_about(user).map(|(_, span)| span);
+                let next =
+                    later.find(|span| span.is_confirmed && span.started_at > removal.started_at);
+                removal.ended_at = next.map_or(u64::MAX, |next| next.ended_at);
             }
             removal
         };
         removals.map(prolonged).collect()
     }
 
-    /// Returns the data that a member may have for somebody who has asked at `asked`.
-    pub fn member_data(&self, user: usize, asked: u64, loss: LastLoss) -> Vec<Value> {
+    /// Returns the member data that a read issued at `requested_at` may observe.
+    pub fn member_data(&self, user: usize, requested_at: u64, loss: LastLoss) -> Vec<Value> {
         let given = self
             .calls_about(user)
-            .filter_map(|(change, fact)| match change {
-                Change::Add { data, .. } => Some(Assignment::new(member_data((*data)?), *fact)),
+            .filter_map(|(change, span)| match change {
+                Change::Add { data, .. } => Some(Assignment::new(member_data((*data)?), *span)),
                 Change::Remove => None,
             });
         let removals = self.removals(user).into_iter();
         let all: Vec<_> = given
-            .chain(removals.map(|fact| Assignment::new(json!({}), fact)))
+            .chain(removals.map(|span| Assignment::new(json!({}), span)))
             .collect();
-        possible(json!({}), &all, asked, loss)
+        possible(json!({}), &all, requested_at, loss)
     }
 
-    fn calls_about(&self, user: usize) -> impl Iterator<Item = &(Change, Fact)> {
+    fn calls_about(&self, user: usize) -> impl Iterator<Item = &(Change, Span)> {
         self.calls.get(&user).into_iter().flatten()
     }
 
-    /// Returns what holds for a user all the time from `from` to `until`.
-    pub fn standing(&self, user: usize, (from, until): (u64, u64), loss: LastLoss) -> Standing {
-        let mut standing = Standing::default();
-        for (change, fact) in self
+    /// Returns what is known about a user's membership over the interval from `from` to `until`.
+    pub fn membership(&self, user: usize, from: u64, until: u64, loss: LastLoss) -> Membership {
+        let mut membership = Membership::default();
+        for (change, span) in self
             .calls_about(user)
-            .filter(|(_, fact)| fact.began <= until)
+            .filter(|(_, span)| span.started_at <= until)
         {
-            let holds = fact.holds(from, loss);
+            let is_in_effect = span.is_in_effect(from, loss);
             match change {
-                Change::Remove if holds => standing = Standing::default(),
-                Change::Remove => standing.is_member = false,
+                Change::Remove if is_in_effect => membership = Membership::default(),
+                Change::Remove => membership.is_member = false,
                 Change::Add { .. } => {
-                    if !standing.is_member {
-                        standing.began_by = fact.ended;
+                    if !membership.is_member {
+                        membership.started_by = span.ended_at;
                     }
-                    standing.is_member |= holds;
-                    standing.began_with.get_or_insert(*fact);
-                    standing.may_be_member = true;
+                    membership.is_member |= is_in_effect;
+                    membership.first_addition.get_or_insert(*span);
+                    membership.may_be_member = true;
                 }
             }
         }
-        standing
+        membership
     }
 
-    /// Returns whether no membership of the user has shown the message.
+    /// Returns whether the message was definitely hidden in all of the user's memberships.
     pub fn is_hidden(&self, user: usize, message: &Message) -> bool {
         let mut additions = self
             .calls_about(user)
             .filter(|call| call.0 != Change::Remove);
-        additions.all(|(change, fact)| {
+        additions.all(|(change, span)| {
             matches!(
                 change,
                 Change::Add {
                     hides_history: true,
                     ..
                 }
-            ) && message.sent.ended < fact.began
+            ) && message.sent.ended_at < span.started_at
         })
     }
 
-    /// Returns whether some membership of the user may have hidden the message.
+    /// Returns whether the message may have been hidden in one of the user's memberships.
     pub fn may_be_hidden(&self, user: usize, message: &Message) -> bool {
-        self.calls_about(user).any(|(change, fact)| {
+        self.calls_about(user).any(|(change, span)| {
             matches!(
                 change,
                 Change::Add {
                     hides_history: true,
                     ..
                 }
-            ) && message.sent.began <= fact.ended
+            ) && message.sent.started_at <= span.ended_at
         })
     }
 
     pub fn may_be_erased(&self, message: &Message) -> bool {
         self.erasures
             .iter()
-            .any(|erasure| message.sent.began <= erasure.ended)
+            .any(|erasure| message.sent.started_at <= erasure.ended_at)
     }
 
     pub fn is_erased(&self, message: &Message, at: u64, loss: LastLoss) -> bool {
-        let covers = |erasure: &Fact| erasure.holds(at, loss) && message.sent.ended < erasure.began;
+        let covers = |erasure: &Span| {
+            erasure.is_in_effect(at, loss) && message.sent.ended_at < erasure.started_at
+        };
         self.erasures.iter().any(covers)
     }
 
-    /// Returns whether the room has a message that was accepted before a time, unless it has dropped it.
+    /// Returns whether the room must hold a message at `at`, unless it has dropped it.
     pub fn keeps(&self, message: &Message, at: u64, loss: LastLoss) -> bool {
-        message.sent.holds(at, loss) && !self.may_be_erased(message)
+        message.sent.is_in_effect(at, loss) && !self.may_be_erased(message)
     }
 
-    /// Returns the values that a member's `unread` and `mentions` may have, if they were asked for at `asked`.
-    pub fn unread(&self, user: usize, (asked, now): (u64, u64), loss: LastLoss) -> Counts {
-        let standing = self.standing(user, (asked, u64::MAX), loss);
-        let read_before = standing.counts_from(loss);
+    /// Returns the ranges of `unread` and `mentions` that a request issued at `requested_at` may
+    /// observe.
+    pub fn unread(&self, user: usize, requested_at: u64, now: u64, loss: LastLoss) -> Counts {
+        let membership = self.membership(user, requested_at, u64::MAX, loss);
+        let read_before = membership.counts_from(loss);
         let messages = || {
             self.messages
                 .iter()
                 .enumerate()
                 .filter(|(_, message)| !message.is_silent)
         };
-        let surely = messages().filter(|(number, message)| {
-            self.keeps(message, asked, loss)
+        let certainly_unread = messages().filter(|(number, message)| {
+            self.keeps(message, requested_at, loss)
                 && !message.may_be_deleted()
-                && message.has_ended(asked, loss)
-                && message.sent.began > standing.began_by
+                && message.has_ended(requested_at, loss)
+                && message.sent.started_at > membership.started_by
                 && !self.may_be_read(user, *number)
         });
-        let possibly = messages().filter(|(number, message)| {
+        let possibly_unread = messages().filter(|(number, message)| {
             let is_deleted = message
                 .deletion()
-                .is_some_and(|deletion| deletion.holds(asked, loss))
+                .is_some_and(|deletion| deletion.is_in_effect(requested_at, loss))
                 && !self.amended.contains(number);
-            let is_earlier = message.sent.ended < read_before
+            let is_earlier = message.sent.ended_at < read_before
                 && !message.is_open
-                && !loss.is_since(message.sent.began);
-            // An open message that has left its stream counts like a complete one: for good if it is dropped, and until the
-            // commit if it is erased.
-            let is_open = message.grows()
+                && !loss.is_since(message.sent.started_at);
+            // An open message counts as complete once it has left its stream: permanently if it was
+            // dropped, and until the commit if it was erased.
+            let is_open = message.is_growing()
                 && !message.may_be_cancelled(now, loss)
                 && !self.may_drop
                 && !self.may_be_erased(message);
@@ -303,64 +316,70 @@ impl Conversation {
                 && !(is_deleted
                     || is_earlier
                     || is_open
-                    || self.is_read(user, *number, asked, loss))
+                    || self.is_read(user, *number, requested_at, loss))
         });
-        let (surely, possibly): (Vec<_>, Vec<_>) = (surely.collect(), possibly.collect());
+        let (certainly_unread, possibly_unread): (Vec<_>, Vec<_>) =
+            (certainly_unread.collect(), possibly_unread.collect());
         let mentions = |(number, message): &(usize, &Message)| {
-            // A message that was dropped counts with the mentions that it had then, whatever an edit in the archive says.
-            let asked = if self.amended.contains(number) {
+            // A dropped message keeps counting with the mentions it had when it was dropped,
+            // regardless of later edits in the archive.
+            let requested_at = if self.amended.contains(number) {
                 0
             } else {
-                asked
+                requested_at
             };
-            let all = message.possible_mentions(asked, loss).into_iter();
+            let all = message.possible_mentions(requested_at, loss).into_iter();
             all.map(|users| users.contains(&user)).collect::<Vec<_>>()
         };
-        let least = surely
+        let least = certainly_unread
             .iter()
             .map(mentions)
             .filter(|all| !all.contains(&false));
-        let most = possibly
+        let most = possibly_unread
             .iter()
             .map(mentions)
             .filter(|all| all.contains(&true));
         Counts {
-            unread: surely.len()..=possibly.len(),
+            unread: certainly_unread.len()..=possibly_unread.len(),
             mentions: least.count()..=most.count(),
         }
     }
 
-    /// Returns whether a request of the user holds, and the user was a member while it was under way.
-    fn is_members(&self, user: usize, fact: &Fact, at: u64, loss: LastLoss) -> bool {
-        fact.holds(at, loss)
+    /// Returns whether a user's request is in effect, and the user was a member for its whole
+    /// duration.
+    fn was_sent_as_member(&self, user: usize, span: &Span, at: u64, loss: LastLoss) -> bool {
+        span.is_in_effect(at, loss)
             && self
-                .standing(user, (fact.began, fact.ended), loss)
+                .membership(user, span.started_at, span.ended_at, loss)
                 .is_member
     }
 
     fn is_read(&self, user: usize, number: usize, at: u64, loss: LastLoss) -> bool {
         let message = &self.messages[number];
         let mut reads = self.reads.iter().filter(|read| read.user == user);
-        let covers = |Read { position, fact, .. }: &Read| {
+        let covers = |Read { position, span, .. }: &Read| {
             let Some(order) = self.orders.get(&position.epoch) else {
                 return false;
             };
-            let was_dropped = message.sent.holds(order.began, loss);
+            let was_dropped = message.sent.is_in_effect(order.started_at, loss);
             let offset = order.offsets.get(&number);
             let offset = match order.endings.get(&number) {
                 None if message.is_open => offset.and(Some(&u64::MAX)),
                 ending => ending.or(offset),
             };
-            fact.holds(at, loss) && offset.map_or(was_dropped, |offset| *offset <= position.offset)
+            span.is_in_effect(at, loss)
+                && offset.map_or(was_dropped, |offset| *offset <= position.offset)
         };
-        message.user == user && self.is_members(user, &message.sent, at, loss) || reads.any(covers)
+        message.user == user && self.was_sent_as_member(user, &message.sent, at, loss)
+            || reads.any(covers)
     }
 
     fn may_be_read(&self, user: usize, number: usize) -> bool {
         let message = &self.messages[number];
         let covers = |epoch: EpochId, through: u64, until: u64| {
             let order = self.orders.get(&epoch);
-            // Once a message that was open is dropped, its beginning counts in place of its end.
+            // Once an open message is dropped, it counts at its start offset instead of its end
+            // offset.
             let is_by_end = message.is_open && !self.may_drop;
             let offsets = order.map(|order| {
                 if is_by_end {
@@ -370,20 +389,21 @@ impl Conversation {
                 }
             });
             let offset = offsets.and_then(|offsets| offsets.get(&number));
-            // The order of an epoch lacks the messages that were dropped before it.
+            // An epoch's order omits messages that were dropped before the epoch started.
             offset.is_some_and(|offset| *offset <= through)
-                || self.may_drop && offset.is_none() && message.sent.began <= until
+                || self.may_drop && offset.is_none() && message.sent.started_at <= until
         };
         let mut reads = self.reads.iter().filter(|read| read.user == user);
-        // An own message passes only what is not unread, such as the beginning of an open message.
+        // Sending a message advances the sender's read position only past entries that are not
+        // unread, such as the start of an open message.
         let mut own = self
             .acceptances
             .iter()
             .filter(|acceptance| acceptance.user == user && message.is_open && self.may_drop);
         message.user == user
             || own.any(|acceptance| covers(acceptance.epoch, acceptance.offset, acceptance.at))
-            || reads.any(|Read { position, fact, .. }| {
-                covers(position.epoch, position.offset, fact.ended)
+            || reads.any(|Read { position, span, .. }| {
+                covers(position.epoch, position.offset, span.ended_at)
             })
     }
 }

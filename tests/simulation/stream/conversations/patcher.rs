@@ -1,7 +1,8 @@
-//! How clients react and change their settings, how backends patch the data of rooms, and the checks of their receipts.
+//! Generates patches and checks their receipts. Clients react to messages and change their
+//! preferences, and backends update room data.
 //!
-//! All of them also repeat requests that were confirmed long ago. The model takes no note of that, so a repeat that changes
-//! anything is seen as a wrong value.
+//! Both also resend patches that were confirmed long ago. The model ignores these duplicates, so
+//! one that has any effect shows up as a wrong value.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use super::Ask;
+use super::ChatRequest;
 use super::fields::{Field, KEYS, Patch, REACTIONS};
 use super::writer::letter;
 use crate::client::{Call, code_of};
@@ -25,7 +26,7 @@ use crate::ledger::{Target, room_name, user_id};
 use crate::scenario::MEMORY_AMPLE;
 use crate::world::{Pid, World};
 
-/// A backend's attempt to patch the data of a room.
+/// A backend's pending attempt to patch a room's data.
 pub struct DataCall {
     room: usize,
     number: usize,
@@ -37,7 +38,7 @@ fn patch_id(room: usize, number: usize) -> String {
     format!("{}p{number}", letter(room))
 }
 
-/// Returns the object that a patch has as its data.
+/// Returns the `data` object of a patch.
 fn data_of(patch: &Patch) -> Value {
     let fields = patch
         .values
@@ -51,20 +52,21 @@ fn data_of(patch: &Patch) -> Value {
     fields.collect::<Map<_, _>>().into()
 }
 
-// What clients do.
+// Client actions.
 impl World {
-    /// Repeats the patches of a client that have no final outcome.
-    pub(super) fn repeat_pending_patches(&mut self, client: usize) {
+    /// Sends a client's patches that have no final outcome and are not in flight.
+    pub(super) fn send_pending_patches(&mut self, client: usize) {
         for (room, number) in self.pending_patches(Some(client)) {
-            let ask = Ask::Patch { room, number };
-            if !self.awaits(client, Call::Chat(ask)) {
-                self.chat.rooms[room].patches.all[number].fact.attempts += 1;
-                self.send_patch(client, room, number, ask);
+            let chat_request = ChatRequest::Patch { room, number };
+            if !self.awaits(client, Call::Chat(chat_request)) {
+                self.chat.rooms[room].patches.all[number].span.attempts += 1;
+                self.send_patch(client, room, number, chat_request);
             }
         }
     }
 
-    /// Returns the rooms and the numbers of a sender's patches that have no final outcome.
+    /// Returns the room and index of each of a sender's patches that has no final outcome. A
+    /// `client` of `None` selects the backend.
     pub(super) fn pending_patches(&self, client: Option<usize>) -> Vec<(usize, usize)> {
         let mut pending = Vec::new();
         for (room, conversation) in self.chat.rooms.iter().enumerate() {
@@ -75,23 +77,24 @@ impl World {
         pending
     }
 
-    /// Lets a client react, change its settings, or repeat one of these.
+    /// Makes a client react, change its preferences, or send a duplicate of an earlier patch.
     pub(super) fn patch_more(&mut self, client: usize) {
-        if self.pending_patches(Some(client)).len() >= self.clients[client].habits.window {
+        if self.pending_patches(Some(client)).len() >= self.clients[client].behavior.window {
             return;
         }
         let (room, user) = (
             self.rng.random_range(0..self.chat.rooms.len()),
             self.clients[client].user,
         );
-        // The protocol wants repeats before new requests. One between two new ones could let the second overtake the first.
+        // The protocol requires retries to precede new requests. A duplicate between two new
+        // requests could let the second overtake the first.
         if self.pending_patches(Some(client)).is_empty()
             && self.chat.devices[client].writes.is_empty()
             && self.rng.random_bool(0.3)
-            && !self.awaits(client, Call::Chat(Ask::RepeatedPatch))
+            && !self.awaits(client, Call::Chat(ChatRequest::DuplicatePatch))
             && let Some(number) = self.choose_confirmed(room, Some(client))
         {
-            self.send_patch(client, room, number, Ask::RepeatedPatch);
+            self.send_patch(client, room, number, ChatRequest::DuplicatePatch);
         }
         let mut patches = Vec::new();
         if self.rng.random_bool(0.4) {
@@ -101,7 +104,7 @@ impl World {
                     .map(|reaction| vec![reaction]),
             );
         }
-        // A change after the last fault would hide that a device has missed an earlier one.
+        // A change after the last fault would mask an earlier change that a device missed.
         if !self.calm && self.rng.random_bool(0.12) {
             let number = self.chat.rooms[room].patches.all.len() + patches.len();
             let mut values = self.choose_data(number, |key| Field::PrefsData { user, key });
@@ -119,10 +122,11 @@ impl World {
                 .patches
                 .begin(Some(client), values, self.now);
         }
-        self.repeat_pending_patches(client);
+        self.send_pending_patches(client);
     }
 
-    /// Returns reactions to one message: mostly one to a recent message, so that users meet there.
+    /// Picks reactions to one message. This is usually a single reaction to a recent message, so
+    /// that several users react to the same one.
     fn choose_reactions(&mut self, room: usize, user: usize) -> Vec<(Field, Value)> {
         let messages = self.chat.rooms[room].messages.iter().enumerate().rev();
         let accepted = messages.filter(|(_, message)| message.sent.is_confirmed);
@@ -152,7 +156,7 @@ impl World {
         }
     }
 
-    /// Returns values for one or two keys, for the patch with this number.
+    /// Picks values for one or both keys, for the patch with index `number`.
     fn choose_data(
         &mut self,
         number: usize,
@@ -170,11 +174,11 @@ impl World {
 
     fn choose_confirmed(&mut self, room: usize, client: Option<usize>) -> Option<usize> {
         let patches = self.chat.rooms[room].patches.all.iter().enumerate();
-        let own = patches.filter(|(_, patch)| patch.client == client && patch.fact.is_confirmed);
+        let own = patches.filter(|(_, patch)| patch.client == client && patch.span.is_confirmed);
         own.map(|(number, _)| number).choose(&mut self.rng)
     }
 
-    fn send_patch(&mut self, client: usize, room: usize, number: usize, ask: Ask) {
+    fn send_patch(&mut self, client: usize, room: usize, number: usize, chat_request: ChatRequest) {
         let patch = &self.chat.rooms[room].patches.all[number];
         let mut request =
             json!({"type": "prefs", "room": room_name(room).as_str(), "data": data_of(patch)});
@@ -195,11 +199,17 @@ impl World {
             }
         }
         request["id"] = patch_id(room, number).into();
-        self.request(client, Call::Chat(ask), RequestKind::Change, &request);
+        self.request(
+            client,
+            Call::Chat(chat_request),
+            RequestKind::Change,
+            &request,
+        );
     }
 
-    /// Handles the outcome of a client's patch. After one that may not be final, the program's next action repeats the patch.
-    pub(super) fn take_patch_outcome(
+    /// Handles the outcome of a client's patch. If the outcome may not be final, the app retries
+    /// the patch at its next action.
+    pub(super) fn handle_patch_outcome(
         &mut self,
         client: usize,
         room: usize,
@@ -210,35 +220,38 @@ impl World {
             error.map(code_of),
             &mut self.chat.rooms[room].patches.all[number],
         );
-        patch.fact.attempts += u32::from(error.is_some_and(|error| !error.is_definite()));
+        if error.is_some_and(|error| !error.is_definite()) {
+            patch.span.attempts += 1;
+        }
         if matches!(code, Some("unknown" | "unreachable" | "not sent")) {
             return;
         }
         patch.settle(self.now, code.is_none());
-        let (field, began) = (patch.values[0].0, patch.fact.began);
-        let is_due = match (field, code) {
+        let (field, started_at) = (patch.values[0].0, patch.span.started_at);
+        let is_allowed = match (field, code) {
             (_, Some("inbox_full")) => self.chat.rooms[room].may_drop,
             (Field::Reaction { message, .. }, _) => {
-                self.is_due_for_reaction(client, (room, message), began, code)
+                self.is_reaction_outcome_allowed(client, room, message, started_at, code)
             }
-            (_, None) => self.may_be_member(client, room, began),
-            (_, Some("not_allowed")) => self.may_be_rejected(client, room, began),
+            (_, None) => self.may_be_member(client, room, started_at),
+            (_, Some("not_allowed")) => self.may_be_rejected(client, room, started_at),
             _ => false,
         };
-        if !is_due {
+        if !is_allowed {
             let patch = &self.chat.rooms[room].patches.all[number];
             let text =
-                format!("the model does not allow that {patch:?} in r{room} ends with {error:?}");
-            self.wrong_at(client, &text);
+                format!("the model does not allow {patch:?} in r{room} to complete with {error:?}");
+            self.fail_client(client, &text);
         }
     }
 
-    /// Returns whether a reaction that began at some time may have this outcome.
-    fn is_due_for_reaction(
+    /// Returns whether the model allows this outcome for a reaction that started at `started_at`.
+    fn is_reaction_outcome_allowed(
         &mut self,
         client: usize,
-        (number, target): (usize, usize),
-        began: u64,
+        number: usize,
+        target: usize,
+        started_at: u64,
         code: Option<&str>,
     ) -> bool {
         let (room, loss) = (
@@ -246,21 +259,23 @@ impl World {
             self.last_loss(Target::Room(number)),
         );
         let (message, user) = (&room.messages[target], self.clients[client].user);
-        let has_own_right = self.right(client, number).may_write();
-        // Without enough memory the archive may have a gap, and so lack a message or its delete.
+        let token_may_write = self.permission(client, number).may_write();
+        // Under memory pressure the archive may have a gap, and miss a message or its deletion.
         let is_archived = self.scenario.has_feed && self.scenario.memory >= MEMORY_AMPLE;
         match code {
             None => {
                 let is_deleted = message
                     .deletion()
-                    .is_some_and(|deletion| deletion.holds(began, loss))
+                    .is_some_and(|deletion| deletion.is_in_effect(started_at, loss))
                     && (is_archived || !room.amended.contains(&target));
-                !is_deleted && (has_own_right || self.may_be_member(client, number, began))
+                !is_deleted && (token_may_write || self.may_be_member(client, number, started_at))
             }
-            Some("not_allowed") => !has_own_right && self.may_be_rejected(client, number, began),
+            Some("not_allowed") => {
+                !token_may_write && self.may_be_rejected(client, number, started_at)
+            }
             Some("not_found") => {
                 !is_archived && room.may_drop && self.low_watermark(Target::Room(number)) > 0
-                    || loss.is_since(message.sent.began)
+                    || loss.is_since(message.sent.started_at)
                     || room.may_be_erased(message)
                     || room.may_be_hidden(user, message)
                     || message.may_be_deleted()
@@ -277,13 +292,14 @@ impl World {
     }
 }
 
-// What backends do.
+// Backend actions.
 impl World {
-    /// Takes the receipt for the last patch of a room's data. Then repeats that patch, or perhaps sends another.
+    /// Collects the receipt for the last room data patch, then retries that patch if necessary or
+    /// occasionally sends another.
     pub(super) fn patch_room_data(&mut self) {
         if let Some(mut call) = self.chat.data_call.take() {
             match call.receipt.try_recv() {
-                Ok(answer) => self.take_data_receipt(call.room, call.number, &answer.receipt),
+                Ok(reply) => self.handle_data_receipt(call.room, call.number, &reply.receipt),
                 Err(TryRecvError::Empty) if self.process(call.via).is_some() => {
                     self.chat.data_call = Some(call);
                     return;
@@ -317,15 +333,16 @@ impl World {
 
     fn send_data(&mut self, via: Pid, room: usize, number: usize) {
         let patch = &mut self.chat.rooms[room].patches.all[number];
-        patch.fact.attempts += 1;
+        patch.span.attempts += 1;
         let (id, body) = (patch_id(room, number), data_of(patch).to_string());
         self.trace
-            .say(format_args!("== {via:?} gets the patch {id}: {body}"));
+            .log(format_args!("== {via:?} receives patch {id}: {body}"));
         let send = SendRequest::patch(id.into(), &room_name(room), SendKind::RoomData, body);
         let (sender, receipt) = oneshot::channel();
         let memory = Arc::new(Semaphore::new(1)).try_acquire_owned();
-        let pending = PendingReceipt::new(sender, memory.expect("it has a permit"), None);
-        let process = self.process(via).expect("the node runs");
+        let pending =
+            PendingReceipt::new(sender, memory.expect("the semaphore has a permit"), None);
+        let process = self.process(via).expect("the node is running");
         process
             .router
             .send_for_backend(&UserId::backend(), &send, None, pending);
@@ -338,17 +355,17 @@ impl World {
         self.touch(via);
     }
 
-    fn take_data_receipt(&mut self, number: usize, patch: usize, receipt: &Receipt) {
+    fn handle_data_receipt(&mut self, number: usize, patch: usize, receipt: &Receipt) {
         let (loss, room) = (
             self.last_loss(Target::Room(number)),
             &mut self.chat.rooms[number],
         );
         let Patch {
-            is_pending, fact, ..
+            is_pending, span, ..
         } = room.patches.all[patch];
-        let mut standings =
-            (0..self.scenario.users).map(|user| room.standing(user, (fact.began, self.now), loss));
-        let is_due = match receipt {
+        let mut memberships = (0..self.scenario.users)
+            .map(|user| room.membership(user, span.started_at, self.now, loss));
+        let is_allowed = match receipt {
             _ if !is_pending => return,
             Receipt::Failed {
                 code: ErrorCode::Unknown | ErrorCode::Unreachable,
@@ -357,19 +374,19 @@ impl World {
             Receipt::Failed {
                 code: ErrorCode::NotFound,
                 ..
-            } => !standings.any(|standing| standing.is_member),
+            } => !memberships.any(|membership| membership.is_member),
             Receipt::Failed {
                 code: ErrorCode::InboxFull,
                 ..
             } => room.may_drop,
-            Receipt::Accepted { .. } => standings.any(|standing| standing.may_be_member),
+            Receipt::Accepted { .. } => memberships.any(|membership| membership.may_be_member),
             Receipt::Failed { .. } | Receipt::Sent => false,
         };
         room.patches.all[patch].settle(self.now, matches!(receipt, Receipt::Accepted { .. }));
-        if !is_due {
+        if !is_allowed {
             let id = patch_id(number, patch);
             self.ledger.fail(format!(
-                "the model does not allow that {id} ends with {receipt:?}"
+                "the model does not allow {id} to complete with {receipt:?}"
             ));
         }
     }

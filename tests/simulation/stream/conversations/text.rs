@@ -1,25 +1,26 @@
-//! A message with its changes, and the texts that it may have.
+//! The model of one message and its revisions, which determines the contents a client may observe.
 //!
-//! A body says what has made it. `m7` is message 7, ` 2` is what its change 2 has appended, and `e3` is the text of its change 3.
-//! A body that is a list of parts stands for the text of [`joined_parts`].
+//! Bodies encode their own history: `m7` is the original text of message 7, ` 2` is the text
+//! appended by its revision 2, and `e3` is the text set by its revision 3. A body that is a list of
+//! parts is compared through [`joined_parts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringpost_chat::{Mentions, MessageState, Reactions};
 use serde_json::Value;
 
-use super::fact::{Fact, LastLoss};
+use super::fact::{LastLoss, Span};
 use super::fields::{Assignment, possible};
 use crate::ledger::number_in;
 use crate::observer::text_of;
 use crate::scenario::SECOND;
 
-/// An owner closes an open message that has had no append for this long.
-const IDLE: u64 = 60 * SECOND;
-/// Fills large bodies.
+/// How long an open message can go without an append before its owner closes it.
+const IDLE_TIMEOUT: u64 = 60 * SECOND;
+/// The character used to pad large bodies.
 pub const PADDING: char = '_';
 
-/// What the author does to a message.
+/// A change that the author makes to a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revision {
     Append,
@@ -32,39 +33,40 @@ pub enum Revision {
 pub struct Message {
     pub client: usize,
     pub user: usize,
-    /// The body that it is sent with, as in [`Text::body`].
+    /// The original body, in the form of [`Text::body`].
     pub first_word: String,
-    /// It is sent as a text that will grow.
+    /// Whether it was sent as an open message.
     pub is_open: bool,
-    /// Its body is a list of parts. Only an open message has one.
+    /// Whether its body is a list of parts. Only open messages use parts.
     pub has_parts: bool,
     pub is_silent: bool,
-    /// The users whom it mentions at first.
+    /// The users that it originally mentions.
     pub mentions: BTreeSet<usize>,
-    /// Those of the edits that have `mentions`, by their numbers.
+    /// The mentions of each edit that sets them, by revision index.
     pub edited_mentions: BTreeMap<usize, BTreeSet<usize>>,
-    pub sent: Fact,
-    /// The author begins one only when the one before is confirmed.
-    pub revisions: Vec<(Revision, Fact)>,
-    /// Anybody's `cancel`.
-    pub cancel: Option<Fact>,
+    pub sent: Span,
+    /// The author starts a revision only after the previous one is confirmed.
+    pub revisions: Vec<(Revision, Span)>,
+    /// The `cancel` request, which can come from any user.
+    pub cancel: Option<Span>,
 }
 
-/// A message as a client is shown it.
+/// A message's contents as a client observes them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Text {
     /// Empty for a complete message.
     pub state: String,
-    /// With the length of its padding in place of that. Empty for `null`.
+    /// The body, with any padding replaced by its length. Empty if the body is `null`.
     pub body: String,
     pub is_silent: bool,
     pub mentions: BTreeSet<usize>,
-    /// Each with its name and its user.
+    /// `(name, user)` pairs.
     pub reactions: BTreeSet<(String, usize)>,
 }
 
-/// Returns a string, or the fields `head` and `text` of all parts in a list. If an append extends any part but the last one, the
-/// words are out of order.
+/// Returns a string body as is, or concatenates the `head` and `text` fields of a list of parts.
+///
+/// If an append extends any part other than the last, the words come out in the wrong order.
 pub fn joined_parts(body: &Value) -> String {
     let parts = body.as_array().into_iter().flatten();
     let pieces = parts.flat_map(|part| [&part["head"], &part["text"]]);
@@ -72,7 +74,7 @@ pub fn joined_parts(body: &Value) -> String {
 }
 
 pub fn user_number(user: &str) -> usize {
-    number_in(user, "u").expect("the id of a user")
+    number_in(user, "u").expect("a user ID")
 }
 
 fn users_in(list: &Value) -> impl Iterator<Item = usize> {
@@ -100,16 +102,16 @@ impl Text {
         }
     }
 
-    /// Reads a message of the client protocol.
-    pub fn of(message: &Value) -> Self {
+    /// Parses a message in the client protocol's format.
+    pub fn from_json(message: &Value) -> Self {
         let mut reactions = BTreeSet::new();
         for (name, group) in message["reactions"].as_object().into_iter().flatten() {
             let before = reactions.len();
             reactions.extend(users_in(&group["users"]).map(|user| (name.clone(), user)));
-            // No room has so many users that some are left out.
+            // No simulated room is large enough for the user list to be truncated.
             assert!(
                 reactions.len() > before && group["count"] == reactions.len() - before,
-                "a wrong count in {group}"
+                "wrong reaction count in {group}"
             );
         }
         Self {
@@ -120,8 +122,8 @@ impl Text {
         }
     }
 
-    /// Reads a message as a node stores it.
-    pub fn of_stored(message: &ringpost_chat::Message, reactions: &Reactions) -> Self {
+    /// Converts a message from the form in which a node stores it.
+    pub fn from_stored(message: &ringpost_chat::Message, reactions: &Reactions) -> Self {
         let body = serde_json::from_str(message.body()).expect("a body is JSON");
         let mentions = message.mentions().into_iter().flat_map(Mentions::users);
         let reactions = reactions.iter().map(|reaction| {
@@ -142,19 +144,19 @@ impl Text {
     }
 }
 
-/// Why the model does not allow a text.
+/// The reason that the model rejects a text.
 #[derive(Debug)]
-pub enum WrongText {
-    /// No changes can have made it.
+pub enum TextError {
+    /// No sequence of revisions can produce it.
     Impossible,
-    /// It lacks a change that holds.
+    /// It is missing a revision that is in effect.
     Stale,
-    /// It lacks its last appends, or has one after its end.
+    /// It is missing its latest appends, or includes an append made after it was closed.
     Incomplete,
 }
 
 impl Message {
-    pub fn deletion(&self) -> Option<&Fact> {
+    pub fn deletion(&self) -> Option<&Span> {
         let last = self.revisions.last();
         last.filter(|revision| revision.0 == Revision::Delete)
             .map(|revision| &revision.1)
@@ -165,8 +167,8 @@ impl Message {
             .is_some_and(|deletion| !deletion.is_rejected)
     }
 
-    /// Returns whether the author may begin another change.
-    pub fn is_at_rest(&self) -> bool {
+    /// Returns whether the author may start another revision.
+    pub fn is_idle(&self) -> bool {
         let last = self
             .revisions
             .last()
@@ -174,8 +176,8 @@ impl Message {
         last.is_confirmed && self.deletion().is_none()
     }
 
-    /// Returns whether the author has not closed the message.
-    pub fn grows(&self) -> bool {
+    /// Returns whether the message is open and its author has not tried to close it.
+    pub fn is_growing(&self) -> bool {
         self.is_open
             && self
                 .revisions
@@ -183,148 +185,159 @@ impl Message {
                 .all(|revision| revision.0 == Revision::Append)
     }
 
-    /// Returns whether the message is certainly not open.
+    /// Returns whether the message is definitely not open at `at`.
     pub fn has_ended(&self, at: u64, loss: LastLoss) -> bool {
         self.complete_by(at, loss).is_some()
     }
 
-    /// Returns a time by which the message was sent and no longer open, if that is certain at `at`.
+    /// Returns a time by which the message was sent and closed, if that is certain at `at`.
     pub fn complete_by(&self, at: u64, loss: LastLoss) -> Option<u64> {
         if !self.is_open {
-            return Some(self.sent.ended);
+            return Some(self.sent.ended_at);
         }
         let closing = self
             .revisions
             .iter()
             .filter(|revision| revision.0 != Revision::Append);
-        let facts = closing.map(|revision| &revision.1).chain(&self.cancel);
-        let certain = facts.filter(|fact| fact.holds(at, loss));
-        certain.map(|fact| fact.ended).min()
+        let spans = closing.map(|revision| &revision.1).chain(&self.cancel);
+        let certain = spans.filter(|span| span.is_in_effect(at, loss));
+        certain.map(|span| span.ended_at).min()
     }
 
-    /// Returns whether anybody but the author may have closed the message.
+    /// Returns whether a cancel or a timeout may have closed the message.
     pub fn may_be_cancelled(&self, now: u64, loss: LastLoss) -> bool {
         self.is_open
             && (self.cancel.is_some_and(|cancel| !cancel.is_rejected)
                 || self.may_time_out(now, loss))
     }
 
-    /// Returns whether the message may have timed out, for lack of appends or because of a loss.
+    /// Returns whether the message may have timed out, either from inactivity or because of a loss.
     pub fn may_time_out(&self, now: u64, loss: LastLoss) -> bool {
-        self.sent.began + IDLE <= now || loss.is_since(self.sent.began)
+        self.sent.started_at + IDLE_TIMEOUT <= now || loss.is_since(self.sent.started_at)
     }
 
-    /// Returns the sets of users whom the message may mention for somebody who has asked at `asked`.
-    pub fn possible_mentions(&self, asked: u64, loss: LastLoss) -> Vec<&BTreeSet<usize>> {
+    /// Returns the sets of mentioned users that a read issued at `requested_at` may observe.
+    pub fn possible_mentions(&self, requested_at: u64, loss: LastLoss) -> Vec<&BTreeSet<usize>> {
         let edits = self.edited_mentions.iter();
         let edits: Vec<_> = edits
             .map(|(number, users)| Assignment::new(users, self.revisions[*number].1))
             .collect();
-        possible(&self.mentions, &edits, asked, loss)
+        possible(&self.mentions, &edits, requested_at, loss)
     }
 
-    /// Checks a text that was asked for at `asked`.
+    /// Checks a text returned by a read issued at `requested_at`.
     pub fn check(
         &self,
         text: &Text,
-        (asked, now): (u64, u64),
+        requested_at: u64,
+        now: u64,
         loss: LastLoss,
-    ) -> Result<(), WrongText> {
-        require(!self.sent.is_rejected, WrongText::Impossible)?;
-        require(text.is_silent == self.is_silent, WrongText::Impossible)?;
+    ) -> Result<(), TextError> {
+        require(!self.sent.is_rejected, TextError::Impossible)?;
+        require(text.is_silent == self.is_silent, TextError::Impossible)?;
         if text.state == "deleted" {
             return require(
                 self.may_be_deleted() && text.body.is_empty() && text.mentions.is_empty(),
-                WrongText::Impossible,
+                TextError::Impossible,
             );
         }
         if self
             .deletion()
-            .is_some_and(|deletion| deletion.holds(asked, loss))
+            .is_some_and(|deletion| deletion.is_in_effect(requested_at, loss))
         {
-            return Err(WrongText::Stale);
+            return Err(TextError::Stale);
         }
-        // The text has at least so many revisions.
-        let least = self
+        // The minimum number of revisions that the text must reflect.
+        let revisions_min = self
             .revisions
             .iter()
-            .rposition(|revision| revision.1.holds(asked, loss));
-        let least = least.map_or(0, |last| last + 1);
+            .rposition(|revision| revision.1.is_in_effect(requested_at, loss));
+        let revisions_min = revisions_min.map_or(0, |last| last + 1);
         if text.state == "edited" {
             let number = text
                 .body
                 .strip_prefix('e')
                 .and_then(|digits| digits.parse::<usize>().ok());
             let edit = number.and_then(|index| Some((index, self.revisions.get(index)?)));
-            let Some((number, (Revision::Edit, fact))) = edit else {
-                return Err(WrongText::Impossible);
+            let Some((number, (Revision::Edit, span))) = edit else {
+                return Err(TextError::Impossible);
             };
-            require(!fact.is_rejected, WrongText::Impossible)?;
-            require(number + 1 >= least, WrongText::Stale)?;
-            // An edit without mentions keeps those of an earlier one, which may have been lost.
+            require(!span.is_rejected, TextError::Impossible)?;
+            require(number + 1 >= revisions_min, TextError::Stale)?;
+            // An edit without mentions keeps those of an earlier edit, which may have been lost.
             let edited = self.edited_mentions.range(..=number).next_back();
             let is_own = self.edited_mentions.contains_key(&number);
             let otherwise = if is_own {
-                WrongText::Impossible
+                TextError::Impossible
             } else {
-                WrongText::Incomplete
+                TextError::Incomplete
             };
             require(
                 text.mentions == *edited.map_or(&self.mentions, |(_, users)| users),
                 otherwise,
             )
         } else {
-            require(text.mentions == self.mentions, WrongText::Impossible)?;
-            self.check_appends(text, least, (asked, now), loss)
+            require(text.mentions == self.mentions, TextError::Impossible)?;
+            self.check_appends(text, revisions_min, requested_at, now, loss)
         }
     }
 
-    /// Checks a truncated preview. Edits are short, so it must be the start of the original text.
-    pub fn check_preview(&self, text: &Text, asked: u64, loss: LastLoss) -> Result<(), WrongText> {
-        let is_replaced = self.revisions.iter().any(|(revision, fact)| {
-            matches!(revision, Revision::Edit | Revision::Delete) && fact.holds(asked, loss)
+    /// Checks a truncated preview. Edits are too short to be truncated, so it must be a prefix of
+    /// the original text.
+    pub fn check_preview(
+        &self,
+        text: &Text,
+        requested_at: u64,
+        loss: LastLoss,
+    ) -> Result<(), TextError> {
+        let is_replaced = self.revisions.iter().any(|(revision, span)| {
+            matches!(revision, Revision::Edit | Revision::Delete)
+                && span.is_in_effect(requested_at, loss)
         });
-        require(!is_replaced, WrongText::Stale)?;
+        require(!is_replaced, TextError::Stale)?;
         let name = |body: &str| body.split(['+', ' ']).next().map(str::to_owned);
-        // The preview of a list has only the `text` of its parts, not their `head`.
+        // The preview of a list of parts includes only their `text`, not their `head`.
         let is_own = self.has_parts || name(&text.body) == name(&self.first_word);
         require(
             is_own && !self.sent.is_rejected && text.mentions == self.mentions,
-            WrongText::Impossible,
+            TextError::Impossible,
         )
     }
 
     fn check_appends(
         &self,
         text: &Text,
-        least: usize,
-        (asked, now): (u64, u64),
+        revisions_min: usize,
+        requested_at: u64,
+        now: u64,
         loss: LastLoss,
-    ) -> Result<(), WrongText> {
+    ) -> Result<(), TextError> {
         let appends = self.revisions.iter();
         let appends = appends
             .take_while(|revision| matches!(revision.0, Revision::Append | Revision::Finish));
-        let appends: Vec<&(Revision, Fact)> = appends.collect();
+        let appends: Vec<&(Revision, Span)> = appends.collect();
         let mut words = text.body.split(' ');
         require(
             words.next() == Some(&self.first_word),
-            WrongText::Impossible,
+            TextError::Impossible,
         )?;
         let words: Result<Vec<usize>, _> = words.map(str::parse).collect();
-        let words = words.map_err(|_| WrongText::Impossible)?;
+        let words = words.map_err(|_| TextError::Impossible)?;
         // A loss may cut off the end of a text, but never leaves a hole in it.
         let is_prefix = words.iter().copied().eq(0..words.len());
         require(
             is_prefix && words.len() <= appends.len(),
-            WrongText::Impossible,
+            TextError::Impossible,
         )?;
         let has_rejected = words.iter().any(|word| appends[*word].1.is_rejected);
-        require(!has_rejected, WrongText::Impossible)?;
+        require(!has_rejected, TextError::Impossible)?;
         let is_finished = words
             .last()
             .is_some_and(|index| appends[*index].0 == Revision::Finish);
-        let is_cancelled = self.cancel.is_some_and(|cancel| cancel.holds(asked, loss));
-        let (is_possible, is_right) = match text.state.as_str() {
+        let is_cancelled = self
+            .cancel
+            .is_some_and(|cancel| cancel.is_in_effect(requested_at, loss));
+        let (is_possible, is_valid) = match text.state.as_str() {
             "" => (!self.is_open || is_finished, !is_cancelled),
             "open" => (self.is_open && !is_finished, !is_cancelled),
             "cancelled" => (
@@ -337,11 +350,14 @@ impl Message {
             ),
             _ => (false, false),
         };
-        require(is_possible, WrongText::Impossible)?;
-        require(words.len() >= least && is_right, WrongText::Incomplete)
+        require(is_possible, TextError::Impossible)?;
+        require(
+            words.len() >= revisions_min && is_valid,
+            TextError::Incomplete,
+        )
     }
 }
 
-fn require(is_right: bool, otherwise: WrongText) -> Result<(), WrongText> {
-    is_right.then_some(()).ok_or(otherwise)
+fn require(condition: bool, otherwise: TextError) -> Result<(), TextError> {
+    if condition { Ok(()) } else { Err(otherwise) }
 }

@@ -1,38 +1,40 @@
-//! Checks the reactions, data and settings that nodes show, store and report, against the model of `fields`.
+//! Checks the reactions, data and preferences that nodes return, store and push against the model
+//! in `fields`.
 
 use std::collections::BTreeMap;
 
 use ringpost_chat::{Consumer, Key, PartitionLog, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
-use super::fact::Fact;
+use super::fact::Span;
 use super::fields::{Assignment, Field, KEYS, Patch, REACTIONS, possible};
 use super::text::Text;
-use crate::excuses::Excuse;
+use crate::excuses::Exemption;
 use crate::ledger::{Target, number_in, user_id};
 use crate::observer::text_of;
 use crate::scenario::MEMORY_AMPLE;
 use crate::world::World;
 
-/// Fields with the values that somebody is shown.
-type Shown = BTreeMap<Field, Value>;
+/// The observed values of some fields.
+type FieldValues = BTreeMap<Field, Value>;
 
-/// What the events of one connection have said about the data and the settings of a room.
+/// The data and preferences of a room, as reported by the events on one connection.
 #[derive(Debug, Default)]
 pub struct LiveData {
-    /// When the user's own `member` last came. A program asks for its list then.
+    /// When the last `member` event about the user arrived. An app reloads its room list at that
+    /// point.
     listed_at: u64,
-    values: Shown,
+    values: FieldValues,
 }
 
-/// Returns the fields in the data of a room.
-pub fn room_fields(data: &Value) -> Shown {
+/// Extracts the fields from a room's data.
+pub fn room_fields(data: &Value) -> FieldValues {
     KEYS.map(|key| (Field::RoomData { key }, data[key].clone()))
         .into()
 }
 
-/// Returns the fields in the settings of a user.
-pub fn prefs_fields(user: usize, prefs: &Value) -> Shown {
+/// Extracts the fields from a user's preferences.
+pub fn prefs_fields(user: usize, prefs: &Value) -> FieldValues {
     let data = KEYS.map(|key| (Field::PrefsData { user, key }, prefs["data"][key].clone()));
     let alerts = Some(&prefs["alerts"]).filter(|alerts| *alerts != "all");
     data.into_iter()
@@ -45,8 +47,8 @@ fn parsed(data: &str) -> Value {
 }
 
 impl World {
-    /// Returns the values that a field may have for somebody who has asked at `asked`.
-    fn possible_values(&self, number: usize, field: Field, asked: u64) -> Vec<Value> {
+    /// Returns the values of a field that a read issued at `requested_at` may observe.
+    fn possible_values(&self, number: usize, field: Field, requested_at: u64) -> Vec<Value> {
         let room = &self.chat.rooms[number];
         let resets = match field {
             Field::Reaction { user, .. } => self.erasures_of_sent(user),
@@ -57,91 +59,107 @@ impl World {
         all.extend(
             resets
                 .into_iter()
-                .map(|fact| Assignment::new(Value::Null, fact)),
+                .map(|span| Assignment::new(Value::Null, span)),
         );
         possible(
             Value::Null,
             &all,
-            asked,
+            requested_at,
             self.last_loss(Target::Room(number)),
         )
     }
 
-    /// Returns whether a patch with this value may have been refused unheard, and was repeated on another connection.
-    fn is_late_repeat(&mut self, number: usize, field: Field, value: &Value, asked: u64) -> bool {
+    /// Returns whether `value` can be explained by a patch whose rejection never reached the
+    /// client, and which was then retried on another connection after a later patch.
+    fn is_late_retry(
+        &mut self,
+        number: usize,
+        field: Field,
+        value: &Value,
+        requested_at: u64,
+    ) -> bool {
         let (room, loss) = (
             &self.chat.rooms[number],
             self.last_loss(Target::Room(number)),
         );
         let all = room.patches.assignments(field);
-        let has_lost_its_place = |patch: &Assignment<Value>| {
-            let (Some(client), Fact { began, ended, .. }) = (patch.client, patch.fact) else {
+        let was_reordered = |patch: &Assignment<Value>| {
+            let (
+                Some(client),
+                Span {
+                    started_at,
+                    ended_at,
+                    ..
+                },
+            ) = (patch.client, patch.span)
+            else {
                 return false;
             };
             let mut own = self.connections.iter().filter(|own| own.client == client);
             let is_overtaken = |later: &Assignment<Value>| {
                 later.client == patch.client
-                    && (began..ended).contains(&later.fact.began)
+                    && (started_at..ended_at).contains(&later.span.started_at)
                     && later.value != *value
             };
-            // A token that may write needs no membership for a reaction, so nothing refuses that.
-            let needs_membership =
-                !matches!(field, Field::Reaction { .. }) || !self.right(client, number).may_write();
+            // A token with write permission can react without a membership, so that patch would not
+            // have been rejected.
+            let needs_membership = !matches!(field, Field::Reaction { .. })
+                || !self.permission(client, number).may_write();
             patch.value == *value
                 && needs_membership
                 && all.iter().any(is_overtaken)
                 && all.iter().all(|later| {
-                    !later.fact.is_confirmed
-                        || later.fact.ended > asked
-                        || later.fact.began <= ended
+                    !later.span.is_confirmed
+                        || later.span.ended_at > requested_at
+                        || later.span.started_at <= ended_at
                 })
-                && own.any(|own| (began..ended).contains(&own.made_at))
+                && own.any(|own| (started_at..ended_at).contains(&own.created_at))
                 && !room
-                    .standing(self.clients[client].user, (began, ended), loss)
+                    .membership(self.clients[client].user, started_at, ended_at, loss)
                     .is_member
         };
-        let is_late = all.iter().any(has_lost_its_place);
-        self.excuse(Excuse::RejectionUnheard, is_late)
+        let is_late = all.iter().any(was_reordered);
+        self.exempt(Exemption::RejectionNotReceived, is_late)
     }
 
-    /// Checks fields for somebody who has asked at `asked`.
+    /// Checks the fields returned by a read issued at `requested_at`.
     pub(super) fn check_fields(
         &mut self,
         room: usize,
-        asked: u64,
-        shown: &Shown,
+        requested_at: u64,
+        shown: &FieldValues,
     ) -> Result<(), String> {
         for (field, value) in shown {
-            let allowed = self.possible_values(room, *field, asked);
-            if !allowed.contains(value) && !self.is_late_repeat(room, *field, value, asked) {
+            let allowed = self.possible_values(room, *field, requested_at);
+            if !allowed.contains(value) && !self.is_late_retry(room, *field, value, requested_at) {
                 let patches = self.chat.rooms[room].patches.assignments(*field);
                 return Err(format!(
-                    "{field:?} is {value}, but must be in {allowed:?} at {asked}, after {patches:?}"
+                    "{field:?} is {value}, but must be in {allowed:?} at {requested_at}, after {patches:?}"
                 ));
             }
-            let is_exact = !value.is_null() && allowed.iter().all(|other| other == value);
-            let checks = &mut self.chat.checks;
-            *match field {
-                Field::Reaction { .. } => &mut checks.exact_reactions,
-                _ => &mut checks.exact_data,
-            } += u64::from(is_exact);
+            if !value.is_null() && allowed.iter().all(|other| other == value) {
+                match field {
+                    Field::Reaction { .. } => self.chat.checks.exact_reactions += 1,
+                    _ => self.chat.checks.exact_data += 1,
+                }
+            }
         }
         Ok(())
     }
 
-    /// Checks the reactions of a message for somebody who has asked at `asked`.
+    /// Checks a message's reactions, as returned by a read issued at `requested_at`.
     pub(super) fn check_reactions(
         &mut self,
         room: usize,
         message: usize,
-        asked: u64,
+        requested_at: u64,
         text: &Text,
     ) -> Result<(), String> {
         if text.state == "deleted" {
-            let has_none = text.reactions.is_empty();
-            return has_none
-                .then_some(())
-                .ok_or_else(|| "a deleted message has reactions".to_owned());
+            if !text.reactions.is_empty() {
+                return Err("a deleted message has reactions".to_owned());
+            }
+            return Ok(());
         }
         let field = |user, name| Field::Reaction {
             message,
@@ -149,7 +167,7 @@ impl World {
             name,
         };
         let known = self.chat.rooms[room].patches.reactions_to(message);
-        let mut shown: Shown = known
+        let mut shown: FieldValues = known
             .map(|(user, name)| (field(user, name), Value::Null))
             .collect();
         for (name, user) in &text.reactions {
@@ -162,51 +180,61 @@ impl World {
                 return Err(format!("u{user} has too many reactions"));
             }
         }
-        let checked = self.check_fields(room, asked, &shown);
-        checked.or_else(|wrong| {
-            self.is_amended_in_gap(room, message)
-                .then_some(())
-                .ok_or(wrong)
-        })
+        let checked = self.check_fields(room, requested_at, &shown);
+        if checked.is_err() && self.is_amended_in_gap(room, message) {
+            return Ok(());
+        }
+        checked
     }
 
-    /// Returns whether a message was read from the archive, which has a gap since the message was sent.
+    /// Returns whether a message was loaded from the archive, and the archive has had a gap since
+    /// the message was sent.
     pub(super) fn is_amended_in_gap(&mut self, room: usize, message: usize) -> bool {
-        let began = self.chat.rooms[room].messages[message].sent.began;
+        let started_at = self.chat.rooms[room].messages[message].sent.started_at;
         self.scenario.memory < MEMORY_AMPLE
             && self.chat.rooms[room].amended.contains(&message)
-            && self.is_in_gap(Consumer::Archive as usize, Target::Room(room), began)
+            && self.is_in_gap(Consumer::Archive as usize, Target::Room(room), started_at)
     }
 
     fn check_member_data(
         &mut self,
         room: usize,
         user: usize,
-        asked: u64,
+        requested_at: u64,
         data: &Value,
     ) -> Result<(), String> {
         let (loss, room) = (self.last_loss(Target::Room(room)), &self.chat.rooms[room]);
-        let allowed = room.member_data(user, asked, loss);
-        self.chat.checks.exact_data += u64::from(allowed.len() == 1 && allowed[0] != json!({}));
-        let is_right = allowed.contains(data);
-        is_right
-            .then_some(())
-            .ok_or_else(|| format!("the data of u{user} is {data}, but must be in {allowed:?}"))
+        let allowed = room.member_data(user, requested_at, loss);
+        if allowed.len() == 1 && allowed[0] != json!({}) {
+            self.chat.checks.exact_data += 1;
+        }
+        if !allowed.contains(data) {
+            return Err(format!(
+                "the data of u{user} is {data}, but must be in {allowed:?}"
+            ));
+        }
+        Ok(())
     }
 
-    /// Checks the reply to a `members` that was sent at `asked`.
-    pub fn observe_members(&mut self, id: usize, room: usize, asked: u64, reply: &Value) {
+    /// Checks the reply to a `members` request sent at `requested_at`.
+    pub fn observe_members(&mut self, id: usize, room: usize, requested_at: u64, reply: &Value) {
         for member in reply["members"].as_array().into_iter().flatten() {
             let user = number_in(text_of(&member["user"]), "u").expect("a user");
-            if let Err(wrong) = self.check_member_data(room, user, asked, &member["data"]) {
-                return self.wrong(id, &wrong, reply);
+            if let Err(violation) =
+                self.check_member_data(room, user, requested_at, &member["data"])
+            {
+                return self.fail_connection(id, &violation, reply);
             } else if member.get("prefs").is_some() {
-                return self.wrong(id, "the settings of a member are shown to others", reply);
+                return self.fail_connection(
+                    id,
+                    "a member's preferences leaked to other users",
+                    reply,
+                );
             }
         }
     }
 
-    /// Checks a `room` or a `prefs`, or notes a `member`.
+    /// Checks a `room` or `prefs` event, or records a `member` event.
     pub fn observe_data_event(&mut self, id: usize, event: &Value) {
         let client = self.connections[id].client;
         let (room, user) = (
@@ -221,46 +249,47 @@ impl World {
             _ => return,
         };
         live.values.extend(shown.clone());
-        // An event may be late, so it can have any value that the field has had.
-        if let Err(wrong) = self.check_fields(room, 0, &shown) {
-            self.wrong(id, &wrong, event);
+        // Events can be delayed, so allow any value that the field has ever had.
+        if let Err(violation) = self.check_fields(room, 0, &shown) {
+            self.fail_connection(id, &violation, event);
         } else if !self.may_be_member(client, room, 0) {
-            self.wrong(id, "data for somebody who was never a member", event);
+            self.fail_connection(id, "data sent to a user who was never a member", event);
         }
     }
 
-    /// Checks that the settings of a user may have let a message cause an `unread` that was made at `made_at`.
+    /// Checks that a user's alert preferences allow the message to cause an `unread` event created
+    /// at `created_at`.
     pub fn check_alerted(
         &mut self,
         room: usize,
         unread: &UnreadCount,
-        made_at: u64,
+        created_at: u64,
         text: &Text,
     ) -> Result<(), String> {
         let user = number_in(unread.user.as_str(), "u").expect("a user");
-        let levels = self.possible_values(room, Field::Alerts { user }, made_at);
-        // A delete takes the mentions out of an event that still waits.
+        let levels = self.possible_values(room, Field::Alerts { user }, created_at);
+        // Deleting a message strips the mentions from an event that is still queued.
         let may_mention = text.mentions.contains(&user) || text.state == "deleted";
         let allows = |level: &Value| level.is_null() || level == "mentions" && may_mention;
-        let is_right = !text.is_silent && levels.iter().any(allows);
-        is_right
-            .then_some(())
-            .ok_or_else(|| format!("u{user} has the alerts {levels:?}"))
+        if text.is_silent || !levels.iter().any(allows) {
+            return Err(format!("u{user} has the alert levels {levels:?}"));
+        }
+        Ok(())
     }
 
-    /// Compares the data and the settings that the owner of a room has in the end with the model, and with what the devices
-    /// were told.
+    /// Compares the final data and preferences on a room's owner with the model, and with the
+    /// events that each device received.
     pub(super) fn check_final_data(&mut self, room: usize) -> Result<(), String> {
         let key = Target::Room(room).key();
-        let read = |copy: &PartitionLog| {
+        let read = |replica: &PartitionLog| {
             let (mut fields, mut members) = (room_fields(&Value::Null), BTreeMap::new());
-            for (name, state, _) in copy.keyed_of(&key, None) {
+            for (name, state, _) in replica.keyed_of(&key, None) {
                 match (name, &state.value) {
                     (Key::Data, Stored::Data(data)) => {
                         fields.extend(room_fields(&parsed(data.as_str())));
                     }
                     (Key::Member(id), Stored::Member(member))
-                        if copy.member(&key, id).is_some() =>
+                        if replica.member(&key, id).is_some() =>
                     {
                         let (user, prefs) = (
                             number_in(id.as_str(), "u").expect("a user"),
@@ -277,26 +306,32 @@ impl World {
             (fields, members)
         };
         let (fields, members) = self
-            .served(&key, |_, copy, _| read(copy))
+            .served(&key, |_, replica, _| read(replica))
             .ok_or("no owner")?;
         self.check_fields(room, self.now, &fields)?;
         for (user, data) in members {
             self.check_member_data(room, user, self.now, &data)?;
         }
         for client in self.writers() {
-            let told = self.check_told(client, room, &fields);
-            told.map_err(|wrong| format!("client {client} {wrong}"))?;
+            self.check_notified(client, room, &fields)
+                .map_err(|violation| format!("client {client} {violation}"))?;
         }
         Ok(())
     }
 
-    /// Checks that a device has got the last value of each field that was changed while it was connected as a member.
-    fn check_told(&mut self, client: usize, number: usize, stored: &Shown) -> Result<(), String> {
+    /// Checks that a device received the final value of every field that changed while it was
+    /// connected as a member.
+    fn check_notified(
+        &mut self,
+        client: usize,
+        number: usize,
+        stored: &FieldValues,
+    ) -> Result<(), String> {
         let Some(id) = self.welcomed_connection(client) else {
             return Ok(());
         };
-        let (observed, nothing) = (&self.connections[id].observed, LiveData::default());
-        let live = observed.data.get(&number).unwrap_or(&nothing);
+        let (observed, empty) = (&self.connections[id].observed, LiveData::default());
+        let live = observed.data.get(&number).unwrap_or(&empty);
         let (since, user) = (
             observed.welcomed_at.max(live.listed_at),
             self.clients[client].user,
@@ -310,10 +345,10 @@ impl World {
                 Field::PrefsData { user: of, .. } | Field::Alerts { user: of } => of == user,
                 Field::RoomData { .. } | Field::Reaction { .. } => true,
             };
-            // Only a number is certainly another value than the one before, and so causes an event.
+            // Only a number is guaranteed to differ from the previous value and so cause an event.
             let is_owed = |patch: &&Patch| {
-                patch.fact.began > since
-                    && patch.fact.holds(self.now, loss)
+                patch.span.started_at > since
+                    && patch.span.is_in_effect(self.now, loss)
                     && patch.values.iter().any(|(changed, value)| {
                         value.is_number()
                             && match *changed {
@@ -323,12 +358,12 @@ impl World {
                                 _ => matches!(field, Field::RoomData { .. }),
                             }
                     })
-                    && self.is_known_member(client, number, patch.fact.began)
+                    && self.is_known_member(client, number, patch.span.started_at)
             };
             let Some(patch) = room.patches.all.iter().find(is_owed).filter(|_| is_own) else {
                 continue;
             };
-            self.chat.checks.told += 1;
+            self.chat.checks.notified += 1;
             if live.values.get(field) != Some(value) {
                 return Err(format!(
                     "has {live:?} on connection {id}, but {field:?} is {value} after {patch:?}"

@@ -1,7 +1,8 @@
-//! What programs have of their conversations, and the checks of each entry on its way there.
+//! Each app's local view of its conversations, and the checks on every entry delivered to it.
 //!
-//! A program applies the entries that its library gives it, by the three rules of docs/reference/client-protocol.md. It is the library's work to
-//! fetch what it has missed during a break.
+//! An app applies the entries from its library according to the three rules in
+//! `docs/reference/client-protocol.md`. The library is responsible for fetching anything that was
+//! missed while disconnected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,43 +10,44 @@ use ringpost::client::{self, Event, MessageState};
 use ringpost_chat::{EpochId, Position};
 use serde_json::{Value, json};
 
-use super::text::{Message, Text, WrongText, joined_parts, user_number};
-use crate::excuses::Excuse;
+use super::text::{Message, Text, TextError, joined_parts, user_number};
+use crate::excuses::Exemption;
 use crate::ledger::{Target, number_in};
 use crate::observer::{Delivery, Request, position_of, text_of};
 use crate::world::World;
 
-/// What a program has of one room.
+/// An app's local state for one room.
 #[derive(Debug, Default)]
 pub struct View {
-    /// The position of its last entry.
+    /// The position of the last entry received.
     pub last: Option<Position>,
     pub texts: BTreeMap<usize, Text>,
     pub following: Following,
-    /// The last time when the program was told that messages may be missing.
+    /// When the app was last notified of a gap.
     pub gap_at: Option<u64>,
-    /// When it was last told of a gap while it connected, or may have been added to the room again; or 0.
-    pub begun_at: u64,
-    /// The messages that must come again as a whole; see [`Excuse::ReactionsFollow`].
+    /// When the app was last notified of a gap while connecting, or may have been re-added to the
+    /// room. 0 if neither has happened.
+    pub reset_at: u64,
+    /// Messages that must be delivered again in full. See [`Exemption::ReactionsFollow`].
     pub miscounted: BTreeSet<usize>,
 }
 
-/// Which messages of a room a library owes its program.
+/// Which of a room's messages the library must deliver to the app.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum Following {
-    /// None yet, because the library may have no position in the room.
+    /// None, because the library may not have a position in the room yet.
     #[default]
     Nothing,
-    /// Those that are sent after this time, as long as the user stays a member.
+    /// Messages sent after this time, for as long as the user remains a member.
     AsMemberSince(u64),
-    /// All, because the program has joined from the beginning, with a right of its own.
+    /// All messages, because the app joined from the beginning using its token's permission.
     Joined,
 }
 
-/// A message or a change, as a program gets it.
+/// A message or a change, as delivered to an app.
 pub enum Entry {
-    /// A message, or its state after a change.
-    Whole(Text),
+    /// A new message, or a message's full state after a change.
+    Full(Text),
     Appended(String),
     Reacted {
         name: String,
@@ -55,27 +57,27 @@ pub enum Entry {
     },
 }
 
-/// What one connection has brought of a room without being asked.
+/// The messages that a node has pushed for one room on one connection.
 #[derive(Debug, Default)]
 pub struct LiveRoom {
-    /// The last time when the node said that messages may be missing.
+    /// When the node last reported a gap.
     gap_at: u64,
-    /// The messages since then.
+    /// The messages received since that gap.
     arrived: BTreeSet<usize>,
 }
 
 impl LiveRoom {
-    pub fn note_gap(&mut self, now: u64) {
+    pub fn record_gap(&mut self, now: u64) {
         self.gap_at = now;
         self.arrived.clear();
     }
 }
 
-/// Returns the number of the message with this id.
+/// Returns the index of the message with this ID.
 pub fn message_number(id: &str) -> usize {
     id[1..]
         .parse()
-        .expect("the id of a message is a letter and its number")
+        .expect("a message ID is a letter followed by an index")
 }
 
 fn text_in(message: &client::Message) -> Text {
@@ -95,7 +97,7 @@ fn text_in(message: &client::Message) -> Text {
             json!({"count": group.count, "users": group.users}),
         )
     });
-    Text::of(&json!({
+    Text::from_json(&json!({
         "state": state,
         "body": message.json::<Value>().expect("a body is JSON"),
         "silent": message.silent,
@@ -104,71 +106,76 @@ fn text_in(message: &client::Message) -> Text {
     }))
 }
 
-// What programs get.
+// Handling of what the library delivers to an app.
 impl World {
     pub(super) fn view(&mut self, client: usize, room: usize) -> &mut View {
         self.chat.devices[client].views.entry(room).or_default()
     }
 
-    /// Forgets what the program of a client had, because it has ended.
+    /// Discards the views of an app that has stopped.
     pub fn end_views(&mut self, client: usize) {
         if let Some(device) = self.chat.devices.get_mut(client) {
             device.views.clear();
         }
     }
 
-    /// Notes that a subscription begins without what came before. A real program would load the history now.
-    /// Without a reason for that, a member is still owed the last message of the run.
+    /// Resets a view when a subscription starts without recovering earlier messages. A real app
+    /// would load the history at this point.
+    ///
+    /// Unless the reset is justified (`has_reason`), a member must still receive the final message
+    /// of the run.
     pub fn begin_view(&mut self, client: usize, room: usize, has_reason: bool) {
         let now = self.now;
         let view = self.view(client, room);
         *view = View {
-            begun_at: if has_reason { now } else { view.begun_at },
+            reset_at: if has_reason { now } else { view.reset_at },
             ..View::default()
         };
     }
 
-    /// Returns whether a program's text is right but for reactions of which it cannot know better.
+    /// Returns whether an app's text is correct apart from stale reactions that it had no way to
+    /// discover.
     fn has_stale_reactions(
         &mut self,
-        (room, number): (usize, usize),
+        room: usize,
+        number: usize,
         text: &Text,
-        was_told_of_gap: bool,
+        saw_gap: bool,
     ) -> bool {
-        let began = self.chat.rooms[room].messages[number].sent.began;
+        let started_at = self.chat.rooms[room].messages[number].sent.started_at;
         let mut rest = text.clone();
-        let (excuse, applies) = if text.state == "deleted" {
-            // A loss has taken the delete, so the message gets reactions again.
+        let (exemption, applies) = if text.state == "deleted" {
+            // A loss undid the deletion, so the message can receive reactions again.
             rest.reactions.clear();
             (
-                Excuse::MissedLost,
-                was_told_of_gap && self.is_lost_since(Target::Room(room), began),
+                Exemption::MissedLost,
+                saw_gap && self.is_lost_since(Target::Room(room), started_at),
             )
         } else {
             rest.reactions
                 .retain(|(_, user)| self.erasures_of_sent(*user).is_empty());
             (
-                Excuse::ErasedInArchive,
+                Exemption::ErasedInArchive,
                 self.chat.rooms[room].amended.contains(&number),
             )
         };
         applies
-            && self.check_message(room, number, began, &rest).is_ok()
-            && self.excuse(excuse, true)
+            && self.check_message(room, number, started_at, &rest).is_ok()
+            && self.exempt(exemption, true)
     }
 
-    pub fn note_gap(&mut self, client: usize, room: usize) {
+    pub fn record_gap(&mut self, client: usize, room: usize) {
         self.view(client, room).gap_at = Some(self.now);
     }
 
-    pub fn note_join(&mut self, client: usize, room: usize, has_succeeded: bool) {
+    pub fn record_join(&mut self, client: usize, room: usize, has_succeeded: bool) {
         if has_succeeded {
             self.view(client, room).following = Following::Joined;
         }
     }
 
-    /// Handles a message, a change or news of a member from the Rust client.
-    pub fn take_conversation_event(&mut self, client: usize, event: &Event) {
+    /// Handles a message, a change or a membership event from the Rust client.
+    pub fn handle_conversation_event(&mut self, client: usize, event: &Event) {
         let (stream, position, id, entry) = match event {
             Event::Message(message) => {
                 let position = message.position.as_ref().expect("a stored message");
@@ -176,11 +183,11 @@ impl World {
                     &message.stream,
                     position,
                     &message.id,
-                    Entry::Whole(text_in(message)),
+                    Entry::Full(text_in(message)),
                 )
             }
             Event::Changed(change) => {
-                let entry = Entry::Whole(text_in(&change.message));
+                let entry = Entry::Full(text_in(&change.message));
                 (&change.stream, &change.position, &change.message.id, entry)
             }
             Event::Appended(append) => {
@@ -208,7 +215,7 @@ impl World {
                 user,
                 is_member,
             } if number_in(user, "u") == Some(self.clients[client].user) => {
-                let room = number_in(room, "r").expect("the name of a room");
+                let room = number_in(room, "r").expect("a room name");
                 if !is_member && self.view(client, room).following != Following::Joined {
                     self.view(client, room).following = Following::Nothing;
                 }
@@ -221,16 +228,16 @@ impl World {
             epoch,
             offset: position.offset,
         });
-        self.take_entry(client, room, id, entry);
+        self.handle_entry(client, room, id, entry);
     }
 
-    /// Applies an entry, and checks the text that the program has then.
-    pub fn take_entry(&mut self, client: usize, room: usize, id: &str, entry: Entry) {
+    /// Applies an entry to an app's view, and checks the resulting text.
+    pub fn handle_entry(&mut self, client: usize, room: usize, id: &str, entry: Entry) {
         let number = message_number(id);
         let message = &self.chat.rooms[room].messages[number];
-        // The text that an append extends may lack what came while the user was no member.
-        let is_complete = matches!(entry, Entry::Whole(_)) || self.is_owed(client, room, message);
-        let began = message.sent.began;
+        // An append may extend a text that is missing changes made while the user was not a member.
+        let is_complete = matches!(entry, Entry::Full(_)) || self.is_owed(client, room, message);
+        let started_at = message.sent.started_at;
         let erasable = self
             .scenario
             .erasable_user()
@@ -240,15 +247,15 @@ impl World {
             !message.revisions.is_empty() || message.may_be_cancelled(self.now, loss);
         if self.view(client, room).miscounted.contains(&number) {
             match entry {
-                Entry::Whole(_) => _ = self.view(client, room).miscounted.remove(&number),
-                Entry::Appended(_) => self.wrong_at(client, &format!("still miscounts {id}")),
+                Entry::Full(_) => _ = self.view(client, room).miscounted.remove(&number),
+                Entry::Appended(_) => self.fail_client(client, &format!("still miscounts {id}")),
                 Entry::Reacted { .. } => {}
             }
         }
         let View { texts, gap_at, .. } = self.view(client, room);
         let mut counts = None;
         match entry {
-            Entry::Whole(text) => _ = texts.insert(number, text),
+            Entry::Full(text) => _ = texts.insert(number, text),
             Entry::Appended(more) => _ = texts.entry(number).and_modify(|text| text.body += &more),
             Entry::Reacted {
                 name,
@@ -269,42 +276,42 @@ impl World {
                 }
             }
         }
-        let was_told_of_gap = *gap_at >= Some(began);
+        let saw_gap = *gap_at >= Some(started_at);
         if let Some(text) = texts.get(&number).filter(|_| is_complete).cloned()
-            && let Err(wrong) = self.check_message(room, number, began, &text)
-            && !self.has_stale_reactions((room, number), &text, was_told_of_gap)
+            && let Err(violation) = self.check_message(room, number, started_at, &text)
+            && !self.has_stale_reactions(room, number, &text, saw_gap)
         {
-            self.wrong_at(client, &format!("has {text:?} for {id}: {wrong}"));
+            self.fail_client(client, &format!("has {text:?} for {id}: {violation}"));
         }
-        if let Some((told, own, has_erasable)) = counts {
+        if let Some((reported, own, has_erasable)) = counts {
             self.chat.checks.reacted += 1;
-            let is_lost = self.is_lost_since(Target::Room(room), began);
+            let is_lost = self.is_lost_since(Target::Room(room), started_at);
             let is_dropped = self.chat.rooms[room].amended.contains(&number);
             let is_erased =
-                has_erasable && told + 1 == own && !self.erasures_of_sent(erasable).is_empty();
-            if told != own
-                && !self.excuse(Excuse::ErasedInArchive, is_erased && is_dropped)
-                && !self.excuse(Excuse::MissedLost, was_told_of_gap && is_lost)
-                && !self.excuse(Excuse::MissedDropped, was_told_of_gap && is_dropped)
+                has_erasable && reported + 1 == own && !self.erasures_of_sent(erasable).is_empty();
+            if reported != own
+                && !self.exempt(Exemption::ErasedInArchive, is_erased && is_dropped)
+                && !self.exempt(Exemption::MissedLost, saw_gap && is_lost)
+                && !self.exempt(Exemption::MissedDropped, saw_gap && is_dropped)
                 && !self.is_amended_in_gap(room, number)
             {
-                if self.excuse(Excuse::ReactionsFollow, may_have_changed) {
+                if self.exempt(Exemption::ReactionsFollow, may_have_changed) {
                     self.view(client, room).miscounted.insert(number);
                 } else {
-                    self.wrong_at(
+                    self.fail_client(
                         client,
-                        &format!("counts {own} users of a reaction to {id}, and is told {told}"),
+                        &format!("counts {own} users of a reaction to {id}, but the event reports {reported}"),
                     );
                 }
             }
         }
         if !self.follows(client, room) {
-            // From here on the library has a position.
+            // The library has a position in the room from now on.
             self.view(client, room).following = Following::AsMemberSince(self.now);
         }
     }
 
-    /// Returns whether the program has followed a room without a break in its right.
+    /// Returns whether the app has followed a room without ever losing access to it.
     fn follows(&self, client: usize, room: usize) -> bool {
         let view = self.chat.devices[client].views.get(&room);
         match view.map(|view| view.following).unwrap_or_default() {
@@ -314,20 +321,22 @@ impl World {
         }
     }
 
-    /// Returns whether the library has to give its program a message with all its changes, or else news of a gap.
+    /// Returns whether the library must either deliver a message with all its changes or report a
+    /// gap.
     pub(super) fn is_owed(&self, client: usize, room: usize, message: &Message) -> bool {
         let view = self.chat.devices[client].views.get(&room);
         let is_earlier = matches!(view.map(|view| view.following),
-            Some(Following::AsMemberSince(since)) if message.sent.began <= since);
-        // The changes of a message are hidden with it, also from a client that has got it before.
+            Some(Following::AsMemberSince(since)) if message.sent.started_at <= since);
+        // Changes to a hidden message are hidden too, even from a client that received the message
+        // earlier.
         let may_be_hidden = self.chat.rooms[room].may_be_hidden(self.clients[client].user, message);
         self.follows(client, room) && !is_earlier && !may_be_hidden
     }
 }
 
-// What nodes say.
+// Checks on what nodes send.
 impl World {
-    /// Checks a page of history that a library or its program has asked for.
+    /// Checks a history page requested by a library or its app.
     pub fn observe_page(&mut self, id: usize, request: &Request, page: &Value) {
         let room = number_in(text_of(&request.json["stream"]), "room:r").expect("a room");
         let (Some(entries), Some(top)) = (page["messages"].as_array(), position_of(&page["top"]))
@@ -336,7 +345,7 @@ impl World {
         };
         if let Some(since) = position_of(&request.json["since"]) {
             let recovered = page["recovered"] != false;
-            self.check_recovered(id, Target::Room(room), (since, top), recovered, page);
+            self.check_recovered(id, Target::Room(room), since, top, recovered, page);
             if since == Position::START && recovered && page["more"] != true {
                 self.check_none_missing(id, room, request.written_at, entries);
             }
@@ -344,7 +353,8 @@ impl World {
         for entry in entries {
             let delivery = self.delivery_of(id, entry);
             self.check_visible(id, room, &delivery, entry);
-            // A message comes again at its last change, perhaps in a later page, but always as it is now.
+            // A changed message appears again at the offset of its last change, possibly on a later
+            // page, but always in its current state.
             self.check_text(
                 id,
                 room,
@@ -354,8 +364,15 @@ impl World {
         }
     }
 
-    /// Checks that a page with the whole history of a room has each message that the user may see.
-    fn check_none_missing(&mut self, id: usize, number: usize, asked: u64, entries: &[Value]) {
+    /// Checks that a page covering a room's entire history contains every message visible to the
+    /// user.
+    fn check_none_missing(
+        &mut self,
+        id: usize,
+        number: usize,
+        requested_at: u64,
+        entries: &[Value],
+    ) {
         let (room, loss) = (
             &self.chat.rooms[number],
             self.last_loss(Target::Room(number)),
@@ -368,16 +385,16 @@ impl World {
             .iter()
             .enumerate()
             .position(|(number, message)| {
-                room.keeps(message, asked, loss)
+                room.keeps(message, requested_at, loss)
                     && !room.may_be_hidden(user, message)
                     && !present.contains(&number)
             });
         if let Some(missing) = missing {
-            self.wrong(id, "the history lacks a message", &missing.into());
+            self.fail_connection(id, "a message is missing from the history", &missing.into());
         }
     }
 
-    /// Checks a stored message or a change that a node sends by itself.
+    /// Checks a stored message or a change that a node pushed to a session.
     pub fn observe_live_entry(
         &mut self,
         id: usize,
@@ -387,12 +404,13 @@ impl World {
     ) {
         self.check_visible(id, room, entry, value);
         let (client, number) = (self.connections[id].client, message_number(entry.id));
-        // A subscription replays what its client has missed, so only the sessions of members get each message just once.
-        let subscribes =
-            self.right(client, room).may_read() || self.clients[client].habits.speaks_centrifugo;
-        let began = self.chat.rooms[room].messages[number].sent.began;
-        if !self.has_token_for(client, self.connections[id].pid, began) {
-            return self.wrong(id, "a message after the end of the token", value);
+        // A subscription replays what its client missed, so only sessions that rely on membership
+        // receive each message exactly once.
+        let subscribes = self.permission(client, room).may_read()
+            || self.clients[client].behavior.uses_centrifugo;
+        let started_at = self.chat.rooms[room].messages[number].sent.started_at;
+        if !self.has_token_for(client, self.connections[id].pid, started_at) {
+            return self.fail_connection(id, "a message after the token expired", value);
         } else if entry.is_change || subscribes {
             return;
         }
@@ -402,14 +420,19 @@ impl World {
             .entry(room)
             .or_default();
         if !live.arrived.insert(number)
-            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, Target::Room(room), began)
+            && !self.exempt_if_lost(
+                Exemption::StoredAgainAfterLoss,
+                Target::Room(room),
+                started_at,
+            )
         {
-            self.wrong(id, "a repeat", value);
+            self.fail_connection(id, "a duplicate", value);
         }
-        self.check_none_skipped(id, room, began, value);
+        self.check_none_skipped(id, room, started_at, value);
     }
 
-    /// Checks that a message which was sent at `sent_at` has not overtaken one that the session of a member has to get live.
+    /// Checks that a message sent at `sent_at` did not overtake one that the node had to push to
+    /// this member's session.
     fn check_none_skipped(&mut self, id: usize, number: usize, sent_at: u64, value: &Value) {
         let (connection, room) = (&self.connections[id], &self.chat.rooms[number]);
         let (user, loss) = (
@@ -423,21 +446,22 @@ impl World {
             .iter()
             .enumerate()
             .position(|(number, message)| {
-                let began = message.sent.began;
-                began > since
+                let started_at = message.sent.started_at;
+                started_at > since
                     && !live.arrived.contains(&number)
                     && room.keeps(message, sent_at, loss)
                     && {
-                        let standing = room.standing(user, (began, self.now), loss);
-                        standing.is_member && standing.began_by < began
+                        let membership = room.membership(user, started_at, self.now, loss);
+                        membership.is_member && membership.started_by < started_at
                     }
             });
         if let Some(skipped) = skipped {
-            self.wrong(id, &format!("message {skipped} has not come before"), value);
+            self.fail_connection(id, &format!("message {skipped} was skipped"), value);
         }
     }
 
-    /// Checks that a message has its place, that a member gets no hidden one, and that nobody gets one without a right.
+    /// Checks a message's offset, and that the recipient is allowed to see it: it must not be
+    /// hidden, and the recipient needs a membership or read permission.
     fn check_visible(&mut self, id: usize, room: usize, entry: &Delivery<'_>, value: &Value) {
         let (client, number) = (self.connections[id].client, message_number(entry.id));
         let (user, loss) = (
@@ -445,51 +469,63 @@ impl World {
             self.last_loss(Target::Room(room)),
         );
         let message = &self.chat.rooms[room].messages[number];
-        let began = message.sent.began;
-        let is_hidden = self.chat.rooms[room].is_hidden(user, message) && !loss.is_since(began);
-        if is_hidden && !self.right(client, room).may_read() {
-            return self.wrong(id, "a hidden message", value);
+        let started_at = message.sent.started_at;
+        let is_hidden =
+            self.chat.rooms[room].is_hidden(user, message) && !loss.is_since(started_at);
+        if is_hidden && !self.permission(client, room).may_read() {
+            return self.fail_connection(id, "a hidden message", value);
         }
         if let Some(position) = entry.position.filter(|_| !entry.is_change) {
-            self.check_place(id, (Target::Room(room), position), (number, began), value);
+            self.check_offset(id, Target::Room(room), position, number, started_at, value);
         }
-        if !self.may_be_member(client, room, began) && !self.right(client, room).may_read() {
-            self.wrong(id, "a message for somebody who is no member", value);
+        if !self.may_be_member(client, room, started_at)
+            && !self.permission(client, room).may_read()
+        {
+            self.fail_connection(id, "a message for a non-member", value);
         }
     }
 
-    /// Checks a message in the reply to a request that was made at `asked`.
-    pub(super) fn check_text(&mut self, id: usize, room: usize, asked: u64, message: &Value) {
+    /// Checks a message in the reply to a request sent at `requested_at`.
+    pub(super) fn check_text(
+        &mut self,
+        id: usize,
+        room: usize,
+        requested_at: u64,
+        message: &Value,
+    ) {
         let number = message_number(text_of(&message["id"]));
-        if let Err(wrong) = self.check_message(room, number, asked, &Text::of(message)) {
+        if let Err(violation) =
+            self.check_message(room, number, requested_at, &Text::from_json(message))
+        {
             let known = &self.chat.rooms[room].messages[number];
-            let text = format!("{wrong}: {:?} of {known:?}", Text::of(message));
-            self.wrong(id, &text, &message["id"]);
+            let text = format!("{violation}: {:?} of {known:?}", Text::from_json(message));
+            self.fail_connection(id, &text, &message["id"]);
         }
     }
 
-    /// Checks the text and the reactions of a message for somebody who has asked at `asked`.
+    /// Checks a message's text and reactions, as returned by a read issued at `requested_at`.
     pub(super) fn check_message(
         &mut self,
         room: usize,
         number: usize,
-        asked: u64,
+        requested_at: u64,
         text: &Text,
     ) -> Result<(), String> {
-        if !self.allows_text(room, number, asked, text) {
-            return Err("a wrong text".to_owned());
+        if !self.allows_text(room, number, requested_at, text) {
+            return Err("invalid text".to_owned());
         }
-        self.check_reactions(room, number, asked, text)
+        self.check_reactions(room, number, requested_at, text)
     }
 
-    /// Returns whether a message may have this text for somebody who has asked at `asked`.
-    fn allows_text(&mut self, room: usize, number: usize, asked: u64, text: &Text) -> bool {
+    /// Returns whether a read issued at `requested_at` may observe this text.
+    fn allows_text(&mut self, room: usize, number: usize, requested_at: u64, text: &Text) -> bool {
         let loss = self.last_loss(Target::Room(room));
         self.chat.checks.texts += 1;
         let message = &self.chat.rooms[room].messages[number];
-        let is_erased = self.chat.rooms[room].is_erased(message, asked, loss);
-        let began = message.sent.began;
-        // The archive has a message that was dropped while it was open as cancelled. A reaction brings it from there.
+        let is_erased = self.chat.rooms[room].is_erased(message, requested_at, loss);
+        let started_at = message.sent.started_at;
+        // A message that was dropped while open is archived as `cancelled`, and a reaction loads it
+        // back from the archive in that state.
         let is_archived =
             text.state == "cancelled" && self.chat.rooms[room].amended.contains(&number);
         let as_open = || Text {
@@ -497,19 +533,21 @@ impl World {
             ..text.clone()
         };
         let checked = message
-            .check(text, (asked, self.now), loss)
-            .or_else(|wrong| {
+            .check(text, requested_at, self.now, loss)
+            .or_else(|violation| {
                 if is_archived {
-                    message.check(&as_open(), (asked, self.now), loss)
+                    message.check(&as_open(), requested_at, self.now, loss)
                 } else {
-                    Err(wrong)
+                    Err(violation)
                 }
             });
         !is_erased
             && match checked {
                 Ok(()) => true,
-                Err(WrongText::Impossible | WrongText::Stale) => false,
-                Err(WrongText::Incomplete) => self.excuse(Excuse::StateLost, loss.is_since(began)),
+                Err(TextError::Impossible | TextError::Stale) => false,
+                Err(TextError::Incomplete) => {
+                    self.exempt(Exemption::StateLost, loss.is_since(started_at))
+                }
             }
     }
 }

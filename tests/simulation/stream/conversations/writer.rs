@@ -1,4 +1,5 @@
-//! How clients send, change and read messages, and the checks of their receipts.
+//! Generates the requests with which clients send, change and read messages, and checks their
+//! receipts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,18 +10,18 @@ use ringpost::client::{Recipient, SendError};
 use ringpost_chat::Position;
 use serde_json::{Value, json};
 
-use super::Ask;
-use super::fact::{Fact, LastLoss};
+use super::ChatRequest;
+use super::fact::{LastLoss, Span};
 use super::model::Read;
 use super::text::{Message, PADDING, Revision, Text};
 use crate::client::{Call, code_of};
-use crate::excuses::Excuse;
+use crate::excuses::Exemption;
 use crate::ledger::{Target, room_name, user_id};
 use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;
 use crate::world::World;
 
-/// A request that is stored.
+/// A request that stores a message or changes one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Write {
     room: usize,
@@ -36,11 +37,11 @@ enum Part {
 }
 
 impl Write {
-    /// Returns the id of the request. That of a message is a letter and the number of the message.
+    /// Returns the request ID. A message's ID is its room's letter followed by its index.
     pub fn id(self) -> String {
         let Self { room, message, .. } = self;
         match self.part {
-            // The ids of a connection must differ between rooms.
+            // IDs must be unique on a connection, so they include the room.
             Part::Send => format!("{}{message}", letter(room)),
             Part::Revision(number) => format!("{}{message}.{number}", letter(room)),
             Part::Cancel => format!("{}{message}.c", letter(room)),
@@ -59,7 +60,8 @@ fn user_ids(users: &BTreeSet<usize>) -> Value {
         .collect()
 }
 
-/// Returns an append that adds the word for a revision. In a list of parts it takes all three forms in turn.
+/// Returns an append request that adds the word for revision `number`. For a list of parts, it
+/// cycles through all three forms of the request.
 fn append(message: &Message, number: usize) -> Value {
     let word = format!(" {number}");
     match (message.has_parts, number % 3) {
@@ -72,9 +74,9 @@ fn append(message: &Message, number: usize) -> Value {
 }
 
 impl World {
-    /// Lets a client send a message, change one of its own, or cancel one.
+    /// Makes a client send a message, revise its own messages, or cancel an open message.
     pub(super) fn write_more(&mut self, client: usize) {
-        if self.chat.devices[client].writes.len() >= self.clients[client].habits.window {
+        if self.chat.devices[client].writes.len() >= self.clients[client].behavior.window {
             return;
         }
         let room = self.rng.random_range(0..self.chat.rooms.len());
@@ -86,9 +88,9 @@ impl World {
         let messages = self.chat.rooms[room].messages.iter().enumerate();
         let own = messages
             .clone()
-            .filter(|(_, message)| message.client == client && message.is_at_rest());
+            .filter(|(_, message)| message.client == client && message.is_idle());
         let own: Vec<(usize, bool)> = own
-            .map(|(number, message)| (number, message.grows()))
+            .map(|(number, message)| (number, message.is_growing()))
             .collect();
         let mut open = messages.filter(|(_, message)| {
             message.is_open && message.sent.is_confirmed && message.cancel.is_none()
@@ -104,7 +106,7 @@ impl World {
             self.revise(client, room, *message, revision);
         }
         if let Some(&(message, _)) = own.choose(&mut self.rng)
-            && self.chat.rooms[room].messages[message].is_at_rest()
+            && self.chat.rooms[room].messages[message].is_idle()
             && self.rng.random_bool(0.2)
         {
             let is_edit = self.rng.random_bool(0.6);
@@ -116,15 +118,19 @@ impl World {
             self.revise(client, room, message, revision);
         }
         if let Some(message) = open.filter(|_| self.rng.random_bool(0.02)) {
-            self.chat.rooms[room].messages[message].cancel = Some(Fact::begin(self.now));
+            self.chat.rooms[room].messages[message].cancel = Some(Span::begin(self.now));
             self.begin_write(client, room, message, Part::Cancel);
         }
     }
 
     fn first_body(&self, message: usize) -> String {
         let is_large = (message + 1).is_multiple_of(self.scenario.large_one_in);
-        let padding =
-            String::from(PADDING).repeat(usize::from(is_large) * self.scenario.large_bytes);
+        let padding_bytes = if is_large {
+            self.scenario.large_bytes
+        } else {
+            0
+        };
+        let padding = String::from(PADDING).repeat(padding_bytes);
         format!("m{message}{padding}")
     }
 
@@ -141,7 +147,7 @@ impl World {
             is_silent: self.rng.random_bool(0.12),
             mentions: mentions.unwrap_or_default(),
             edited_mentions: BTreeMap::new(),
-            sent: Fact::begin(self.now),
+            sent: Span::begin(self.now),
             revisions: Vec::new(),
             cancel: None,
         });
@@ -164,7 +170,7 @@ impl World {
             ..
         } = &mut self.chat.rooms[room].messages[message];
         edited_mentions.extend(mentions.map(|users| (revisions.len(), users)));
-        revisions.push((revision, Fact::begin(self.now)));
+        revisions.push((revision, Span::begin(self.now)));
         let part = Part::Revision(revisions.len() - 1);
         self.begin_write(client, room, message, part);
     }
@@ -179,7 +185,7 @@ impl World {
         self.send_write(client, write);
     }
 
-    /// Gives a write to the library, for the first time or again.
+    /// Passes a write to the library, as either a first attempt or a retry.
     pub(super) fn send_write(&mut self, client: usize, write: Write) {
         self.fact_of(write).attempts += 1;
         let message = &self.chat.rooms[write.room].messages[write.message];
@@ -231,102 +237,118 @@ impl World {
         };
         request["id"] = write.id().into();
         request["to"] = Target::Room(write.room).json();
-        self.request(client, Call::Chat(Ask::Write(write)), kind, &request);
+        self.request(
+            client,
+            Call::Chat(ChatRequest::Write(write)),
+            kind,
+            &request,
+        );
     }
 
-    pub(super) fn fact_of(&mut self, write: Write) -> &mut Fact {
+    pub(super) fn fact_of(&mut self, write: Write) -> &mut Span {
         let message = &mut self.chat.rooms[write.room].messages[write.message];
         match write.part {
             Part::Send => &mut message.sent,
             Part::Revision(number) => &mut message.revisions[number].1,
-            Part::Cancel => message.cancel.as_mut().expect("the cancel has begun"),
+            Part::Cancel => message.cancel.as_mut().expect("the cancel was recorded"),
         }
     }
 
-    /// Handles the outcome of a write. After one that may not be final, the program's next action repeats the write.
-    pub(super) fn written(&mut self, client: usize, write: Write, error: Option<&SendError>) {
+    /// Handles the outcome of a write. If the outcome may not be final, the app retries the write
+    /// at its next action.
+    pub(super) fn handle_write_outcome(
+        &mut self,
+        client: usize,
+        write: Write,
+        error: Option<&SendError>,
+    ) {
         let (code, now) = (error.map(code_of), self.now);
-        let fact = self.fact_of(write);
+        let span = self.fact_of(write);
         if error.is_some_and(|error| !error.is_definite()) {
-            // The library has made an attempt of its own, or does not know what has become of this one.
-            fact.attempts += 1;
+            // The library either retried on its own or does not know what happened to this attempt.
+            span.attempts += 1;
         }
         if matches!(code, Some("unknown" | "unreachable" | "not sent")) {
             return;
         }
         if code.is_none() {
-            fact.end(now, true);
+            span.end(now, true);
         }
-        // After a refusal, an earlier attempt may still be on its way.
-        fact.is_rejected = code.is_some() && fact.attempts == 1;
-        let (began, loss) = (fact.began, self.last_loss(Target::Room(write.room)));
+        // A rejection is conclusive only if no earlier attempt can still be in flight.
+        span.is_rejected = code.is_some() && span.attempts == 1;
+        let (started_at, loss) = (span.started_at, self.last_loss(Target::Room(write.room)));
         self.chat.devices[client]
             .writes
             .retain(|other| *other != write);
-        if !self.is_due(client, write, began, code, loss) {
+        if !self.is_allowed(client, write, started_at, code, loss) {
             let text = format!(
-                "the model does not allow that {} ends with {error:?}",
+                "the model does not allow {} to complete with {error:?}",
                 write.id()
             );
-            self.wrong_at(client, &text);
+            self.fail_client(client, &text);
         }
     }
 
-    /// Returns whether a client's user has been a member all the time from `since` on, and its sessions can know that: they find
-    /// their rooms in the user's index, which a loss may have taken.
+    /// Returns whether a client's user has been a member continuously since `since`, and its
+    /// sessions can know it. Sessions find their rooms in the user's index, which a loss may have
+    /// erased.
     pub fn is_known_member(&self, client: usize, room: usize, since: u64) -> bool {
         let (user, loss) = (
             self.clients[client].user,
             self.last_loss(Target::Room(room)),
         );
-        let standing = self.chat.rooms[room].standing(user, (since, self.now), loss);
-        standing.is_member && !standing.may_be_lost_in(self.last_loss(Target::User(user)))
+        let membership = self.chat.rooms[room].membership(user, since, self.now, loss);
+        membership.is_member && !membership.may_be_lost_in(self.last_loss(Target::User(user)))
     }
 
-    /// Returns whether a client may be told that it is no member, for a request that began at `began`.
-    pub fn may_be_rejected(&self, client: usize, room: usize, began: u64) -> bool {
-        !self.is_known_member(client, room, began)
+    /// Returns whether a request that started at `started_at` may be rejected because the user is
+    /// not a member.
+    pub fn may_be_rejected(&self, client: usize, room: usize, started_at: u64) -> bool {
+        !self.is_known_member(client, room, started_at)
     }
 
-    /// Returns whether a client's user may have been a member at some time from `since` on.
+    /// Returns whether a client's user may have been a member at any time since `since`.
     pub fn may_be_member(&self, client: usize, room: usize, since: u64) -> bool {
         let (user, loss) = (
             self.clients[client].user,
             self.last_loss(Target::Room(room)),
         );
         self.chat.rooms[room]
-            .standing(user, (since, self.now), loss)
+            .membership(user, since, self.now, loss)
             .may_be_member
     }
 
-    /// Returns whether a write that began at some time may have this outcome.
-    fn is_due(
+    /// Returns whether the model allows this outcome for a write that started at `started_at`.
+    fn is_allowed(
         &mut self,
         client: usize,
         write: Write,
-        began: u64,
+        started_at: u64,
         code: Option<&str>,
         loss: LastLoss,
     ) -> bool {
         let room = &self.chat.rooms[write.room];
         let message = &room.messages[write.message];
-        let has_own_right = self.right(client, write.room).may_write();
-        let is_lost = loss.is_since(message.sent.began);
+        let token_may_write = self.permission(client, write.room).may_write();
+        let is_lost = loss.is_since(message.sent.started_at);
         let (is_cancel, user) = (write.part == Part::Cancel, self.clients[client].user);
         match (write.part, code) {
-            (_, None) => has_own_right || self.may_be_member(client, write.room, began),
+            (_, None) => token_may_write || self.may_be_member(client, write.room, started_at),
             (part, Some("not_allowed")) => {
                 let is_stored = part == Part::Send
                     && message.sent.is_rejected
-                    && self.has_place(Target::Room(write.room), write.message);
-                !has_own_right && !is_stored && self.may_be_rejected(client, write.room, began)
+                    && self.has_offset(Target::Room(write.room), write.message);
+                !token_may_write
+                    && !is_stored
+                    && self.may_be_rejected(client, write.room, started_at)
             }
             (_, Some("inbox_full")) => room.may_drop,
             (Part::Revision(_) | Part::Cancel, Some("not_found")) => {
-                // An edit or a delete also finds a dropped message, unless the archive has a gap.
+                // Edits and deletes also find dropped messages, unless the archive has a gap.
                 let is_archived = self.scenario.has_feed
                     && self.scenario.memory >= MEMORY_AMPLE
-                    && matches!(write.part, Part::Revision(index) if matches!(message.revisions[index].0, Revision::Edit | Revision::Delete));
+                    && matches!(write.part, Part::Revision(index)
+                        if matches!(message.revisions[index].0, Revision::Edit | Revision::Delete));
                 !is_archived && room.may_drop && self.low_watermark(Target::Room(write.room)) > 0
                     || is_lost
                     || room.may_be_erased(message)
@@ -335,7 +357,7 @@ impl World {
             }
             (Part::Revision(_) | Part::Cancel, Some("closed")) => {
                 if is_cancel {
-                    !message.grows() || message.may_time_out(self.now, loss)
+                    !message.is_growing() || message.may_time_out(self.now, loss)
                 } else {
                     message.may_be_cancelled(self.now, loss)
                 }
@@ -344,7 +366,7 @@ impl World {
         }
     }
 
-    /// Lets a program say that it has read all that it has of a room.
+    /// Marks everything that an app has received in a room as read.
     pub(super) fn read(&mut self, client: usize, room: usize) {
         let Some(view) = self.chat.devices[client].views.get(&room) else {
             return;
@@ -354,7 +376,7 @@ impl World {
         reads.push(Read {
             user: self.clients[client].user,
             position,
-            fact: Fact::begin(self.now),
+            span: Span::begin(self.now),
         });
         let number = reads.len() - 1;
         let request = json!({
@@ -366,13 +388,13 @@ impl World {
         });
         self.request(
             client,
-            Call::Chat(Ask::Read { room, number }),
+            Call::Chat(ChatRequest::Read { room, number }),
             RequestKind::Other,
             &request,
         );
     }
 
-    pub(super) fn take_read_outcome(
+    pub(super) fn handle_read_outcome(
         &mut self,
         client: usize,
         room: usize,
@@ -382,26 +404,25 @@ impl World {
         let Read {
             user,
             position,
-            fact,
+            span,
         } = self.chat.rooms[room].reads[number];
         let stream = Target::Room(room);
-        let is_due = match error.map(code_of) {
-            None => return self.chat.rooms[room].reads[number].fact.end(self.now, true),
+        let is_allowed = match error.map(code_of) {
+            None => return self.chat.rooms[room].reads[number].span.end(self.now, true),
             Some("not_allowed") => {
-                let time = (fact.began, self.now);
                 !self.chat.rooms[room]
-                    .standing(user, time, self.last_loss(stream))
+                    .membership(user, span.started_at, self.now, self.last_loss(stream))
                     .is_member
             }
-            // The owner does not know the position.
+            // The owner does not recognize the position.
             Some("bad_request") => {
                 let is_lost = self.losses_until(stream, position.epoch) < self.losses(stream).len();
-                self.excuse(Excuse::GapAfterLoss, is_lost)
+                self.exempt(Exemption::GapAfterLoss, is_lost)
             }
-            Some(_) => fact.began < self.scenario.end + CALM,
+            Some(_) => span.started_at < self.scenario.end + CALM,
         };
-        if !is_due {
-            self.wrong_at(client, &format!("a read of r{room} fails with {error:?}"));
+        if !is_allowed {
+            self.fail_client(client, &format!("a read of r{room} failed with {error:?}"));
         }
     }
 }
